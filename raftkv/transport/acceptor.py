@@ -49,12 +49,13 @@ class TcpAcceptor:
         *,
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
+        # Not a socket: a protocol factory that runs the TLS handshake before it calls ``protocol_factory``.
         self._tls_listener = None if tls is None else TlsListener(protocol_factory, tls)
         self._protocol_factory: ProtocolFactory = self._tls_listener or protocol_factory
         self._on_exhaustion = on_exhaustion
         self._sockets: list[socket.socket] = []
         self._retry_timers: dict[socket.socket, asyncio.TimerHandle] = {}
-        # The event loop only has weak references to tasks.
+        # The tasks that attach protocols to new connections. The event loop only references them weakly.
         self._setup_tasks: set[asyncio.Task[None]] = set()
         self._warned_at_s = float("-inf")
 
@@ -72,11 +73,13 @@ class TcpAcceptor:
         loop = asyncio.get_running_loop()
         addresses = await start_lookup(host, port, flags=socket.AI_PASSIVE)
         try:
+            # ``dict.fromkeys`` removes duplicates, and preserves the order.
             for family, _, _, _, address in dict.fromkeys(addresses):
                 self._sockets.append(_create_listening_socket(family, address))
-            if {address[0] for *_, address in addresses} == {"::"}:
-                # A dual-stack socket would report clients as ::ffff:a.b.c.d, which --trusted-proxy
-                # wouldn't match.
+            ips = {address[0] for *_, address in addresses}
+            if ips == {"::"}:
+                # Serve IPv4 with a separate socket. A dual-stack socket would report clients as
+                # ::ffff:a.b.c.d, which --trusted-proxy wouldn't match.
                 self._sockets.append(_create_listening_socket(socket.AF_INET, ("0.0.0.0", self.port)))  # noqa: S104
         except OSError:
             for listener in self._sockets:
@@ -97,7 +100,8 @@ class TcpAcceptor:
             # The loop ends with BlockingIOError when there are no more connections.
             with suppress(OSError):
                 while True:
-                    self._start_serving(listener.accept()[0])
+                    connection, _ = listener.accept()
+                    self._start_serving(connection)
             listener.close()
         if self._setup_tasks:
             await asyncio.wait(self._setup_tasks)

@@ -1,4 +1,9 @@
-"""The callbacks through which ``PeerNetwork`` delivers messages and events to its node."""
+"""The callbacks through which ``PeerNetwork`` delivers messages and events to its node.
+
+A *link* is a one-way connection between two nodes. It starts with a *hello*, the handshake message that
+identifies a node, and then carries frames of *envelopes*: messages with their sender, receiver and term.
+Large messages use a separate *bulk* connection.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +17,17 @@ from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 BootstrapRequestHandler = Callable[[bytes], bytes | None]
-"""Returns the response to a bootstrap request from an initial member (``server/bootstrap/rules.py``).
+"""Returns the response to a request from a node that is creating the cluster (``server/bootstrap/rules.py``).
 
 The handler returns None if the node can't respond yet, and raises ``ValueError`` if the request is invalid.
 """
 
 
 ArchiveRequestHandler = Callable[[bytes], Awaitable[bytes | None]]
-"""Like ``BootstrapRequestHandler``, but for a member's history backfill (``archive/backfill.py``)."""
+"""Returns the response to a member that requests missing key history (``archive/backfill.py``).
+
+None and ``ValueError`` mean the same as for ``BootstrapRequestHandler``.
+"""
 
 
 async def _ignore_request(request: bytes) -> None:

@@ -3,6 +3,11 @@
 The connecting node sends its hello. The listening node validates it, and either replies with its own hello or
 closes the connection with a code and a reason. The connecting node then validates the reply in the same way.
 
+A node that runs on wiped, outdated or copied data may have forgotten its votes and entries, and must be
+rejected. A hello therefore names the sender's *incarnation*: one start of the node, identified by the id of
+its data directory, a number that increases with each start, and a random id. An incarnation is *registered*
+once the Raft log records it.
+
 A hello describes its sender at the time it was sent, and newer messages on other connections can overtake it.
 To distinguish a delayed hello from a sender that has lost data, a node saves its knowledge of the peer
 (``KnownPeer``) before the peer can send the hello. Only that knowledge is guaranteed to predate the hello.
@@ -35,10 +40,14 @@ class CloseCode(IntEnum):
     STOPPING = 1001
     # A frame is invalid or unexpected.
     MALFORMED = 4000
+    # The nodes have no protocol version in common.
     VERSION = 4001
     WRONG_CLUSTER = 4002
+    # The sender has the same node id as the receiver.
     OWN_ID = 4003
+    # The hello is addressed to a different node.
     WRONG_NODE = 4004
+    # The sender isn't among the nodes that the receiver accepts.
     UNKNOWN_NODE = 4005
     # An envelope's sender or receiver doesn't match the connection.
     FOREIGN_ENVELOPE = 4006
@@ -65,7 +74,7 @@ class KnownPeer:
     cloned_incarnation: Incarnation | None = None
 
     def last_incarnation_number(self, directory: str) -> int:
-        """Return the highest known incarnation number for ``directory``, or 0 if there is none."""
+        """Return the highest known incarnation number for the data directory with this id, or 0 if none."""
         numbers = [
             incarnation.number
             for incarnation in (self.registered_incarnation, self.last_incarnation)
@@ -91,7 +100,7 @@ STOPPING = CloseReason(CloseCode.STOPPING, "this node is stopping")
 
 
 class LinkRejected(Exception):
-    """A connection was rejected by one of the two nodes."""
+    """A connection was rejected: by the other node if ``by_peer`` is true, and otherwise by this node."""
 
     def __init__(self, rejection: CloseReason, *, by_peer: bool) -> None:
         super().__init__(rejection.reason)
@@ -117,10 +126,11 @@ def check_hello(
     """
     local_id = local_hello.node_id
     sender = hello.node_id
-    older, newer = sorted((local_hello.version_range, hello.version_range))
-    # The nodes have no version in common.
-    if older[1] < newer[0]:
-        outdated = local_id if older == local_hello.version_range else sender
+    older_range, newer_range = sorted((local_hello.version_range, hello.version_range))
+    _, older_max_version = older_range
+    newer_min_version, _ = newer_range
+    if older_max_version < newer_min_version:
+        outdated = local_id if older_range == local_hello.version_range else sender
         return CloseReason(
             CloseCode.VERSION,
             f"{local_id} supports protocol {_format_version_range(local_hello.version_range)}, "
@@ -133,6 +143,7 @@ def check_hello(
             f"{local_id} belongs to cluster {local_hello.cluster_id}, not {hello.cluster_id}",
         )
     if sender == local_id and hello.directory == local_hello.directory and hello.receiver != local_id:
+        # This node tried to connect to another member, and reached itself at that member's address.
         former = hello.receiver
         return CloseReason(
             CloseCode.OWN_ID,
@@ -153,8 +164,8 @@ def check_hello(
         <= hello.incarnation
         < known_now.last_incarnation_number(hello.directory)
     ):
-        # A newer incarnation appeared during the handshake, so the sender has probably exited. If it is still
-        # running, its next hello will reveal that.
+        # A newer incarnation appeared during the handshake, so the sender has probably exited. Use a code
+        # that permits a retry: if the sender is still running, its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"a later start of {sender} has overtaken this hello")
     if reason := _find_data_conflict(hello, known_now, known_before):
         return CloseReason(CloseCode.WRONG_DATA, format_wrong_data_prefix(local_id, sender) + reason)
@@ -174,19 +185,28 @@ def _find_data_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownP
     registered = known_now.registered_incarnation
     last_connected = known_now.last_incarnation
     clone = known_now.cloned_incarnation
+    # The random ids of the sender's recent incarnations, by incarnation number.
     incarnation_ids = dict(hello.runs)
+
+    # The sender must be the registered incarnation, or a successor of it.
     if registered is not None:
         reason = find_incarnation_conflict(registered, hello.current_incarnation, incarnation_ids)
         if reason:
             return reason
+
+    # The remaining checks compare with an earlier connection from the same data directory.
     if last_connected is None or last_connected.directory != hello.directory:
         return ""
+
+    # The sender must still have the entries that it has acknowledged.
     acknowledged = known_now.acknowledged_index
     if hello.current_incarnation == last_connected:
         # Since sending the hello, this incarnation may have acknowledged more entries on another connection.
         acknowledged = min(acknowledged, known_before.acknowledged_index)
     if hello.last_index < acknowledged:
         return f"older copy of its data directory: it has acknowledged entry {acknowledged}"
+
+    # The sender must not be a known, unregistered clone, or a successor of that clone.
     registered_number = 0 if registered is None else registered.number
     if (
         clone is not None
@@ -194,10 +214,13 @@ def _find_data_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownP
         and incarnation_ids.get(clone.number) == clone.id
     ):
         return "another process was started from a copy of its directory"
-    if registered_number >= last_connected.number or (
-        registered and replace(registered, memory_bytes=0) == hello.current_incarnation
-    ):
-        # The log decides which of two copies is the member, regardless of the order in which they connected.
+
+    # The log decides which of two copies is the member, regardless of the order in which they connected. So
+    # ignore ``last_connected`` if the log is at least as recent, or has registered the sender itself.
+    if registered_number >= last_connected.number:
+        return ""
+    # The log also records an incarnation's memory limit. A hello doesn't, so compare without it.
+    if registered is not None and replace(registered, memory_bytes=0) == hello.current_incarnation:
         return ""
     return find_incarnation_conflict(last_connected, hello.current_incarnation, incarnation_ids)
 

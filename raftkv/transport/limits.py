@@ -16,16 +16,16 @@ class LinkLimits:
     connection to a silent peer is closed within 1.5 times ``ping_interval_ms``.
     """
 
-    # The capacity of a peer's send queue of encoded envelopes. Further envelopes are dropped.
+    # The capacity of a peer's send queue of encoded messages. Further messages are dropped.
     max_queue_bytes: int = 32 << 20
     max_queue_messages: int = 16_384
-    # A frame is sent once it reaches this size.
+    # Queued messages are batched into WebSocket frames of up to this size. A larger message is sent alone.
     target_frame_bytes: int = 256 << 10
-    # A larger envelope isn't sent, and a larger frame closes the connection.
+    # A larger message isn't sent, and receiving a larger frame closes the connection.
     max_frame_bytes: int = 32 << 20
-    # The size of the kernel's send buffer for the bulk connection.
+    # The size of the kernel's send buffer for the bulk connection, which carries the large messages.
     bulk_send_buffer_bytes: int = 256 << 10
-    # Covers everything from name resolution to receiving the peer's hello.
+    # Covers everything from name resolution to receiving the peer's handshake message.
     connect_timeout_ms: int = 2_000
     # Initial and maximum delay between connection attempts. The delay doubles with each attempt.
     backoff_min_ms: int = 20
@@ -63,6 +63,7 @@ class Backoff:
         self._next_delay_ms = self._limits.backoff_min_ms
 
     def next_delay_s(self) -> float:
+        """Return a random 50-100% of the current delay, and double the delay up to its maximum."""
         delay_ms = self._next_delay_ms * (1 - self._rng.random() / 2)
         self._next_delay_ms = min(self._next_delay_ms * 2, self._limits.backoff_max_ms)
         return delay_ms / 1000

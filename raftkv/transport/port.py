@@ -1,5 +1,8 @@
 """The HTTP server of the peer port, and the client functions for its bootstrap and archive endpoints.
 
+Nodes use the *bootstrap* endpoint to create a cluster together, and the *archive* endpoint to fetch missing
+key history from each other.
+
 A connection is *unidentified* until it has identified itself as coming from a peer. At most
 ``MAX_UNIDENTIFIED`` such connections may be open, and a further connection evicts the oldest. Peers identify
 themselves within milliseconds, so idle connections can neither lock them out nor exhaust the file
@@ -37,6 +40,10 @@ ARCHIVE_PATH = "/raft/v1/archive"
 MAX_REQUEST_BYTES = 256 << 10
 MAX_UNIDENTIFIED = 64
 _KEEPALIVE_S = 5.0
+_ARCHIVE_REQUEST_TIMEOUT_S = 60
+_ARCHIVE_CONNECT_TIMEOUT_S = 2
+# The process exit code for a port that can't be bound.
+_EXIT_PORT_UNUSABLE = 73
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -104,6 +111,7 @@ class PeerHttpServer:
         self, on_bootstrap_request: BootstrapRequestHandler, certificates: CertificateReloader | None = None
     ) -> None:
 
+        # ``add_request_handler`` needs an async handler.
         async def on_bootstrap(request_body: bytes) -> bytes | None:
             return on_bootstrap_request(request_body)
 
@@ -143,11 +151,14 @@ class PeerHttpServer:
         except OSError as exc:
             await runner.cleanup()
             reason = exc.strerror or str(exc)
-            raise FatalNodeError(f"can't listen for peers on {host}:{port}: {reason}", 73) from exc
+            raise FatalNodeError(
+                f"can't listen for peers on {host}:{port}: {reason}", _EXIT_PORT_UNUSABLE
+            ) from exc
         self._runner = runner
         return self._acceptor.port
 
     def _admit_connection(self, transport: asyncio.Transport) -> None:
+        """Track a new connection. At the limit, first prune closed connections, then evict the oldest."""
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
             self._unidentified = {
                 connection: None for connection in self._unidentified if not connection.is_closing()
@@ -176,7 +187,11 @@ class PeerHttpServer:
     def add_request_handler(
         self, path: str, handler: ArchiveRequestHandler, content_type: str = "application/msgpack"
     ) -> None:
-        """Serve POST requests to ``path`` with ``handler``, which maps a request body to a response body."""
+        """Serve POST requests to ``path`` with ``handler``, which maps a request body to a response body.
+
+        The handler returns None if the node isn't ready (503), and raises ``ValueError`` for an invalid
+        request (400). Despite the name of its type, it can serve any endpoint.
+        """
 
         async def respond(request: web.Request) -> web.Response:
             try:
@@ -216,7 +231,7 @@ async def send_archive_request(
     route: PeerRoute, request_body: bytes, certificates: CertificateReloader | None
 ) -> bytes:
     """Send a request to a member's archive, and return the response body. Raises ``OSError``."""
-    timeout = aiohttp.ClientTimeout(total=60, connect=2)
+    timeout = aiohttp.ClientTimeout(total=_ARCHIVE_REQUEST_TIMEOUT_S, connect=_ARCHIVE_CONNECT_TIMEOUT_S)
     try:
         async with (
             new_session() as session,

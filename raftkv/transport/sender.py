@@ -35,10 +35,14 @@ class FrameSender:
         socket = self._idle_socket
         if socket is not None:
             self._idle_socket = None
+            # This runs the coroutine right away, and returns a task only if the coroutine has to wait.
             self._send_task = start_eagerly(self._send_all(socket))
 
     async def send_until_failure(self, socket: aiohttp.ClientWebSocketResponse) -> str:
-        """Use ``socket`` until a send fails, and return the reason. Nothing is sent once this call exits."""
+        """Let ``flush`` use ``socket`` until a send fails with ``OSError``, and return a reason for the log.
+
+        Other send errors are raised. Nothing is sent once this call exits.
+        """
         self._errors = asyncio.Queue()
         self._idle_socket = socket
         try:

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 from raftkv.transport.tls.trust import NodeSslContext
 
+# The maximum plaintext size of a TLS record.
 _MAX_RECORD_BYTES = 16_384
 # Bytes to encrypt per event loop iteration. A batch takes a millisecond or two.
 _ENCRYPT_BATCH_BYTES = 1 << 20
@@ -86,7 +87,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._outgoing = ssl.MemoryBIO()
         # None once the connection is lost.
         self._tls: ssl.SSLObject | Any = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        # The remainder of large writes, to be encrypted in later event loop iterations.
+        # The remainder of large writes, to be encrypted in later event loop iterations. None if no large
+        # write is in progress.
         self._pending_plaintext: deque[memoryview] | None = None
         # The number of active reasons to pause the protocol's writes. The two possible reasons are a full
         # socket buffer, and data in ``_pending_plaintext``.
@@ -120,7 +122,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._reject_handshake(self._callbacks.on_plaintext_client(self))
             return
         self._incoming.write(data)
-        # Keep reading after the ClientHello, so that we notice if the client disconnects while it is queued,
+        # The connection now waits in a queue for ``continue_handshake``, which resumes reading. Don't pause
+        # after the first data (the ClientHello), so that we notice if the client disconnects while it waits,
         # and can skip its handshake.
         if not is_first_data:
             self._socket.pause_reading()
@@ -134,6 +137,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         try:
             self._tls.do_handshake()
             if isinstance(self._context, NodeSslContext):
+                # Track the connection, so that it is closed if its certificate stops being trusted.
                 self._context.connections.add(self, self._context.authorities)
         except ssl.SSLWantReadError:
             self.flush()
@@ -166,6 +170,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._has_received_eof or not self._is_open:
+            # Either the handshake is still in progress, or the connection is ending and the data is ignored.
             if self._protocol is None and not self._is_rejected:
                 self._receive_handshake(data)
             return
@@ -193,7 +198,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._deliver_eof()
 
     def _decrypt(self, data: bytes | memoryview) -> bytes:
-        """Decrypt ``data``, which should be small because an ``ssl.MemoryBIO`` never shrinks."""
+        """Return the plaintext of the records that ``data`` completes, and set ``_has_received_eof`` at EOF.
+
+        ``data`` should be small, because an ``ssl.MemoryBIO`` never shrinks.
+        """
         incoming = self._incoming
         plaintext = b""
         incoming.write(data)
@@ -205,6 +213,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
                     return plaintext
             self._has_received_eof = True
         except ssl.SSLWantReadError:
+            # The rest of the record hasn't arrived yet.
             pass
         except ssl.SSLZeroReturnError:
             # If we closed our direction first, ``ssl`` signals EOF with this error instead of an empty read.
@@ -212,6 +221,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return plaintext
 
     def eof_received(self) -> bool:
+        """Handle the socket's EOF, and return whether asyncio should leave the socket open for writing."""
         if self._protocol is None:
             return False
         if not self._has_received_eof:
@@ -242,7 +252,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         A closed connection is often part of a reference cycle, and a node rarely garbage-collects old
         objects.
         """
-        # Without a complete handshake, there is no certificate.
+        # Reading the certificate caches it. That fails if the handshake wasn't completed.
         with suppress(ValueError, ssl.SSLError):
             self.get_extra_info("peercert")
         self._certificate = self._certificate or {}
@@ -270,11 +280,13 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         chunks = list(list_of_data)
         if self._pending_plaintext is not None:
+            # A large write is in progress. Queue copies behind it, since the caller may reuse its buffers.
             self._pending_plaintext += [memoryview(bytes(chunk)) for chunk in chunks]
         elif sum(map(len, chunks)) <= _ENCRYPT_BATCH_BYTES:
             for chunk in chunks:
                 self._encrypt(chunk)
         elif self._is_open and not self._has_sent_eof:
+            # Start a large write, and pause the protocol's writes until it is encrypted.
             self._pending_plaintext = deque([memoryview(bytes(chunk)) for chunk in chunks])
             self.pause_writing()
             self._encrypt_next_batch()
@@ -306,7 +318,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             return
         view = memoryview(data)
         records = [self._outgoing.read()]
-        # Encrypt one record at a time, because an ``ssl.MemoryBIO`` never shrinks.
+        # OpenSSL accepted only part of the data. Drain ``_outgoing`` after each record, because an
+        # ``ssl.MemoryBIO`` never shrinks.
         while consumed < size:
             consumed += self._tls.write(view[consumed:])
             records.append(self._outgoing.read())
@@ -325,6 +338,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._socket.write_eof()
 
     def _send_close_notify(self) -> None:
+        """Encrypt all pending plaintext, then send close_notify, the TLS equivalent of EOF. Idempotent."""
         if self._is_open and not self._has_sent_eof:
             while self._pending_plaintext:
                 self._encrypt(self._pending_plaintext.popleft())

@@ -32,6 +32,8 @@ _MAX_SILENCE_S = 0.25
 _HANDSHAKE_BUDGET_S = 0.002
 # How long a shutdown waits for handshakes in progress.
 _DRAIN_TIMEOUT_S = 1.0
+_DRAIN_POLL_INTERVAL_S = 0.005
+# The body of the HTTP response to a client that connects without TLS.
 _PLAINTEXT_ERROR = {
     "type": "urn:raftkv:error:bad_request",
     "title": "Bad request",
@@ -86,18 +88,20 @@ class TlsListener:
         """Wait up to ``_DRAIN_TIMEOUT_S`` for the handshakes in progress."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + _DRAIN_TIMEOUT_S
-        while self._handshakes and loop.time() < deadline_s:  # noqa: ASYNC110 - nothing else waits for this
-            await asyncio.sleep(0.005)
+        while self._handshakes and loop.time() < deadline_s:  # noqa: ASYNC110 - only shutdown polls
+            await asyncio.sleep(_DRAIN_POLL_INTERVAL_S)
 
     # -- HandshakeCallbacks --------------------------------------------------------------------------------
 
     def on_handshake_data(self, connection: TlsConnection) -> None:
+        """Queue the handshake for its next step. The first one in the queue schedules the processing."""
         self._idle_since_s.pop(connection, None)
         if not self._ready:
             asyncio.get_running_loop().call_soon(self._run_ready_handshakes)
         self._ready[connection] = None
 
     def _run_ready_handshakes(self) -> None:
+        """Advance queued handshakes within the time budget, and defer the rest to the next iteration."""
         loop = asyncio.get_running_loop()
         deadline_s = perf_counter() + _HANDSHAKE_BUDGET_S
         while self._ready:
@@ -105,6 +109,7 @@ class TlsListener:
             del self._ready[connection]
             connection.continue_handshake()
             if connection in self._handshakes:
+                # The handshake is unfinished, and waits for its client again.
                 self._idle_since_s[connection] = loop.time()
             if perf_counter() >= deadline_s:
                 break
@@ -118,7 +123,7 @@ class TlsListener:
     def on_connection_lost(self, connection: TlsConnection, *, during_handshake: bool) -> None:
         self._untrack_handshake(connection)
         remote = _get_remote_ip(connection)
-        # This isn't a warning, because initial members abort handshakes, too.
+        # This isn't a warning, because nodes that are bootstrapping a cluster also abort handshakes.
         if during_handshake and self._log_throttle.should_log(remote, "aborted"):
             logger.info(
                 "A client aborted its TLS handshake: it was cancelled, or doesn't trust our CA", remote=remote
@@ -128,6 +133,7 @@ class TlsListener:
         self._log_rejection(connection, describe_tls_error(error))
 
     def on_plaintext_client(self, connection: TlsConnection) -> bytes:
+        """Return an HTTP error response that tells the client to use TLS."""
         self._log_rejection(connection, "it doesn't use TLS")
         body = json.dumps(_PLAINTEXT_ERROR).encode() + b"\n"
         head = "HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n"
@@ -135,7 +141,8 @@ class TlsListener:
 
     def _log_rejection(self, connection: TlsConnection, reason: str) -> None:
         remote = _get_remote_ip(connection)
-        port = (connection.get_extra_info("sockname") or ("", 0))[1]
+        local_address = connection.get_extra_info("sockname")
+        port = local_address[1] if local_address else 0
         if self._log_throttle.should_log(remote, reason):
             logger.warning("Rejected a connection: TLS failed", remote=remote, port=port, reason=reason)
 
@@ -151,4 +158,6 @@ class TlsListener:
 
 
 def _get_remote_ip(connection: TlsConnection) -> str:
-    return str((connection.get_extra_info("peername") or ("",))[0])
+    """Return the client's IP address, or "" if it is unknown."""
+    remote_address = connection.get_extra_info("peername")
+    return str(remote_address[0]) if remote_address else ""

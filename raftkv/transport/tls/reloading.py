@@ -27,10 +27,14 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
     """Holds the node's current ``TlsContexts``, reloads them, and warns about expiring certificates."""
 
     def __init__(self, files: TlsFiles, host: str = "") -> None:
-        """Load the files, or raise ``CertificateError``. For ``host``, see ``load_tls_contexts``."""
+        """Load the files, or raise ``CertificateError``.
+
+        ``host`` is the name or address at which other nodes reach this node, or "" if it isn't known.
+        """
         self._files = files
         self._host = host
         self._connections = ConnectionTrustTracker()
+        # The Unix time of the last expiry warning about the current certificates, or -inf if there was none.
         self._warned_at_s = float("-inf")
         super().__init__("certificates", (files.certificate, files.key, files.ca))
 
@@ -48,6 +52,7 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
         self._connections.set_trusted_cas(loaded.peers.authorities)
 
     async def reload_if_changed(self) -> None:
+        """Warn about expiry, close connections with expired certificates, and reload changed files."""
         now_s = time.time()
         self._warn_if_expiring(now_s)
         self._connections.close_expired(now_s)
@@ -55,23 +60,24 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
 
     def _warn_if_expiring(self, now_s: float) -> None:
         """Log that the certificate, or a CA that it depends on, expires soon or has expired."""
-        name, valid_from_s, expires_s = self.current.first_to_expire
-        expires_soon = expires_s - now_s < min(_EXPIRY_WARNING_S, (expires_s - valid_from_s) / 5)
-        has_just_expired = self._warned_at_s < expires_s <= now_s
+        name, valid_from_s, expires_at_s = self.current.first_to_expire
+        lifetime_s = expires_at_s - valid_from_s
+        expires_soon = expires_at_s - now_s < min(_EXPIRY_WARNING_S, lifetime_s / 5)
+        expired_since_warning = self._warned_at_s < expires_at_s <= now_s
         warned_recently = now_s - self._warned_at_s < _WARNING_INTERVAL_S
-        if not expires_soon or (warned_recently and not has_just_expired):
+        if not expires_soon or (warned_recently and not expired_since_warning):
             return
         self._warned_at_s = now_s
-        if expires_s > now_s:
+        if expires_at_s > now_s:
             logger.warning(
                 "The TLS certificate expires soon: replace its files",
-                expires=_format_timestamp(expires_s),
+                expires=_format_timestamp(expires_at_s),
                 certificate=name,
             )
         else:
             logger.error(
                 "The TLS certificate has expired, so clients and nodes can't connect: replace its files",
-                expired=_format_timestamp(expires_s),
+                expired=_format_timestamp(expires_at_s),
                 certificate=name,
             )
 

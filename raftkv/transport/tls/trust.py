@@ -22,12 +22,15 @@ from raftkv.base.logs import get_logger
 
 logger = get_logger(__name__)
 
+# The errno that the ``ssl`` module reports for a failed verification (``SSL_ERROR_SSL``).
+_SSL_ERRNO = 1
+
 
 class CaBundle(NamedTuple):
     """The CAs that a context trusts."""
 
     certificates: frozenset[bytes]
-    expiries_s: tuple[float, ...]  # in Unix time
+    expiries_s: tuple[float, ...]  # the Unix time at which each CA expires
 
 
 class NodeSslContext(ssl.SSLContext):
@@ -41,6 +44,7 @@ class _VerificationResult(NamedTuple):
     """The CAs that may have verified a connection, and when its certificate or any of them next expires."""
 
     authorities: CaBundle
+    # in Unix time
     expires_s: float
 
 
@@ -51,9 +55,10 @@ class ConnectionTrustTracker:
         self._connections: dict[asyncio.BaseTransport, _VerificationResult] = {}
         # No open connection expires before this time.
         self._next_expiry_s = inf
-        # The Unix time of the last call to ``close_expired``.
+        # The Unix time of the last call to ``close_expired``. ``check_still_trusted`` runs on every read and
+        # write, and uses this instead of the clock.
         self._now_s = -inf
-        # None until the first certificate reload.
+        # None until the first certificate reload, before which no CA can have been removed.
         self._trusted_cas: CaBundle | None = None
 
     def add(self, connection: asyncio.BaseTransport, authorities: CaBundle) -> None:
@@ -72,18 +77,18 @@ class ConnectionTrustTracker:
         expires_s = ssl.cert_time_to_seconds(certificate["notAfter"])
         # An expired certificate can pass the handshake through TLS 1.2 session resumption.
         if expires_s <= now_s:
-            raise ssl.SSLCertVerificationError(1, "certificate has expired")
+            raise ssl.SSLCertVerificationError(_SSL_ERRNO, "certificate has expired")
         if not self._is_trusted(authorities):
-            raise ssl.SSLCertVerificationError(1, "a CA was removed during the handshake")
+            raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed during the handshake")
         ca_expiries_s = (expiry_s for expiry_s in authorities.expiries_s if expiry_s > now_s)
         return _VerificationResult(authorities, min([expires_s, *ca_expiries_s]))
 
     def check_still_trusted(self, verification: _VerificationResult) -> None:
         """Raise ``ssl.SSLError`` if the connection with this ``verification`` must be verified again."""
         if not self._is_trusted(verification.authorities):
-            raise ssl.SSLCertVerificationError(1, "a CA was removed")
+            raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed")
         if verification.expires_s <= self._now_s:
-            raise ssl.SSLCertVerificationError(1, "its certificate or a CA has expired")
+            raise ssl.SSLCertVerificationError(_SSL_ERRNO, "its certificate or a CA has expired")
 
     def discard(self, connection: asyncio.BaseTransport) -> None:
         self._connections.pop(connection, None)
@@ -99,6 +104,7 @@ class ConnectionTrustTracker:
         self._close_connections(untrusted, "a CA was removed")
 
     def close_expired(self, now_s: float) -> None:
+        """Close the connections whose certificate or CA has expired by ``now_s``. Call this periodically."""
         self._now_s = now_s
         if now_s < self._next_expiry_s:
             return
@@ -113,6 +119,7 @@ class ConnectionTrustTracker:
         )
 
     def _is_trusted(self, authorities: CaBundle) -> bool:
+        """Return whether every CA in ``authorities`` is still trusted."""
         return self._trusted_cas is None or authorities.certificates <= self._trusted_cas.certificates
 
     def _close_connections(self, connections: list[asyncio.BaseTransport], reason: str) -> None:
@@ -138,7 +145,7 @@ class OutgoingSslObject(ssl.SSLObject):
         if not is_node_certificate(certificate):
             name = get_common_name(certificate)
             raise ssl.SSLCertVerificationError(
-                1, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
+                _SSL_ERRNO, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
             )
         context = cast(NodeSslContext, self.context)
         self._verification = context.connections.verify_certificate(certificate, context.authorities)

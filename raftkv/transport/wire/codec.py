@@ -1,4 +1,6 @@
-"""Encoding of envelopes into frames, and decoding of the frames that arrive on a peer link.
+"""Encoding of envelopes into frames, and decoding of the frames that arrive on a link (a peer connection).
+
+An *envelope* is a consensus message with its sender, receiver and term. A *frame* is one WebSocket message.
 
 The structs in ``consensus/messages.py`` define the format, and msgspec checks each field against its type.
 This module adds the checks that types can't express, mainly the ordering of log entries. The payloads of
@@ -51,6 +53,7 @@ class _RawEnvelopeFrame(WireStruct, frozen=True, tag=1):
     envelopes: list[Raw]
 
 
+# A ``Promise`` is a vote in a Paxos election, which may carry the voter's log entries.
 _MESSAGES_WITH_ENTRIES = (AppendEntries, Promise)
 _LINK_FRAME_DECODER: Decoder[_EnvelopeFrame | StatusFrame] = Decoder(_EnvelopeFrame | StatusFrame)
 _ENVELOPE_FRAME_DECODER = Decoder(_EnvelopeFrame)
@@ -60,6 +63,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
     """Encode one envelope for ``join_envelopes``. Raises ``WireError`` if it exceeds a limit."""
     message = envelope.message
     if isinstance(message, InstallSnapshot):
+        # Snapshots are streamed in separate HTTP requests (``snapshot_stream.py``).
         raise WireError("a snapshot can't be sent over a link")
     if isinstance(message, _MESSAGES_WITH_ENTRIES):
         _check_count(len(message.entries), "entries")
@@ -82,7 +86,10 @@ def encode_envelopes(envelopes: Iterable[Envelope]) -> bytes:
 
 
 def decode_frame(data: bytes) -> list[Envelope] | dict[str, Any]:
-    """Decode a frame that follows the hello: envelopes, or a status report. Raises ``WireError``."""
+    """Decode a frame, and return its list of envelopes or its status report. Raises ``WireError``.
+
+    This handles every frame of a link except the first, the hello (see ``control_frames.py``).
+    """
     frame = decode(_LINK_FRAME_DECODER, data, "frame", MAX_FRAME_BYTES)
     return frame.decode_status() if isinstance(frame, StatusFrame) else _validate_envelopes(frame)
 
@@ -98,6 +105,7 @@ def _check_count(count: int, label: str, limit: int = MAX_ARRAY_ITEMS) -> None:
 
 
 def _validate_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
+    """Validate the frame's contents, and convert them to ``Envelope`` objects. Raises ``WireError``."""
     envelopes = []
     entry_count = 0
     try:
@@ -108,6 +116,7 @@ def _validate_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
                 _check_count(entry_count, "entries in a frame", MAX_FRAME_ENTRIES)
                 _check_entries(message, envelope.term)
             elif isinstance(message, ChangeMembers) and isinstance(message.change, RegisterIncarnation):
+                # This change records a node's startup. Check the format of the two random ids in it.
                 check_name(message.change.incarnation.directory)
                 check_name(message.change.incarnation.id)
             envelopes.append(Envelope(envelope.sender, envelope.receiver, envelope.term, message))
@@ -131,4 +140,5 @@ def _check_entries(message: AppendEntries | Promise, sender_term: Term) -> None:
         if term > sender_term:
             raise ValueError(f"an entry of term {term} in a message of term {sender_term}")
         if entry.kind is EntryKind.CONFIG:
+            # Decode only to validate.
             decode_membership(entry.data)

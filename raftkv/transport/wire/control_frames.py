@@ -22,6 +22,7 @@ MAX_HELLO_BYTES = 64 << 10
 MAX_STATUS_BYTES = 64 << 10
 MAX_STATUS_DEPTH = 8
 
+# Matches ``host:port`` and ``[IPv6 address]:port``.
 _is_address = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]@?#]+):[0-9]{1,5}").fullmatch
 
 
@@ -32,10 +33,11 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
     - ``incarnation``: a counter that increases each time the sender starts.
     - ``client_url``: the URL that the sender advertises to clients.
     - ``peer_address``: the address at which the sender listens for peers, or "".
-    - ``moved``: whether the sender's membership lists a different address for it.
+    - ``moved``: whether the sender's address differs from the one in its list of members.
     - ``directory``: the id of the sender's data directory, or "".
-    - ``runs``: the sender's recent incarnations in that directory, as (number, random id) pairs.
-    - ``last_index``: the last index of the sender's log, or of its lost log during a repair.
+    - ``runs``: the sender's recent startups from that directory, as (incarnation number, random id) pairs.
+    - ``last_index``: the last index of the sender's log. While the sender is being repaired after losing its
+      log, this is the last index of the lost log.
     """
 
     version: NonNegativeInt
@@ -55,7 +57,9 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
 
     @property
     def current_incarnation(self) -> Incarnation:
-        return Incarnation(self.directory, self.incarnation, dict(self.runs).get(self.incarnation, ""))
+        """The identity of the sender's current startup. Its id is "" if ``runs`` doesn't list it."""
+        ids_by_number = dict(self.runs)
+        return Incarnation(self.directory, self.incarnation, ids_by_number.get(self.incarnation, ""))
 
     @property
     def version_range(self) -> tuple[int, int]:
@@ -117,7 +121,8 @@ def _check_json(value: Any, max_depth: int) -> None:
         for key, child in value.items():
             if type(key) is not str:
                 raise WireError(f"a status has a key of type {type(key).__name__}, which is not text")
-            if not max_depth or type(child) not in _SCALARS:
+            # As an optimization, skip the call for a scalar, unless it exceeds the depth limit.
+            if max_depth == 0 or type(child) not in _SCALARS:
                 _check_json(child, max_depth - 1)
     elif isinstance(value, list | tuple):
         for child in value:

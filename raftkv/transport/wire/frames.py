@@ -22,6 +22,8 @@ PROTOCOL_VERSION = 7
 OLDEST_VERSION = 7
 
 MAX_FRAME_BYTES = 64 << 20
+# A ``WireError`` quotes at most this much of the underlying error.
+_MAX_CAUSE_CHARS = 200
 
 T = TypeVar("T")
 
@@ -40,7 +42,7 @@ def encode(value: object, label: str, max_bytes: int) -> bytes:
     try:
         data = _ENCODER.encode(value)
     except (EncodeError, TypeError, ValueError, OverflowError) as error:
-        raise WireError(f"can't encode the {label}: {format_one_line(error, 200)}") from error
+        raise WireError(f"can't encode the {label}: {format_one_line(error, _MAX_CAUSE_CHARS)}") from error
     if len(data) > max_bytes:
         raise _make_size_limit_error(data, label, max_bytes)
     return data
@@ -54,7 +56,7 @@ def decode(decoder: Decoder[T], data: bytes, label: str, max_bytes: int) -> T:
         return decoder.decode(data)
     except Exception as error:
         # Invalid UTF-8, deep nesting and unhashable keys raise exceptions other than msgspec's own.
-        raise WireError(f"invalid {label}: {format_one_line(error, 200)}") from error
+        raise WireError(f"invalid {label}: {format_one_line(error, _MAX_CAUSE_CHARS)}") from error
 
 
 def _make_size_limit_error(data: bytes, label: str, max_bytes: int) -> WireError:

@@ -53,10 +53,12 @@ _MAX_BYTES = {
 
 
 class SnapshotOffer(WireStruct, frozen=True):
-    """An offer, from the leader of ``term``, of the snapshot whose last entry is ``meta``."""
+    """A description of the snapshot that follows, sent by the leader of ``term``."""
 
     term: Term
+    # Identifies the last log entry that the snapshot includes.
     meta: SnapshotMeta
+    # The snapshot's encoded cluster membership.
     extra: bytes
 
 
@@ -85,10 +87,12 @@ class SnapshotStreamEncoder:
     def encode_end(self) -> bytes:
         return self._encode_record(_RecordType.END, _END_PAYLOAD.pack(self._chunk_count))
 
-    def _encode_record(self, kind: _RecordType, payload: bytes) -> bytes:
-        if len(payload) > _MAX_BYTES[kind]:
-            raise WireError(f"a record of {len(payload)} bytes exceeds the limit of {_MAX_BYTES[kind]}")
-        header = _HEADER.pack(len(payload), kind)
+    def _encode_record(self, record_type: _RecordType, payload: bytes) -> bytes:
+        if len(payload) > _MAX_BYTES[record_type]:
+            raise WireError(
+                f"a record of {len(payload)} bytes exceeds the limit of {_MAX_BYTES[record_type]}"
+            )
+        header = _HEADER.pack(len(payload), record_type)
         self._crc = _extend_crc(_extend_crc(self._crc, header), payload)
         return b"".join((header, _U32.pack(self._crc), payload))
 
@@ -112,17 +116,17 @@ class SnapshotStreamDecoder:
         self._buffer += data
         items: list[Hello | SnapshotOffer | bytes] = []
         while (record := self._read_record()) is not None:
-            kind, payload = record
-            if kind is _RecordType.HELLO:
+            record_type, payload = record
+            if record_type is _RecordType.HELLO:
                 items.append(decode_hello(payload))
-            elif kind is _RecordType.OFFER:
+            elif record_type is _RecordType.OFFER:
                 items.append(_decode_offer(payload))
-            elif kind is _RecordType.CHUNK:
+            elif record_type is _RecordType.CHUNK:
                 self._chunk_count += 1
                 items.append(payload)
-            elif payload != _END_PAYLOAD.pack(self._chunk_count):
-                raise WireError(f"{self._chunk_count} chunks arrived, which contradicts the end record")
-            else:
+            else:  # the END record
+                if payload != _END_PAYLOAD.pack(self._chunk_count):
+                    raise WireError(f"{self._chunk_count} chunks arrived, which contradicts the end record")
                 self.is_done = True
         if self.is_done and self._buffer:
             raise WireError("the stream continues after its end")
@@ -137,8 +141,8 @@ class SnapshotStreamDecoder:
         if len(buffer) < _HEADER_WITH_CRC.size or self.is_done:
             return None
         length, type_code, reserved, checksum = _HEADER_WITH_CRC.unpack_from(buffer)
-        kind = self._parse_record_type(type_code)
-        if any(reserved) or length > _MAX_BYTES[kind]:
+        record_type = self._parse_record_type(type_code)
+        if any(reserved) or length > _MAX_BYTES[record_type]:
             raise WireError(f"a record of {length} bytes is too large, or has a nonzero reserved byte")
         end = _HEADER_WITH_CRC.size + length
         if len(buffer) < end:
@@ -149,7 +153,7 @@ class SnapshotStreamDecoder:
             raise WireError("a record doesn't match its checksum")
         del buffer[:end]
         self._record_count += 1
-        return kind, payload
+        return record_type, payload
 
     def _parse_record_type(self, type_code: int) -> _RecordType:
         """Return the record type, or raise ``WireError`` if it isn't allowed at this point in the stream."""
@@ -160,9 +164,9 @@ class SnapshotStreamDecoder:
             allowed = (_RecordType.OFFER,)
         else:
             allowed = (_RecordType.CHUNK, _RecordType.END)
-        for kind in allowed:
-            if type_code == kind:
-                return kind
+        for record_type in allowed:
+            if type_code == record_type:
+                return record_type
         raise WireError(f"unexpected record of type {type_code} instead of {int(allowed[0])}")
 
 
