@@ -1,9 +1,13 @@
-"""Error handling and recovery for the archive file. This code runs in the archive thread.
+"""Error handling for the archive file, a node's on-disk history. This code runs in the archive thread.
 
 - Proven corruption erases the file. The backfill then fetches the history from the other members.
 - Any other error may be transient, so it erases nothing, and *blocks* the archive instead. Unwritten events
-  are buffered in order. Reads fail until all of them are written, because they may include a purge.
+  are buffered in order. Reads fail until all of them are written, because they may include a purge (a request
+  to erase a key's old versions), and reads must not return purged values.
 - An unknown error may be a symptom of corruption, so it also triggers a scrub (a check of the whole file).
+
+Errors are translated for clients: ``RevisionCompacted`` means that the history is gone, and ``TimedOut`` that
+a retry may succeed.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ class ArchiveErrorGuard:
         """Create the guard. Buffered changes are dropped if they add over ``max_pending_bytes`` of memory."""
         self._file = file
         self._max_pending_bytes = max_pending_bytes
+        # The events that couldn't be written yet, if any.
         self._pending_batch: FlushBatch | None = None
         # Why the archive is blocked, or None. Only a successful write clears it.
         self.blocked_reason: str | None = None
@@ -81,9 +86,9 @@ class ArchiveErrorGuard:
     def write(self, batch: FlushBatch, available_bytes: float, skip_event: RevisionSkipEvent) -> None:
         """Write any buffered events, followed by ``batch``. File errors aren't raised.
 
-        If the write fails or needs more than ``available_bytes``, the events stay buffered for the next call.
-        Changes that use too much memory, or wait too long for space, are replaced with ``skip_event``. See
-        also ``run_guarded``.
+        If the write fails or needs more than ``available_bytes`` of disk space, the events stay buffered for
+        the next call. Changes that use too much memory, or wait too long for space, are replaced with
+        ``skip_event``, which records in the file that the changes up to its revision are missing.
         """
         merged = batch if self._pending_batch is None else self._pending_batch.merge(batch)
         self._pending_batch = merged
@@ -95,11 +100,14 @@ class ArchiveErrorGuard:
                 self._pending_batch = None
                 self.blocked_reason = None
                 return
+
+        # The events weren't written. Decide whether to keep buffering the changes among them.
         lacks_space = self.blocked_reason == sqlite.NO_SPACE
-        is_overdue = lacks_space and batch.started_s - merged.started_s > _MAX_WAIT_FOR_SPACE_S
-        if merged.added_bytes > self._max_pending_bytes or (
-            is_overdue and merged.size_bytes > available_bytes
-        ):
+        waited_s = batch.started_s - merged.started_s
+        waited_too_long_for_space = (
+            lacks_space and waited_s > _MAX_WAIT_FOR_SPACE_S and merged.size_bytes > available_bytes
+        )
+        if merged.added_bytes > self._max_pending_bytes or waited_too_long_for_space:
             logger.warning(
                 "The archive was blocked for too long: dropping its pending changes",
                 reason=self.blocked_reason,
@@ -127,6 +135,7 @@ class ArchiveErrorGuard:
         """
         try:
             if self._erase_cause is not None:
+                # Erase again, in case ``_erase_file`` failed to delete the file.
                 self._file.erase()
                 self._file.write([skip_event._replace(cause=self._erase_cause)], skip_event.revision)
                 self._erase_cause = None
@@ -162,7 +171,7 @@ class ArchiveErrorGuard:
         return reason
 
     def erase_to_free_space(self) -> None:
-        """Erase the file to free disk space for the log. The backfill restores it when space allows."""
+        """Erase the file to free disk space for the Raft log. The backfill restores it when space allows."""
         logger.warning("The log needs the space of the archive: erasing it", file=str(self._file.path))
         self._erase_file(LossCause.SPACE)
 
@@ -178,7 +187,7 @@ class ArchiveErrorGuard:
         self._unblocked_since_s = None
 
     def log_recovery(self, now_s: float) -> None:
-        """Log the recovery once the archive has stayed unblocked for ``_RECOVERED_AFTER_S``.
+        """Once unblocked for ``_RECOVERED_AFTER_S``, log the recovery and clear ``unknown_error_reason``.
 
         Call this periodically with the event loop's time.
         """

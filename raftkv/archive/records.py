@@ -1,12 +1,14 @@
-"""The archive's data types: stored records, query results, and the events that the node reports.
+"""The data types of the archive, a node's on-disk history: stored records, query results, and input events.
 
+- A *row* is a key's encoded value and metadata.
 - A *span* is a contiguous range of revisions whose changes the archive contains. Skipping revisions, for
   example by installing a snapshot, starts a new span. "The span" is the newest one, which serves reads.
 - A *gap* marks a key or key range whose changes up to some revision were removed, either by eviction (to free
   space) or by a purge (a request to erase a key's old versions).
+- The *backfill* fetches missing changes from other members, newest first.
 - *History time* is wall-clock time, adjusted so that it never decreases
   (``state_machine/engine/timeline.py``). All times here are history times, including ``wall_ms``. The only
-  exception is ``cluster_ms``.
+  exception is ``cluster_ms``, by which changes expire: it advances only while the cluster has a leader.
 """
 
 from __future__ import annotations
@@ -54,9 +56,9 @@ class KeyGap(NamedTuple):
 class RangeGap(NamedTuple):
     """A marker that changes of keys in [``start``, ``end``) were evicted, up to ``revision`` at ``wall_ms``.
 
-    If ``is_leased`` is true, only changes with ``ChangeRecord.is_leased`` were evicted. The remaining changes
-    then still show whether a key had an unleased row, and its contents. For any other key, they don't show
-    whether it existed.
+    If ``is_leased`` is true, only changes with ``ChangeRecord.is_leased`` were evicted. A key's past state is
+    then still known for the times when it existed without a lease. At other times, it may have been either
+    leased or absent.
     """
 
     start: bytes
@@ -78,7 +80,8 @@ class RevisionSpan(NamedTuple):
     until: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_final: bool
-    # If revision ``after`` was partially fetched, the position below which its changes are still missing.
+    # If revision ``after`` was partially fetched, the ``ChangeRecord.position`` below which its changes are
+    # still missing. Otherwise 0.
     missing: int = 0
 
 
@@ -89,7 +92,8 @@ class HistoricalRange(NamedTuple):
         records: The first later change of each key that has changed since, in the requested order. The
             change's ``old`` row is the key's state at the revision.
         unknown_keys: The keys whose first later change is unknown. They have no record.
-        next_key: The bound of the next page, like ``ListingPage.next_bound``, or None on the last page.
+        next_key: The inclusive start of the next page (in reverse order, its exclusive end), or None on the
+            last page.
         range_gaps: The later gaps that overlap the range. For a key within such a gap, the record may not be
             its first later change.
     """
@@ -175,7 +179,7 @@ class RevisionSkipEvent(NamedTuple):
 
 
 class HistoryStartEvent(NamedTuple):
-    """The history starts at ``revision``, and changes up to it are deleted. See ``Timeline.begins_after``."""
+    """The history now starts after ``revision``, as after a restore. Changes up to it are deleted."""
 
     revision: int
 
@@ -186,7 +190,7 @@ class PurgeEvent(NamedTuple):
     key: bytes
     # The revision of the purge itself.
     revision: int
-    # See ``Purge``.
+    # If not empty, all keys with this prefix are purged too. Only releases up to 0.2.0 wrote such purges.
     prefix: bytes = b""
 
 

@@ -1,6 +1,7 @@
-"""A watchdog that detects whether the archive thread is hung or just busy (decision 67).
+"""A watchdog that detects whether the archive thread, which writes the history file, is hung or just busy.
 
-The thread is *stalled* while it has work but makes no progress.
+The thread is *stalled* while it has work but makes no progress, and *hung* once that has lasted for
+``HANG_TIMEOUT_S``. See docs/decisions/67-the-archive.md.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ T = TypeVar("T")
 # Stall time is measured by counting checks rather than by the clock, so that a pause of the whole process
 # isn't mistaken for a stalled thread.
 _CHECK_INTERVAL_S = 0.25
-# After a stall of this length, the archive counts as blocked until the thread makes progress.
+# After a stall of this length, the archive is blocked (its reads fail) until the thread makes progress.
 HANG_TIMEOUT_S = 30.0
+# Completes the sentence "this node can't use its archive, because".
 HUNG_REASON = "its disk doesn't respond"
 
 
 class ThreadExecutor(Protocol):
+    """Runs calls in the archive thread. ``run`` awaits the result, and ``submit`` doesn't."""
+
     async def run(self, call: Callable[[], T]) -> T: ...
 
     def submit(self, call: Callable[[], object]) -> None: ...
@@ -76,6 +80,7 @@ class ThreadWatchdog:
         """
         if self.is_stalled_for(duration_s):
             raise TimeoutError
+        # The timeout has no deadline of its own: ``_check_progress`` triggers it.
         async with asyncio.timeout(None) as timeout:
             self._timeouts[timeout] = duration_s
             try:
@@ -90,15 +95,18 @@ class ThreadWatchdog:
 
     @property
     def _progress_count(self) -> int:
+        """A counter that increases whenever a call finishes or SQLite reports progress."""
         return self._finished_calls + self._file.progress_count
 
     def _schedule_check(self) -> None:
+        """Reset the stall time if the thread has made progress, and schedule the next check."""
         if (progress := self._progress_count) != self._last_progress:
             self._last_progress = progress
             self._stalled_s = 0.0
         self._timer = asyncio.get_running_loop().call_later(_CHECK_INTERVAL_S, self._check_progress)
 
     def _check_progress(self) -> None:
+        """Add to the stall time, and trigger the timeouts that it reaches. Stop checking once idle."""
         self._timer = None
         if self._finished_calls == self._submitted_calls:
             return
