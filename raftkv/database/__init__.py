@@ -1,4 +1,4 @@
-"""The typed database API that sits between the front ends and a node.
+"""The typed database API that sits between the front ends (the REST and etcd APIs) and a node.
 
 ``Database`` encodes commands, enforces idempotency keys, consistency levels and quotas, and converts the
 state machine's rejections into typed errors. The REST API, embedded nodes, locks and elections use this

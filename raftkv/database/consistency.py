@@ -1,4 +1,8 @@
-"""Read consistency levels, and the waits that enforce them. See docs/guide/consistency.md."""
+"""Read consistency levels, and the waits that enforce them. See docs/guide/consistency.md.
+
+A *read barrier* waits until this node has applied every write that was committed before the call. It thereby
+*confirms* that the node's state was current at that time.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class Consistency(NamedTuple):
     level: ConsistencyLevel = "linearizable"
     # The read waits until this node has applied this revision.
     min_revision: int = 0
-    # Applies only to the ``stale`` level.
+    # The maximum age of the state, or None for no limit. Applies only to the ``stale`` level.
     max_staleness_ms: float | None = None
 
 
@@ -57,6 +61,7 @@ async def wait_until_fresh(
     if level != "stale":
         await service.read_barrier(deadline, by_lease=level == "lease")
     else:
+        # The leader may defer sending entries to an idle node, so ask it to keep this node up to date.
         await service.prepare_stale_read(deadline)
     if min_revision:
         await service.wait_for_revision(min_revision, deadline)
@@ -64,6 +69,7 @@ async def wait_until_fresh(
     if level != "stale":
         return ReadFreshness(level, None)
     if max_staleness_ms is None:
+        # With no limit to enforce, an estimate of the age is enough.
         staleness_ms = service.staleness_ms()
         if staleness_ms is None:
             raise NoQuorum(
@@ -78,7 +84,10 @@ async def wait_until_fresh(
 async def _enforce_max_staleness(
     service: UnprivilegedNode, max_staleness_ms: float, deadline: float
 ) -> float:
-    """Return an upper bound on the age of the local state in ms, catching up first if it is too old."""
+    """Return an upper bound on the age of the local state in ms, catching up first if it is too old.
+
+    Raises ``TooStale`` if the node can't catch up.
+    """
     age_ms = service.confirmed_age_ms()
     if age_ms is None or age_ms > max_staleness_ms:
         # One read barrier per ``max_staleness_ms`` is enough, because it covers all reads in that period.

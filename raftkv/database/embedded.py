@@ -1,7 +1,7 @@
 """``node.database``: the in-process API for a program that embeds a node.
 
-Like the other front ends, it converts client keys to stored keys, so that callers can't access reserved rows
-(decision 10).
+Like the REST API, it converts the caller's keys to their stored form (``to_stored_key``), so that callers
+can't access the keys that are reserved for locks and accounts. See decision 10 in docs/decisions.
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ from raftkv.state_machine.store.row import Item, to_stored_key
 class WriteOptions(TypedDict, total=False):
     """The keyword arguments common to writes. See the module docstring of ``database.py``."""
 
+    # An absolute event loop time in seconds, such as ``loop.time() + 5``.
     deadline: Required[float]
+    # Makes retries safe: writes with the same key are applied only once.
     idempotency_key: str | None
+    # The user who owns the write's idempotency key and leases.
     user: str
 
 
@@ -44,7 +47,7 @@ class EmbeddedDatabase:
     async def get(
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
     ) -> Item | None:
-        """Return the key's value and revisions, or None if it doesn't exist."""
+        """Return the key's value and revisions as of ``revision`` (0: now), or None if it doesn't exist."""
         return await self._database.get(
             _to_stored_key(key), deadline=deadline, consistency=consistency, revision=revision
         )

@@ -20,15 +20,18 @@ from raftkv.state_machine.commands.results import (
     count_read_bytes,
 )
 
+# Requests and responses above this size count as large.
 LARGE_BYTES = 256 << 10
 
-# The approximate maximum size of one archive read.
+# The approximate maximum size of one read from the archive (the history on disk).
 ARCHIVE_READ_BYTES = 2 << 20
 
 # The approximate duration per byte of one step of a large request, on the leader and then on the followers.
 _S_PER_BYTE = 0.004 / (1 << 20)
+# How long a computation may run before it yields to other tasks.
 _SLICE_S = 0.001
 _CALLBACK_BATCH_SIZE = 32
+# The maximum number of event loop iterations that ``yield_to_event_loop`` waits for.
 _LOOP_PASSES = 6
 
 T = TypeVar("T")
@@ -40,15 +43,16 @@ _slice_waiters: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {
 async def yield_to_event_loop() -> None:
     """Yield for several event loop iterations between two steps of a long computation.
 
-    A request needs about fifteen iterations. With a single ``sleep(0)``, it would be delayed by one step of
-    the computation in each of them. Idle iterations take only microseconds.
+    An ordinary request takes about fifteen iterations. If the computation yielded with a single ``sleep(0)``,
+    it would run a step in each of them, and delay the request fifteen times. Idle iterations take only
+    microseconds.
     """
     now = asyncio.get_running_loop().time
-    until_s = now() + 2 * _SLICE_S
+    deadline = now() + 2 * _SLICE_S
     for _ in range(_LOOP_PASSES):
         await asyncio.sleep(0)
         # Return early on a busy node, so that the computation isn't starved.
-        if now() > until_s:
+        if now() > deadline:
             return
 
 
@@ -134,8 +138,8 @@ def apply_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list
     ``read_before`` is the number of bytes that other parts of the request have already read.
 
     Returns the results, in which reads beyond the limit are replaced by errors, and the total size of the
-    remaining reads. Returns ``(None, 0)`` if a transaction or claim exceeds the limit, because an error would
-    wrongly imply that its writes weren't applied.
+    reads that were kept. Returns ``(None, 0)`` if a transaction or a ``Claim`` exceeds the limit. Both may
+    also write, and an error would wrongly imply that the writes weren't applied.
     """
     limited_results = list(results)
     total_bytes = 0

@@ -1,9 +1,9 @@
-"""A reserve of leases for locks, services and workers.
+"""A reserve of leases for locks, services and workers, which keys with a TTL may not use.
 
 Each key with a TTL has an implicit lease, so such keys could otherwise exhaust the lease table.
 
-The reserve is checked before a command is proposed, which keeps the state machine's results the same as in
-0.1.0. As a consequence, in-flight writes on other nodes may use part of the reserve.
+The reserve is checked before a command is proposed, because the state machine's results must stay the same as
+in raftkv 0.1.0. As a consequence, in-flight writes on other nodes may use part of the reserve.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class LeaseReserve:
         """Return the maximum number of client keys that gain a TTL, and thus a lease, from ``command``."""
         match command:
             case Put():
+                # Keys below ``FIRST_KEY`` are internal, such as lock entries, and may use the reserve.
                 if command.ttl_ms and command.key >= FIRST_KEY and not self._has_ttl(command.key):
                     return 1
                 return 0
@@ -54,12 +55,13 @@ class LeaseReserve:
         return lease is not None and lease.is_implicit
 
     def can_admit(self, new_leases: int, user: str) -> bool:
-        """Return whether ``new_leases`` would leave the reserve, and part of the user's fair share, free."""
+        """Return whether ``new_leases`` fit outside the reserve, and within the user's fair share."""
         shares = self._machine.leases.shares
         # ``has_capacity`` checks for one more lease, so deduct all the others from the capacity.
         other_leases = self._pending_leases + new_leases - 1
 
-        # A fair share compares a user's usage with the free capacity. A lease changes both, so counts twice.
+        # The fair-share rule admits a lease while the user holds fewer leases than are free. Each other lease
+        # raises the first number and lowers the second, so it counts twice. ``NO_USER`` has no share.
         weight = 1 if user == NO_USER else 2
         return shares.has_capacity(user, MAX_LEASES - RESERVED_LEASES - other_leases * weight)
 

@@ -1,10 +1,12 @@
 """Listing and counting of key ranges at a fixed revision.
 
 Large ranges are read in small steps, so that other requests are served in between. Revisions that are no
-longer in memory are read with the help of the on-disk archive.
+longer in memory are read with the help of the *archive*, the history on disk.
 
-A *folder* is a key prefix that ends with the listing's delimiter, like a common prefix in S3. A *bound* is a
-pagination cursor: the start of the next page, or its end when listing in reverse.
+- A *row* is a key's encoded value and metadata, and an ``Item`` is a decoded row.
+- A *folder* is a key prefix that ends with the listing's delimiter, like a common prefix in S3.
+- A *bound* is a pagination cursor: the start of the next page, or its exclusive end when listing in reverse.
+  A ``bound`` of None requests the first page, and a ``next_bound`` of None marks the last page.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ __all__ = [
     "oldest_readable_revision",
 ]
 
-# Kept low because each folder may be in a bucket of the store that still has to be sorted.
+# Kept low because the store sorts its keys lazily, so seeking to each folder may trigger a sort.
 _FOLDERS_PER_STEP = 40
 _ITEMS_PER_STEP = 1_000
 
@@ -65,6 +67,7 @@ class RangeView:
         self._hidden_key_filter = is_hidden
         self._start = start
         self._end = end
+        # The archive isn't used for internal keys, which sort below ``FIRST_KEY``.
         self._archive = archive if start >= FIRST_KEY else None
         self._reader = RangeReader(store, revision, start, end, is_hidden)
 
@@ -123,6 +126,7 @@ class RangeView:
             # A partial page is shorter than requested when it reaches ``max_bytes``.
             ended_early = len(part.items) + len(part.folders) < step_limit
             has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
+            # A paused page is short only because the step had done enough work, so reading continues.
             if bound is None or ((ended_early or has_enough) and not part.is_paused):
                 return ListingPage(items, folders, bound, size_bytes)
             await yield_to_event_loop()
@@ -144,7 +148,10 @@ class RangeView:
         return (self._start, bound) if reverse else (bound, self._end)
 
     async def _catch_up(self) -> bool:
-        """Update the reader with the changes since the last step. Return False if they aren't in memory."""
+        """Update the reader with the changes since the last step, and return whether it is usable.
+
+        False means that the changes are no longer in memory, so the caller must read from the archive.
+        """
         try:
             while not self._reader.catch_up():
                 await yield_to_event_loop()
@@ -156,6 +163,7 @@ class RangeView:
     async def _read_partial_page(
         self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any
     ) -> ListingPage:
+        """Perform one step of ``read_page``, from memory if possible, and otherwise from the archive."""
         if await self._catch_up():
             return self._reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining_range(bound, reverse=reverse)
@@ -170,6 +178,7 @@ class RangeView:
         if part.folders:
             folder_bound = part.folders[-1] if reverse else prefix_end(part.folders[-1])
             if not folder_bound:
+                # No key can follow this folder.
                 next_bound = folder_bound
             elif reverse:
                 next_bound = min(next_bound, folder_bound)
@@ -190,16 +199,17 @@ class RangeView:
         while archive is not None and await archive.can_read(self.revision):
             current_revision = store.revision
             single_key_row = store.get_row(start) if end == start + b"\0" else None
-            rows_beyond_limit = islice(
-                store.rows(start, end, reverse=reverse), max(limit, _FOLDERS_PER_STEP), None
-            )
+
+            # Narrow the range to ``[low, high)``, which has at most ``max_keys`` current keys.
+            max_keys = max(limit, _FOLDERS_PER_STEP)
+            rows_beyond_limit = islice(store.rows(start, end, reverse=reverse), max_keys, None)
             next_bound = next((key + b"\0" if reverse else key for key, _ in rows_beyond_limit), None)
             low, high = (next_bound or start, end) if reverse else (start, next_bound or end)
-            archived = await archive.read_range_at(
-                low, high, self.revision, max(limit, _FOLDERS_PER_STEP), reverse=reverse
-            )
+            archived = await archive.read_range_at(low, high, self.revision, max_keys, reverse=reverse)
             if archived.unknown_keys:
                 raise make_versions_removed_error(archived.unknown_keys[0])
+
+            # Narrow it further if the archive's page ends earlier.
             next_bound = archived.next_key or next_bound
             low, high = (next_bound or start, end) if reverse else (start, next_bound or end)
             _check_range_gaps(archived, low, high, single_key_row)
@@ -222,7 +232,7 @@ class RangeView:
 def _check_range_gaps(
     archived: HistoricalRange, start: bytes, end: bytes | None, single_key_row: bytes | None
 ) -> None:
-    """Raise ``RevisionCompacted`` if a gap in the archive may affect a key in ``[start, end)``.
+    """Raise ``RevisionCompacted`` if a gap (changes evicted from the archive) may affect ``[start, end)``.
 
     ``single_key_row`` is the current row if the range is a single key. A gap that removed only changes of
     leased keys doesn't affect a single key whose row has no lease.
@@ -259,7 +269,7 @@ async def get_item_at_revision(
 
 
 def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
-    """Return the oldest revision that can be read by number, from memory or from the archive."""
+    """Return the oldest revision that a read can request, from memory or from the archive."""
     in_memory = store.history.compacted
     return in_memory if archive is None else min(in_memory, archive.oldest_revision)
 
@@ -267,7 +277,7 @@ def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
 def merge_listings(
     parts: Sequence[ListingPage], limit: int, max_bytes: int | None, *, reverse: bool
 ) -> ListingPage:
-    """Merge pages that several groups have read with the same options into a single page."""
+    """Merge the pages that the groups of a sharded store have read with the same options into one page."""
     if len(parts) == 1:
         return parts[0]
     # The merged page must not extend past the point where any group's page was truncated.
@@ -285,6 +295,7 @@ def merge_listings(
         if len(merged) == limit or (
             max_bytes is not None and merged and size_bytes + element_bytes > max_bytes
         ):
+            # The page is full. The next page continues right after its last key or folder.
             last_name, last_item = merged[-1]
             if reverse:
                 next_bound = last_name

@@ -37,11 +37,13 @@ class StreamingBackup(Iterator[bytes], Protocol):
     def revision(self) -> int: ...
 
     @property
-    def keys(self) -> int: ...
+    def keys(self) -> int:
+        """The number of keys in the backup."""
+        ...
 
     @property
     def retained_bytes(self) -> int:
-        """The size of the old rows that are retained because they changed before the backup read them."""
+        """The size of the old values that stay in memory because they changed before the backup read them."""
         ...
 
     def throttle(self) -> Awaitable[None]:
@@ -103,9 +105,10 @@ class UnprivilegedNode(Protocol):
         ...
 
     def confirmed_age_ms(self) -> float | None:
-        """Return a strict bound on staleness: all writes acknowledged longer ago are applied on this node.
+        """Return an age in ms such that this node has applied every write acknowledged longer ago.
 
-        Returns None if the node has never requested a confirmation, or knows that it isn't a member.
+        Unlike ``staleness_ms``, this is a strict bound, because the leader has confirmed it. Returns None if
+        the node has never requested a confirmation, or knows that it isn't a member.
         """
         ...
 
@@ -124,9 +127,10 @@ class UnprivilegedNode(Protocol):
         ...
 
     def cluster_time(self) -> tuple[int, bool]:
-        """Return the cluster time in ms, and whether it is exact.
+        """Return ``(time_ms, is_exact)``: how long the cluster has had a working leader.
 
-        A follower only knows the time as of the last heartbeat.
+        Leases expire by this clock. It isn't exact on a follower, which only knows it as of the last
+        heartbeat.
         """
         ...
 

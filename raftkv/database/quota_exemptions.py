@@ -1,6 +1,7 @@
 """Quota exemptions: the writes that a full store still accepts, even though they may add data.
 
-For example, workers need leases and claims to drain a queue. See docs/reference/memory.md.
+For example, to drain a queue, workers need leases and *claims*: marker keys that assign a job to a lease. A
+worker that finds no job stores a *waiter* key instead. See docs/reference/memory.md.
 
 - Each exemption limits how much the store may grow after it becomes full. Exemptions that help to free space
   have higher limits, so that the other exemptions can't block them.
@@ -52,6 +53,7 @@ from raftkv.state_machine.store.store import Store
 
 # Exemption limits are computed as if the quota were at least this large.
 _MIN_QUOTA_BYTES = 16 << 20
+# The longest value that an ``Increment`` can store.
 _LONGEST_NUMBER = b"%d" % -(1 << 63)
 
 
@@ -94,9 +96,11 @@ class QuotaExemptionPolicy:
         return self._store.size_bytes + self._quota.overhead_bytes
 
     def find_exemption(self, command: UserCommand, adds_bytes: int) -> ExemptWrite | None:
-        """Return the exemption that ``command`` needs, or None if it fits, adds nothing, or isn't exempt.
+        """Return the exemption that ``command`` needs, or None if the ordinary quota check decides.
 
-        ``adds_bytes`` is the size of the keys and values that the command may store, excluding exempt data.
+        The result is None if the command fits, adds nothing, or isn't exempt. ``adds_bytes`` is the size of
+        the keys and values that the command may store, excluding leases, claims and accounts. If the command
+        fits, the store no longer counts as full.
         """
         if self._store.size_bytes + self._quota.overhead_bytes + adds_bytes <= self._quota.limit_bytes:
             self._baseline_bytes = None
@@ -104,15 +108,17 @@ class QuotaExemptionPolicy:
         if adds_bytes:
             txn = _unwrap_single_txn(command, adds_bytes)
             return None if txn is None else self._find_credit_exemption(txn, adds_bytes)
+        # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED``.
         if isinstance(command, Txn) and ACCOUNTS_CHANGED in command.then:
             return self._find_account_exemption(command)
+        # If several exemptions apply, the lowest limit wins.
         exemption = min(map(_classify_exemption, _iter_claims_and_grants(command)), default=None)
         if exemption is None:
             return None
         return ExemptWrite(exemption, self._estimate_stored_bytes(command))
 
     def can_admit(self, write: ExemptWrite) -> bool:
-        """Return whether ``write`` is within the limit of its exemption."""
+        """Update ``_baseline_bytes``, and return whether ``write`` is within the limit of its exemption."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
         self._baseline_bytes = min(used_bytes, self._baseline_bytes or used_bytes)
@@ -143,7 +149,8 @@ class QuotaExemptionPolicy:
             self._credited_keys -= write.credited_keys
 
     def _exemption_limit_bytes(self, write: ExemptWrite) -> int:
-        return int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES)) * write.exemption // 100
+        limit_percent = write.exemption
+        return int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES)) * limit_percent // 100
 
     def _find_credit_exemption(self, txn: Txn, adds_bytes: int) -> ExemptWrite | None:
         """Return the exemption that ``txn`` qualifies for by deleting or replacing keys, or None.
@@ -169,7 +176,8 @@ class QuotaExemptionPolicy:
                 ExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), frozenset(freed_sizes)
             )
 
-        # Moving a value to another key may add a few bytes, for a longer key or for a lease.
+        # The credit isn't enough. The transaction is still exempt if it deletes as much as it stores, because
+        # moving a value to another key may add a few bytes, for a longer key or for a lease.
         deleted = {operation.key for operation in txn.then if isinstance(operation, Delete)}
         if adds_bytes > sum(freed_sizes.get(key, 0) for key in deleted):
             return None
@@ -202,6 +210,7 @@ class QuotaExemptionPolicy:
             case Put(key, value, content_type, _, lease, ttl_ms):
                 lease_bytes = self._counted_overhead_bytes(LEASE_OVERHEAD_BYTES) if ttl_ms else 0
                 return (
+                    # A TTL implies a lease. Any nonzero number can stand in for the lease's id.
                     _estimate_row_bytes(key, value, content_type, lease or ttl_ms)
                     + key_overhead
                     + lease_bytes
@@ -215,7 +224,8 @@ class QuotaExemptionPolicy:
                     max(first_key + CLAIM_SUFFIX, command.waiter_prefix + command.waiter, key=len)
                 )
 
-                # A receipt replaces its waiter's key, so only its value counts.
+                # A claim without a lease hands the job to a waiter, and notifies it with a *receipt* key.
+                # That key replaces the waiter's key, so only its value counts.
                 return claim_bytes + key_overhead + (0 if command.lease else MAX_RECEIPT_BYTES)
             case Txn():
                 return sum(map(self._estimate_stored_bytes, (*command.then, *command.otherwise)))
@@ -244,8 +254,8 @@ class QuotaExemptionPolicy:
 def _unwrap_single_txn(command: UserCommand, adds_bytes: int) -> Txn | None:
     """Return the transaction if the whole request consists of a single transaction, and otherwise None.
 
-    The first part of a batch requests capacity for all parts. An ``adds_bytes`` that exceeds the
-    transaction's own size therefore indicates that more parts may follow.
+    A large batch is split into several commands, and the ``adds_bytes`` of the first covers all of them. An
+    ``adds_bytes`` that exceeds the transaction's own size therefore indicates that more commands may follow.
     """
     match command:
         case Txn():
@@ -264,7 +274,11 @@ def _unwrap_single_txn(command: UserCommand, adds_bytes: int) -> Txn | None:
 def _estimate_row_bytes(
     key: bytes, value: bytes = b"", content_type: str | None = None, lease: int = 0
 ) -> int:
-    return len(key) + len(value) + len(pack_row(b"", 1, 1, 1, content_type, lease))
+    """Return the size of a key plus its *row*: the stored value and metadata."""
+    metadata = pack_row(
+        b"", create_revision=1, mod_revision=1, version=1, content_type=content_type, lease=lease
+    )
+    return len(key) + len(value) + len(metadata)
 
 
 def _iter_claims_and_grants(command: UserCommand) -> Iterator[UserCommand]:

@@ -1,4 +1,7 @@
-"""Conversion of state machine rejections into typed errors, which the driver raises to the proposer."""
+"""Conversion of state machine rejections into the typed errors that a command's proposer receives.
+
+Also provides ``encode_text_or_base64``, which puts binary keys and values into errors and other JSON.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +97,7 @@ def _describe_condition(condition: Condition | None) -> str:
         case ConditionKind.ABSENT:
             return "it to be absent"
         case ConditionKind.REVISION_IN:
+            # The list is empty if no ETag in the request's ``If-Match`` header names a revision.
             return f"revision {revisions}" if revisions else "an entity tag that no revision has"
         case ConditionKind.REVISION_NOT_IN:
             return f"any revision but {revisions}"
@@ -102,8 +106,8 @@ def _describe_condition(condition: Condition | None) -> str:
 def encode_text_or_base64(name: str, data: bytes) -> dict[str, Any]:
     """Encode bytes as a JSON field: ``{name: text}``, or ``{name_base64: ...}`` if they aren't UTF-8.
 
-    Large values with many control characters, such as NUL bytes, also use base64. JSON escapes each such
-    character as six bytes, which takes 40 ms per MiB.
+    A large value also uses base64 if at least a quarter of it is control characters, such as NUL bytes. JSON
+    escapes each such character as six bytes, which takes 40 ms per MiB.
     """
     if len(data) <= ALWAYS_TEXT_BYTES or len(data.translate(None, _CONTROL_CHARS)) > len(data) * 3 // 4:
         try:

@@ -14,10 +14,12 @@ from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, E
 from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Txn
 from raftkv.state_machine.store.store import Store
 
-# The sampling budget per command. Further rows are assumed to have the average size of the sample.
+# How many rows (stored values with their metadata) are sampled per command. Further rows are assumed to have
+# the average size of the sample.
 _MAX_SAMPLED_ROWS = 2_000
 # The memory used per row, in addition to the bytes of the key and the row.
 _ROW_OVERHEAD_BYTES = 100
+# A ``Claim`` returns the first unclaimed key of a range. Assume the largest of this many leading rows.
 _CLAIM_CANDIDATES = 8
 
 
@@ -53,18 +55,21 @@ class _ResultSizeEstimator:
                 return self._estimate_range(
                     command.start, command.end, command.limit, reverse=command.reverse
                 )
+            # Without a lease, a claim returns no value.
             case Claim(lease=lease) if lease:
                 return max(self._sample_row_sizes(command.start, command.end, _CLAIM_CANDIDATES), default=0)
             case EtcdDelete(with_previous=True):
-                return self._estimate_range(command.start, command.end, 0)
+                return self._estimate_range(command.start, command.end, limit=0)
             case _:
                 return 0
 
     def _estimate_range(self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False) -> int:
         """Estimate the size of the first ``limit`` rows of a range, or of all rows if ``limit`` is 0."""
+        # The range is a single key.
         if end == start + b"\0":
             row = self._store.get_row(start)
             return 0 if row is None else len(start) + len(row) + _ROW_OVERHEAD_BYTES
+        # Sample two rows even if the budget is used up, to have something to extrapolate from.
         max_samples = max(2, self._remaining_samples)
         sizes = self._sample_row_sizes(start, end, min(limit or max_samples, max_samples), reverse=reverse)
         if len(sizes) < max_samples:

@@ -37,11 +37,13 @@ class DiskSpaceReport(TypedDict, total=False):
 class ChecksumReport(TypedDict):
     revision: int
     checksum: int
-    # ``[revision, checksum]`` at the end of the history's last full block, which is comparable across nodes.
+    # ``[revision, checksum]`` at the end of the last full block of revisions in the history. Blocks end at
+    # the same revisions on all nodes, so nodes can compare this even if their current revisions differ.
     mark: list[int] | None
 
 
 class LogStallReport(TypedDict):
+    # Whether the leader has had pending entries for seconds, and none was applied.
     log_stuck: bool
 
 
@@ -57,6 +59,7 @@ class MemoryReport(TypedDict, total=False):
 class VersionReport(TypedDict):
     version: str
     protocol: int
+    # The highest feature level (version of the command set) that this node supports.
     supported_level: int
 
 
@@ -93,6 +96,7 @@ class StatusSummary(
     commit_index: int
     last_applied: int
     last_index: int
+    # The cluster's current feature level.
     level: int
     warnings: dict[str, str]
 
@@ -103,8 +107,10 @@ class StatusSummary(
 class ScrubStatus(TypedDict):
     """The results of scrubbing (checking files for corruption). Counters start at zero on node startup."""
 
+    # The number of corruptions found, and a description of the latest.
     found: int
     last_found: str | None
+    # The names of the corrupt files.
     files: list[str]
     scrubs: int
     scrubbed_bytes: int
@@ -116,6 +122,7 @@ class MemoryStatus(TypedDict, total=False):
     memory_bytes: int
     store_bytes: int
     quota_bytes: float
+    # The member whose memory determines the quota, or None if ``--quota-bytes`` sets it.
     quota_member: str | None
 
 
@@ -123,13 +130,17 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
     """The part of the status from which health warnings are derived."""
 
     node: NodeId
+    # A description of the problem if the members' data has diverged.
     alarm: str | None
     etcd_alarms: dict[str, str]
     knows_members: bool
+    # Whether this node lost log entries to corruption, and has yet to receive them again.
     repairing: bool
     replication_paused: bool
     damage: ScrubStatus
+    # The peers that reject this node, with their reasons.
     rejected_by: dict[str, str]
+    # The state of the on-disk history, or None if this node keeps none.
     archive: ArchiveStatus | None
 
 
@@ -139,9 +150,11 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
 class BriefStatus(StatusSummary, HealthIndicators):
     """The part of the status that the dashboard shows."""
 
+    # "raft" or "paxos".
     consensus: str
     cluster_id: str
     voters: Sequence[NodeId]
+    # The old voters during a membership change (joint consensus).
     outgoing: Sequence[NodeId]
     fsync_ms: float
     disk_slow: bool
@@ -155,6 +168,7 @@ class LinkStatus(TypedDict):
 class LogStatus(TypedDict):
     """The size of the log in memory."""
 
+    # The index just before the first entry.
     begins_after: int
     entries: int
     applied_bytes: int
@@ -198,6 +212,7 @@ class ClockStatus(TypedDict, total=False):
 class NodeStatus(BriefStatus, ClockStatus, LeaderStatus):
     """The state of a node that belongs to a cluster."""
 
+    # A Unix time, or None without certificates.
     certificate_expires_s: float | None
     client_cert_auth: bool
     previous_cluster_ids: list[str]

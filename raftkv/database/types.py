@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
-# The memory used per key, in addition to the bytes of the key and its row.
+# The memory used per key, in addition to the bytes of the key and its row (the stored value and metadata).
 KEY_OVERHEAD_BYTES = 150
 
 # The memory used per lease, including the set of its keys.
@@ -30,7 +30,8 @@ class Quota:
     limiting_member: str | None = None
     # The memory overhead that counts towards the limit, in addition to the keys and rows.
     overhead_bytes: int = 0
-    # The members whose logs are full, or "". Writes that add data must wait for these members' snapshots.
+    # Text for error messages that names the members whose logs are full, such as "n1 (the leader)", or "" if
+    # there are none. Writes that add data must wait for these members' snapshots.
     full_log_members: str = ""
 
     @property

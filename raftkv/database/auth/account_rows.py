@@ -15,7 +15,9 @@ from raftkv.errors import BadRequest
 # keys, and could be used to forge lines of output.
 NAME_PATTERN = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
 NAME_RULE_TEXT = "has 1 to 256 characters, and no control characters"
+# A name that is safe in an HTTP header.
 _PLAIN_NAME_PATTERN = r"[A-Za-z0-9._-]{1,64}"
+# ``token_id_prefix(user)``, followed by 12 random hex digits. A leading "+" marks a hashed user name.
 TOKEN_ID_PATTERN = rf"\+?{_PLAIN_NAME_PATTERN}~[0-9a-f]{{12}}"
 _NAME_RE = re.compile(NAME_PATTERN)
 

@@ -31,7 +31,7 @@ _TOKEN_REUSE_S = 5.0
 
 class _IssuedToken(NamedTuple):
     token: str
-    # The digest of the stored password hash; see ``EtcdLoginSession``.
+    # The digest of the user's stored password hash, so that a password change invalidates the token.
     password_digest: bytes
     issued_s: float  # the event loop's time
 
@@ -62,6 +62,7 @@ class EtcdTokenProvider:
             issued = self._latest_tokens[user] = _IssuedToken(
                 ETCD_LOGIN_PREFIX + token_urlsafe(24), password_digest, now_s
             )
+        # Replicate the token, unless it is already in the login table.
         if not self.touch_token(issued.token):
             command = Etcd(EtcdLogin(_hash_secret(issued.token), user, password_digest))
             await self._executor.execute(command, deadline=deadline)

@@ -28,6 +28,10 @@ _SCRYPT_N = 1 << 14
 _SCRYPT_R = 8
 _SCRYPT_P = 5
 _MAX_MEMORY_BYTES = 64 << 20
+_SALT_BYTES = 16
+_DIGEST_BYTES = 32
+
+# The limit on pending checks, over all addresses.
 _MAX_WAITING = 100
 
 # Per-address limits on pending checks, and on logins that share another login's check.
@@ -52,7 +56,7 @@ _ANY_USER = "\0"
 
 def hash_password(password: str) -> str:
     """Hash a password into the stored format ``scrypt$N$R$P$SALT$HASH``. This is slow and blocking."""
-    salt = token_bytes(16)
+    salt = token_bytes(_SALT_BYTES)
     digest = _scrypt(password, salt, _SCRYPT_N, _SCRYPT_R, _SCRYPT_P)
     return "$".join(
         [
@@ -71,6 +75,7 @@ def verify_password(password: str, stored_hash: str) -> bool:
 
     An empty ``stored_hash`` takes just as long, so that the timing doesn't reveal which users exist.
     """
+    # Hashes that were imported from etcd use bcrypt.
     if stored_hash.startswith("$"):
         return _verify_bcrypt(password, stored_hash)
     _, n, r, p, salt, expected = (stored_hash or _DUMMY_HASH).split("$")
@@ -80,6 +85,7 @@ def verify_password(password: str, stored_hash: str) -> bool:
 
 def is_bcrypt(stored_hash: str) -> bool:
     """Return whether ``stored_hash`` is a bcrypt hash from etcd that can be verified within seconds."""
+    # ``$VERSION$COST$``, a 22-character salt and a 31-character digest. The cost is limited to 4-15.
     return (
         re.fullmatch(r"\$2[aby]\$(0[4-9]|1[0-5])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}", stored_hash)
         is not None
@@ -99,21 +105,22 @@ def _verify_bcrypt(password: str, stored_hash: str) -> bool:
 
 def _scrypt(password: str, salt: bytes, n: int, r: int, p: int) -> bytes:
     raw = password.encode("utf-8", "surrogatepass")
-    return hashlib.scrypt(raw, salt=salt, n=n, r=r, p=p, maxmem=_MAX_MEMORY_BYTES, dklen=32)
+    return hashlib.scrypt(raw, salt=salt, n=n, r=r, p=p, maxmem=_MAX_MEMORY_BYTES, dklen=_DIGEST_BYTES)
 
 
 def _encode_base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
+# Verified in place of an empty hash; see ``verify_password``.
 _DUMMY_HASH = "$".join(
     [
         "scrypt",
         str(_SCRYPT_N),
         str(_SCRYPT_R),
         str(_SCRYPT_P),
-        _encode_base64(bytes(16)),
-        _encode_base64(bytes(32)),
+        _encode_base64(bytes(_SALT_BYTES)),
+        _encode_base64(bytes(_DIGEST_BYTES)),
     ]
 )
 
@@ -142,6 +149,7 @@ class PasswordVerifier:
             return
         self._check_lockout(source)
         address, _ = source
+        # Each pending check may fail, so the limit on a source's failures also limits its pending checks.
         if (
             self._pending_counts[source] >= _MAX_FAILURES
             or self._pending_counts[address, _ANY_USER] >= _MAX_WAITING_PER_ADDRESS
@@ -162,8 +170,8 @@ class PasswordVerifier:
             finally:
                 _decrement_count(self._sharing_counts, address)
         if len(self._pending_checks) >= _MAX_WAITING:
-            # Count this as a failed guess, because a correct password might have been accepted from the
-            # cache.
+            # Count this as a failed guess. The caller caches correct passwords (``sessions.py``), so even
+            # this rejection can reveal that the guess was wrong.
             self._record_failed_login(source)
             raise _too_many_logins_error()
         self._pending_counts.update([source, (address, _ANY_USER)])
@@ -193,32 +201,39 @@ class PasswordVerifier:
                 self._record_failed_login(source)
         finally:
             _decrement_count(self._pending_counts, source)
-            _decrement_count(self._pending_counts, (source[0], _ANY_USER))
+            _decrement_count(self._pending_counts, _whole_address(source))
         return is_correct
 
     def _record_failed_login(self, source: LoginSource) -> None:
         self._increment_failures(source)
-        self._increment_failures((source[0], _ANY_USER))
+        self._increment_failures(_whole_address(source))
 
     def _check_lockout(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
-        for key, limit in ((source, _MAX_FAILURES), ((source[0], _ANY_USER), _MAX_FAILURES_PER_ADDRESS)):
-            failures, until_s = self._failures.get(key, (0, 0.0))
-            if failures >= limit and now_s < until_s:
+        for key, limit in ((source, _MAX_FAILURES), (_whole_address(source), _MAX_FAILURES_PER_ADDRESS)):
+            failures, window_end_s = self._failures.get(key, (0, 0.0))
+            if failures >= limit and now_s < window_end_s:
                 raise TooManyLogins(
                     f"{failures} logins have failed from this address: wait, then try again",
-                    retry_after_ms=round((until_s - now_s) * 1000),
+                    retry_after_ms=round((window_end_s - now_s) * 1000),
                 )
 
     def _increment_failures(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
-        failures, until_s = self._failures.pop(source, (0, 0.0))
-        if now_s >= until_s:
+        failures, window_end_s = self._failures.pop(source, (0, 0.0))
+        if now_s >= window_end_s:
             failures = 0
-            until_s = now_s + _FAILURE_WINDOW_S
+            window_end_s = now_s + _FAILURE_WINDOW_S
+        # Evict the sources whose last failure is oldest.
         while len(self._failures) >= _MAX_TRACKED_SOURCES:
             del self._failures[next(iter(self._failures))]
-        self._failures[source] = failures + 1, until_s
+        self._failures[source] = failures + 1, window_end_s
+
+
+def _whole_address(source: LoginSource) -> LoginSource:
+    """Return the key under which all logins from the address of ``source`` are counted together."""
+    address, _ = source
+    return address, _ANY_USER
 
 
 def _too_many_logins_error() -> TooManyLogins:

@@ -1,12 +1,15 @@
 """The permission model: actions on key ranges, as granted to users and as required by commands. No I/O.
 
-Ranges are half-open, ``[start, end)``, and an ``end`` of None means no upper bound.
+Ranges are half-open, ``[start, end)``, and an ``end`` of None means no upper bound. Clients' keys start at
+``FIRST_KEY``. The keys below it are *reserved* for internal data.
 
 - Anything that isn't granted is denied.
 - Access to a range requires permission for the whole range.
-- A lock, an election or a service called NAME is governed by the permissions for the key NAME.
-- Other reserved keys, such as the rows of users and tokens, are for administrators only.
-- A write is authorized based on the command that enters the log, not on a front end's description of it. A
+- The reserved keys of a lock, an election or a service called NAME are governed by the permissions for the
+  key NAME. ``effective_key_range`` performs this mapping.
+- Other reserved keys, such as those of users and tokens, are for administrators only. For these,
+  ``effective_key_range`` returns None.
+- A write is authorized based on the command that enters the log, not on the API request that produced it. A
   command that doesn't operate on keys requires an administrator.
 """
 
@@ -36,7 +39,8 @@ class Action(StrEnum):
 
 KEY_ACTIONS = (Action.READ, Action.WRITE, Action.WATCH)
 
-# Matches the prefix that all keys of one recipe share, such as ``queues/{NAME}/``.
+# Matches the prefix that all keys of one *recipe* (a queue, a barrier, etc.) share, such as
+# ``queues/{NAME}/``.
 _RECIPE_PREFIX_RE = re.compile(rb"(?:barriers|partitions|queues|rate-limiters|schedules)/\{[^{}]+\}/")
 
 
@@ -96,7 +100,7 @@ class PermissionSet:
     def __init__(self, permissions: Iterable[Permission] = (), *, has_role: bool = True) -> None:
         permissions = tuple(permissions)
         self.is_admin = any(Action.ADMIN in permission.actions for permission in permissions)
-        # A user without a role is permitted nothing.
+        # Any role, even one without permissions, lets a user see the cluster's state.
         self.has_role = has_role
         self._ranges_by_action: Mapping[Action, KeyRangeSet] = {
             action: KeyRangeSet(
@@ -125,7 +129,7 @@ class PermissionSet:
             yield gap_start, None
 
     def permits_key(self, action: Action, key: bytes) -> bool:
-        # Fast path for ordinary keys. Reserved keys start with NUL, and need the mapping in
+        # Fast path for keys whose first byte isn't NUL. The others may be reserved, and need the mapping in
         # ``permits_range``.
         if self.is_admin or (key and key[0] and key in self._ranges_by_action[action]):
             return True
@@ -223,10 +227,13 @@ def range_to_selector(start: bytes, end: bytes | None) -> dict[str, bytes]:
 def format_missing_permission(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
     """Format a permission like ``format_permission``, but widen a range within a recipe to all its keys."""
     effective_range = effective_key_range(start, end)
-    if effective_range is not None and (recipe := _RECIPE_PREFIX_RE.match(effective_range[0])) is not None:
-        recipe_end = prefix_end(recipe[0]) or b""
-        if effective_range[1] is not None and effective_range[1] <= recipe_end:
-            return format_permission(actions, recipe[0], recipe_end)
+    if effective_range is not None:
+        effective_start, effective_end = effective_range
+        if (match := _RECIPE_PREFIX_RE.match(effective_start)) is not None:
+            recipe_start = match.group()
+            recipe_end = prefix_end(recipe_start) or b""
+            if effective_end is not None and effective_end <= recipe_end:
+                return format_permission(actions, recipe_start, recipe_end)
     return format_permission(actions, start, end)
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftkv.errors import UserLimitExceeded
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
 
-# A user's stream limit is the watch limit plus this number.
+# A user may have this many more streaming calls of etcd's API than ``UserLimits.watches``.
 _SPARE_STREAMS = 8
 
 
@@ -51,6 +51,7 @@ class UsageLimiter:
         self._streams: dict[Hashable, set[Hashable]] = {}
         # A token bucket for the request rate. It holds at most one second's worth of requests.
         self._bucket_tokens = 0.0
+        # When the bucket was last refilled. The initial value makes the first request fill it.
         self._refilled_s = float("-inf")
 
     def admit_request(self, connection: Hashable, now_s: float) -> None:

@@ -38,7 +38,8 @@ from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import Item
 
 _MAX_SORTED_LEASES = 10_000
-# Bits that are set in every generated lease id. CoreDNS interprets the low 32 bits as a record's maximum TTL.
+# Bits that are set in every generated lease id. CoreDNS interprets the low 32 bits as a record's maximum TTL,
+# so bit 30 keeps that number large. Bit 62 keeps the id far above the sequentially assigned ids.
 _LEASE_ID_BITS = 1 << 62 | 1 << 30
 
 
@@ -46,7 +47,9 @@ class AuthorizedKeyspace(Protocol):
     """The subset of ``Database`` that reads and writes keys with a user's permissions."""
 
     @property
-    def session(self) -> Session | None: ...
+    def session(self) -> Session | None:
+        """The authenticated user, or None if no permissions are checked."""
+        ...
 
     @property
     def user(self) -> str: ...
@@ -61,6 +64,8 @@ class AuthorizedKeyspace(Protocol):
 
 
 class UnrestrictedExecutor(CommandExecutor, Protocol):
+    """The subset of ``NodeDatabase`` that is used without permission checks."""
+
     @property
     def oldest_revision(self) -> int: ...
 
@@ -144,40 +149,42 @@ class EtcdOperations:
         except RevisionCompacted:
             return None
         current_revision = self._machine.store.revision
-        return (
-            EtcdResult(current_revision) if item is None else EtcdResult(current_revision, ((key, item),), 1)
-        )
+        if item is None:
+            return EtcdResult(current_revision)
+        return EtcdResult(current_revision, items=((key, item),), count=1)
 
     async def read_range(self, query: EtcdRange, memory: RowMemoryTracker | None = None) -> EtcdResult:
         """Read a range from the local state, which may be stale; see ``Database.wait_until_fresh``.
 
         ``memory`` tracks the memory that the result uses.
         """
+        # Fast path for a single key. It copies the value, which is allowed only while the response is small.
         if memory is not None and memory.can_copy_rows and (result := self.read_key(query)) is not None:
             for _, item in result.items:
                 memory.add_copied_rows(1, len(item.value))
             return result
         current_revision = self._machine.store.revision
         slicer = TimeSlicer()
+        # In etcd's API, a revision of 0 or less means the current revision.
         view = self._keyspace.open_range(query.start, query.end, max(0, query.revision))
         if memory is not None and not view.is_in_memory:
             memory.reserve(ARCHIVE_READ_BYTES)
         count = await view.count()
-        bound = None
+        cursor = None
         collector = RangeCollector(query)
         while row_limit := min(collector.rows_needed, PAGE_ROWS):
-            is_first = bound is None
-            rows, bound = await view.read_rows(row_limit, bound, reverse=collector.is_reversed)
-            if memory is not None and is_first and rows:
+            is_first_read = cursor is None
+            rows, cursor = await view.read_rows(row_limit, cursor, reverse=collector.is_reversed)
+            if memory is not None and is_first_read and rows:
                 memory.reserve_for_range(min(count, collector.rows_needed), rows)
             for page in map(collector.add, paginate_rows(rows)):
                 if memory is not None:
                     memory.add_page(page, self._machine.store, view.revision)
                 await slicer.maybe_yield()
-            if bound is None:
+            if cursor is None:
                 break
             await slicer.maybe_yield()
-        return EtcdResult(current_revision, collector, count, collector.has_more)
+        return EtcdResult(current_revision, items=collector, count=count, more=collector.has_more)
 
     async def read_txn(self, txn: EtcdTxn, memory: RowMemoryTracker) -> Any:
         """Evaluate a read-only transaction on the local state, as of the current revision."""
@@ -207,21 +214,22 @@ class EtcdOperations:
         return await evaluate(txn)
 
     async def _evaluate_compare(self, compare: Compare, revision: int, slicer: TimeSlicer) -> bool:
-        """Evaluate a comparison like ``compare_range``, but at ``revision``, because the store may change."""
+        """Return whether every key in the comparison's range satisfies it as of ``revision``."""
         # A ``compare.end`` of None means a single key, and an empty one means no upper bound.
         end = compare.key + b"\0" if compare.end is None else compare.end or None
         view = self._keyspace.open_range(compare.key, end, revision)
-        bound = None
+        cursor = None
         is_empty = True
         while True:
             await slicer.maybe_yield()
-            rows, bound = await view.read_rows(PAGE_ROWS, bound, reverse=False)
+            rows, cursor = await view.read_rows(PAGE_ROWS, cursor, reverse=False)
             for page in paginate_rows(rows):
                 if not all(compare_row(row, compare) for _, row in page):
                     return False
                 is_empty = False
                 await slicer.maybe_yield()
-            if bound is None:
+            if cursor is None:
+                # As in etcd, an empty range is compared like one missing key.
                 return not is_empty or compare_row(None, compare)
 
     async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
@@ -235,6 +243,7 @@ class EtcdOperations:
         history = self._machine.store.history
         if history.last_compacted_changes is None or history.compacted != self.client_compact_revision:
             return None
+        # A change is (revision, key, old row, new row).
         return [
             change
             for change in history.last_compacted_changes
@@ -245,7 +254,8 @@ class EtcdOperations:
         """Grant a lease with the 64-bit id ``lease``, or a random id if it is 0. Raises ``LeaseExists``."""
         if self._session is not None:
             self._session.require_any_key(Action.WRITE)
-        command = Etcd(EtcdGrant(lease or randbits(62) | _LEASE_ID_BITS, ttl_ms))
+        lease_id = lease or (randbits(62) | _LEASE_ID_BITS)
+        command = Etcd(EtcdGrant(lease_id, ttl_ms))
         user = self._keyspace.user
         granted: LeaseResult = await self._unrestricted.execute(command, deadline=deadline, user=user)
         return granted

@@ -1,4 +1,7 @@
-"""Memory accounting for the rows that an etcd response references until it is sent (decision 72)."""
+"""Memory accounting for the rows (stored values with metadata) that an etcd response holds until it is sent.
+
+See decision 72 in docs/decisions.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ _REFERENCE_BYTES = 16
 
 # Approximate amount of a large response that is encoded but not yet read by the client at any time.
 _ENCODED_BYTES = 2 << 20
+# Minimum interval between recounts.
 _RECOUNT_S = 1.0
 
 # Minimum interval between recounts, per page: about ten times the cost of recounting a page.
@@ -46,7 +50,14 @@ class RowMemoryTracker:
     def __init__(
         self, reserve: Callable[[int], None], charge: ChargeMemory, abort: Callable[[RaftkvError], None]
     ) -> None:
-        """Create a tracker. ``reserve`` receives the bytes that the result will need, and may raise."""
+        """Create a tracker.
+
+        Args:
+            reserve: Called with the *total* bytes that the response is expected to need. Raises if they
+                aren't available.
+            charge: Called with the *additional* items and bytes that the response actually holds.
+            abort: Fails the request. Called when ``charge`` raises during a background recount.
+        """
         self.reserve = reserve
         self._charge = charge
         self._abort = abort
@@ -59,6 +70,7 @@ class RowMemoryTracker:
 
     @property
     def can_copy_rows(self) -> bool:
+        """Whether the response is still small enough for further rows to be copied instead of referenced."""
         return self._copied_bytes <= LARGE_BYTES
 
     def reserve_for_range(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
@@ -66,10 +78,10 @@ class RowMemoryTracker:
         size_bytes = sum([len(key) + len(row) for key, row in rows]) * count // len(rows)
         self.reserve(self._copied_bytes + min(size_bytes, _ENCODED_BYTES) + _REFERENCE_BYTES * count)
 
-    def add_copied_rows(self, items: int, size_bytes: int) -> None:
+    def add_copied_rows(self, item_count: int, size_bytes: int) -> None:
         self._copied_bytes += size_bytes
         self.reserve(self._copied_bytes)
-        self._charge(items, size_bytes)
+        self._charge(item_count, size_bytes)
 
     def add_page(self, page: RowPage, store: Store, revision: int) -> None:
         """Charge the memory of a page that was read at ``revision``."""
@@ -78,6 +90,7 @@ class RowMemoryTracker:
             return
         unshared_bytes = _count_unshared_bytes(page, revision, store)
         self._unshared_bytes += unshared_bytes
+        # The whole page counts as one item.
         self._charge(1, _REFERENCE_BYTES * len(page.keys) + unshared_bytes)
         self._pages.append((page, revision))
         if self._recount_task is None:
@@ -89,6 +102,7 @@ class RowMemoryTracker:
                 await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._pages)))
                 page_sizes = (_count_unshared_bytes(page, revision, store) for page, revision in self._pages)
                 unshared_bytes = sum(await TimeSlicer().collect(page_sizes))
+                # Ignore small increases. A larger increase adds bytes, but no items.
                 if unshared_bytes > self._unshared_bytes + LARGE_BYTES:
                     self._charge(0, unshared_bytes - self._unshared_bytes)
                     self._unshared_bytes = unshared_bytes
@@ -104,6 +118,7 @@ class RowMemoryTracker:
 def _count_unshared_bytes(page: RowPage, revision: int, store: Store) -> int:
     """Return the size of the page's rows that aren't known to be shared with the store or its history."""
     if revision >= store.history.compacted:
+        # The in-memory history still holds every row that was replaced since ``revision``.
         return 0
     rows = zip(page.keys, page.rows, strict=True)
     return sum([len(key) + len(row) for key, row in rows if store.get_row(key) is not row])

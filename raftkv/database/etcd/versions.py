@@ -1,7 +1,8 @@
 """A view of the store in etcd's MVCC layout, for etcd's checksums and snapshot files.
 
-The view consists of the *base rows* (the keys as of the last compaction) and every later change. Both are
-ordered by revision and then by *sub-revision*, the position within a revision.
+A *row* is a key's encoded value and metadata. The view consists of the *base rows* (the keys as of the last
+compaction) and every later change. Both are ordered by revision and then by *sub-revision*, the position
+within a revision. Internal keys, which sort below ``FIRST_KEY``, are omitted.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ class MvccSnapshot:
         self.revision = machine.store.revision
         self.compact_revision = history.compacted
         self.leases = machine.leases.rows()
+        # The changes since the compaction as (revision, key, old row, new row), in small blocks.
         self._change_blocks = [
             block for _, changes in history.export_blocks() for block in batched(changes, SLICE_ROWS)
         ]
@@ -41,24 +43,28 @@ class MvccSnapshot:
 
     @classmethod
     async def from_machine(cls, machine: KvMachine) -> MvccSnapshot:
-        """Collect the key versions of ``machine``. Raises ``TooManyRequests``."""
+        """Collect the key versions. Raises ``TooManyRequests`` if too many snapshots are open."""
         mvcc = cls(machine)
         slicer = TimeSlicer()
         if not mvcc.compact_revision:
+            # Nothing was compacted, so there are no base rows.
             return mvcc
         try:
             store_snapshot = machine.store.snapshot()
         except RuntimeError as error:
             raise TooManyRequests(str(error), retry_after_ms=1000) from None
+        # The base rows of unchanged keys are still in the store.
         try:
             while not store_snapshot.is_exhausted:
                 chunk = store_snapshot.read_chunk()
+                # A chunk alternates between keys and rows.
                 for key, row in zip(chunk[::2], chunk[1::2], strict=True):
                     mvcc._maybe_add_base_row(key, row)
                     if slicer.should_yield:
                         await slicer.maybe_yield()
         finally:
             machine.store.release_snapshot(store_snapshot)
+        # The base rows of changed keys are the old rows of their changes.
         for changes in mvcc._change_blocks:
             for revision, key, old, _ in changes:
                 if old is not None and mvcc._maybe_add_base_row(key, old):
@@ -75,7 +81,7 @@ class MvccSnapshot:
             await slicer.maybe_yield()
 
     def _maybe_add_base_row(self, key: bytes, row: bytes) -> bool:
-        """Add ``row`` if it is a client's row and not newer than the compaction. Return whether it is."""
+        """Add ``row`` unless it is internal or newer than the compaction. Return whether it was added."""
         revision, sub_revision = unpack_revisions(row)
         if revision > self.compact_revision or key < FIRST_KEY:
             return False
@@ -87,9 +93,11 @@ class MvccSnapshot:
         return True
 
     async def has_keys_at(self, revision: int) -> bool:
+        """Return whether any key existed at ``revision``, which must not be before the compaction."""
         key_count = sum(map(len, self._sorted_runs))
         slicer = TimeSlicer()
         if key_count > len(self._replaced_at):
+            # At least one base row has never changed.
             return True
         for changes in self._change_blocks:
             for change_revision, key, old, new in changes:
@@ -115,7 +123,9 @@ class MvccSnapshot:
             next_position = position + 1 if row_revision == last_revision else 0
             position = max(sub_revision, next_position)
             last_revision = row_revision
-            if not is_pruned or self._replaced_at.get(key, revision + 1) > revision:
+            is_omitted = is_pruned and key in self._replaced_at and self._replaced_at[key] <= revision
+            if not is_omitted:
+                # Only a key that starts with NUL is stored in an escaped form, and needs converting.
                 yield row_revision, position, key if key[0] else to_client_key(key), row
         for change_revision, key, _, new in chain(*self._change_blocks):
             if change_revision > revision:

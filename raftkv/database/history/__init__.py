@@ -1,6 +1,6 @@
-"""Point-in-time reads of the history: the basis of key versions, diffs and rollbacks (decision 82).
+"""Point-in-time reads of the history: the basis of key versions, diffs and rollbacks.
 
-Each group retains the changes that it has applied, even after their keys move to another group. Every group
-therefore reads its part of the history (``reading``), and the node that received the request merges the parts
-(``merging``).
+In a sharded store, each group of nodes retains the changes that it has applied, even after their keys move to
+another group. Every group therefore reads its part of the history (``reading``), and the node that received
+the request merges the parts (``merging``). See decision 82 in docs/decisions.
 """

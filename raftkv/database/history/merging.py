@@ -1,11 +1,17 @@
-"""Pure functions that merge the groups' history pages into one result.
+"""Pure functions that merge the history pages of a store's groups (Raft clusters) into one result.
 
-A change record stores the row that the change replaced, and a key's revisions keep increasing when it moves
-between groups. To find a key's state at a point in time, take its later change with the lowest revision in
-any group: the replaced row is the state. If there is no later change, the state is the current row.
+A change record stores the *row* (encoded value and metadata) that the change replaced, and a key's revisions
+keep increasing when it moves between groups. To find a key's state at a point in time, take its later change
+with the lowest revision in any group: the replaced row is the state. If there is no later change, the state
+is the current row.
 
-A *gap* marks changes that were removed from an archive, for one key (``KeyGap``) or a key range
-(``RangeGap``). A state that depends on removed changes is *unavailable*.
+A *gap* marks changes that were removed from a group's history, for one key (``KeyGap``) or a key range
+(``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased``, only the changes of
+leased keys. A state that depends on removed changes is *unavailable*.
+
+In a ``HistoryPage``, ``moments`` are the requested points in time, ``formers`` the past rows for each of
+them, and ``rest`` the key at which the next page continues. A query without points in time lists deleted
+keys.
 """
 
 from __future__ import annotations
@@ -61,7 +67,9 @@ class KeyVersion(NamedTuple):
 
 
 def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
-    """Return the query's points in time, pinned to each group's position. Revisions need no pinning.
+    """Return the query's points in time, *pinned*: with the position in each group's history attached.
+
+    A pinned point in time identifies the same state in later requests. Revisions need no pinning.
 
     Raises ``RevisionCompacted`` if a point in time is already pinned to a group that isn't in ``pages``.
     """
@@ -93,11 +101,13 @@ def merge_key_states(
     next_keys = [page.rest for page in pages if page.rest is not None]
     next_key = max(next_keys, default=None) if reverse else min(next_keys, default=None)
     rows = {key: row for page in pages for key, row in page.rows}
+    has_point_in_time = bool(pages[0].moments)
     past_ranges = [
-        _MergedPastRange.from_ranges(group_ranges, has_point_in_time=bool(pages[0].moments))
+        _MergedPastRange.from_ranges(group_ranges, has_point_in_time=has_point_in_time)
         for group_ranges in zip(*(page.formers for page in pages), strict=True)
     ]
-    if not pages[0].moments:
+    if not has_point_in_time:
+        # A query for deleted keys has a single range, whose changes are the deletions.
         _drop_uncertain_deletions(past_ranges[0].changes, pages)
     keys = set(rows)
     for past in past_ranges:
@@ -109,9 +119,9 @@ def merge_key_states(
         keys = {key for key in keys if not gap.contains_key(key)}
         if not reverse and next_key is not None and gap.start < next_key < gap.end:
             next_key = gap.end if end is None or gap.end < end else None
-    low = next_key if reverse and next_key is not None else start
+    page_start = next_key if reverse and next_key is not None else start
     for past in past_ranges:
-        keys.update(key for key in past.iter_first_unknown_keys(rows, low) if end is None or key < end)
+        keys.update(key for key in past.iter_first_unknown_keys(rows, page_start) if end is None or key < end)
 
     states = []
     for key in sorted(keys, reverse=reverse):
@@ -129,11 +139,12 @@ def _drop_uncertain_deletions(deletions: dict[bytes, ChangeRecord], pages: Seque
     A key whose shard has moved may have been recreated and deleted again in another group. That can only be
     ruled out for the period that every group's history covers.
     """
-    since_ms = max(page.since_ms for page in pages)
+    complete_since_ms = max(page.since_ms for page in pages)
+    # Each shard's latest epoch, which rises when the shard moves. Empty if the store isn't sharded.
     epochs = [max(shard_epochs) for shard_epochs in zip(*(page.epochs for page in pages), strict=True)]
     for key, deletion in list(deletions.items()):
         has_moved = bool(epochs) and epochs[shard_of_key(key)] > FIRST_EPOCH
-        if has_moved and deletion.wall_ms < since_ms:
+        if has_moved and deletion.wall_ms < complete_since_ms:
             del deletions[key]
 
 
@@ -181,6 +192,7 @@ class _MergedPastRange(NamedTuple):
                 gap.contains_key(key)
                 and not self.resolve_key(key, _decode_optional_row(rows.get(key))).is_unavailable
             ):
+                # The next possible key.
                 key += b"\0"
             if gap.contains_key(key):
                 yield key
@@ -202,8 +214,8 @@ def merge_versions(
 ) -> tuple[list[KeyVersion], int | None]:
     """Return up to ``limit`` versions of a key, newest first, and the next page's ``until`` (or None).
 
-    The list stops at the first missing change. It excludes the version at ``until``, which was on the
-    previous page.
+    ``until`` is the revision of the previous page's last version, which is excluded, or None for the first
+    page. The list stops at the first missing change.
     """
     # Below this revision, some group may have records that it hasn't returned yet. 0 if no group has more.
     min_revision = max(
@@ -213,6 +225,7 @@ def merge_versions(
         record for changes in group_changes for record in changes.records if record.revision >= min_revision
     ]
     records.sort(key=_BY_REVISION, reverse=True)
+    # Walk backwards from the current row: each record yields the row before it. None means an absent key.
     row = next((changes.row for changes in group_changes if changes.row is not None), None)
     if until is not None:
         if not records or records[0].revision != until:
@@ -234,8 +247,11 @@ def merge_versions(
         versions.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
     else:
-        if versions and (min_revision or (row is not None and len(versions) == limit)):
+        # No change was missing. Another page follows if a group has more records, or ``row`` doesn't fit.
+        has_more = min_revision != 0 or (row is not None and len(versions) == limit)
+        if versions and has_more:
             return versions, versions[-1].revision
     if row is not None:
-        versions.append(KeyVersion(unpack_mod_revision(row), unpack_item(row), None))
+        # The oldest known version. The change that wrote it is no longer in the history.
+        versions.append(KeyVersion(unpack_mod_revision(row), unpack_item(row), record=None))
     return versions, None

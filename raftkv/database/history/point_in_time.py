@@ -16,16 +16,25 @@ from raftkv.state_machine.store.row import MAX_REVISION
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
 _Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]
+# Milliseconds on the history's clock, which never decreases, even if the wall clocks are set back.
 _HistoryTime = Annotated[int, Meta(ge=0, lt=1 << 62)]
 _REVISION_RE = re.compile(r"[0-9]{1,18}")
 
 # How far ahead a client's clock may be.
 _MAX_CLOCK_SKEW_MS = 60_000
 _MS = timedelta(milliseconds=1)
+_UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+# Larger ages are clamped to this, over 2,000 years, so that they fit in ``_Milliseconds``.
+_MAX_AGE_MS = 1 << 46
 
 
 class HistoryPosition(Struct, frozen=True, array_like=True):
-    """A point in time resolved for one group: a revision or, if that is None, a ``HistoryTimeRange``."""
+    """A point in time, resolved to a position in the history of one group (one Raft cluster of the store).
+
+    It is a ``revision`` or, if that is None, a time between ``earliest_ms`` and ``latest_ms``. These bounds
+    differ only if the clocks were set back, which makes a timestamp ambiguous.
+    """
 
     revision: Revision | None
     earliest_ms: _HistoryTime = 0
@@ -39,6 +48,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
     state whenever and wherever it is read, regardless of the clocks.
     """
 
+    # The timestamp, in Unix time.
     wall_ms: _Milliseconds | None = None
     # Each group's position, by cluster id.
     pins: dict[str, HistoryPosition] = {}
@@ -54,15 +64,16 @@ class PointInTime(Struct, frozen=True, array_like=True):
             return PointInTime(revision=int(text))
         try:
             if text.startswith(PINNED_PREFIX):
+                # Restore the padding that ``encode`` strips.
                 data = base64.urlsafe_b64decode(text.removeprefix(PINNED_PREFIX) + "==")
-                return PointInTime(
-                    *msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, HistoryPosition]])
+                wall_ms, pins = msgspec.msgpack.decode(
+                    data, type=tuple[_Milliseconds, dict[str, HistoryPosition]]
                 )
+                return PointInTime(wall_ms, pins)
             if (age := parse_age(text)) is not None:
-                return PointInTime(age_ms=min(age // _MS, 1 << 46)) if age else NOW
-            return PointInTime(
-                max(0, (parse_time_or_age(text, UTC) - datetime(1970, 1, 1, tzinfo=UTC)) // _MS)
-            )
+                return PointInTime(age_ms=min(age // _MS, _MAX_AGE_MS)) if age else NOW
+            timestamp = parse_time_or_age(text, UTC)
+            return PointInTime(wall_ms=max(0, (timestamp - _UNIX_EPOCH) // _MS))
         except (ValueError, msgspec.DecodeError):
             raise BadRequest(
                 f"{text[:100]!r} is not a moment: give a time such as 2026-12-27T09:00:00Z, an age such as "

@@ -1,5 +1,10 @@
 """Reading one group's part of the history. The queries and results are also sent between groups.
 
+A *group* is one Raft cluster of a sharded store, or the whole of an unsharded store. The first group, the
+*home cluster*, coordinates the others. Each group keeps the changes that it applied in its on-disk *archive*,
+so removing a group loses part of the history. A *row* is a key's encoded value and metadata, and a *gap*
+marks changes that were removed from an archive.
+
 - Current rows are read before the archive, so that if a key changes in between, the archive has its previous
   row.
 - A result never reveals a key outside the queried range, because the user may only be permitted to read that
@@ -33,7 +38,10 @@ from raftkv.state_machine.store.row import format_stored_key
 
 MAX_PAGE_KEYS = 1_000  # per page
 _PAGE_BYTES = 1 << 20
-_UNCHANGED = HistoricalRange([], [], None)
+_UNCHANGED = HistoricalRange(records=[], unknown_keys=[], next_key=None)
+
+# Stands in for the revision in a query for deleted keys, which has none.
+_NO_REVISION = -1
 
 
 class PageQuery(Struct, frozen=True, tag="window"):
@@ -60,9 +68,9 @@ class HistoryPage(Struct):
     up to ``rest``, the key at which the next page continues, and may extend beyond it.
     """
 
-    # ``GroupShardState.serving``, or empty if the store isn't sharded.
+    # One byte per shard, nonzero if this group serves the shard. Empty if the store isn't sharded.
     serving: bytes
-    # For each shard, the epoch of the last move in which this group took part.
+    # For each shard, the epoch (sequence number) of the last move in which this group took part.
     epochs: list[int]
     cluster_id: str
     now_ms: int
@@ -88,10 +96,16 @@ class KeyQuery(Struct, frozen=True, tag="key"):
 
 
 class KeyChanges(Struct):
-    """One group's changes to a key, newest first. If ``has_more``, there are at least two ``records``."""
+    """One group's changes to a key, newest first.
 
+    If ``has_more``, there are at least two ``records``, because the first may repeat the previous page's
+    last.
+    """
+
+    # ``serving`` and ``epochs`` are as in ``HistoryPage``.
     serving: bytes
     epochs: list[int]
+    # The current row, or None if the key is absent or this group doesn't serve it.
     row: bytes | None
     records: list[ChangeRecord]
     has_more: bool
@@ -113,6 +127,7 @@ class HistoryReader:
         self._sharding = sharding
         self._optional_archive = archive
         if archive is not None:
+            # Let the archive know up to when the history is incomplete.
             archive.lost_until_ms = lambda: self._group_removed_ms
 
     @property
@@ -129,10 +144,10 @@ class HistoryReader:
 
     @property
     def _last_group_removal(self) -> tuple[int, int]:
-        """The (revision, history time) at which a group last left the store, or (0, 0) if none has left.
+        """The (revision, history time) of the removal at ``_group_removed_ms``.
 
-        These values are only meaningful in the home cluster, and only within its current history. In all
-        other cases, they are also (0, 0).
+        It is (0, 0) if no group has left, if this isn't the home cluster, or if the removal was before the
+        start of this cluster's history.
         """
         table = self._sharding.table
         if table is None or not self._sharding.is_home:
@@ -151,42 +166,64 @@ class HistoryReader:
         Raises ``BadRequest``, ``FutureRevision`` or ``CrossShard`` for an invalid point in time.
         """
         archive = self._archive
-        store = self._store
         now_ms = self._machine.wall_clock()
         start = query.start
         end = query.end
-        reverse = query.reverse and bool(query.moments)
         points = [point.to_absolute_time(now_ms) for point in query.moments]
         positions = [self._resolve_position(point, start, end, now_ms) for point in points]
         try:
             revisions = [await self._position_to_revision(position, deadline) for position in positions]
         except RevisionCompacted as error:
-            # Revisions of this group after a shard moved away are meaningless for that shard's keys.
+            # The error suggests the oldest readable revision. Cap it at the revision at which the range's
+            # shard left, because this group's later revisions are meaningless for that shard's keys.
             oldest = error.extra.get("oldest")
-            if isinstance(oldest, int) and (moved_at := self._shard_departure_revision(start, end)):
-                error.extra["oldest"] = min(oldest, moved_at)
+            if isinstance(oldest, int) and (left_at_revision := self._shard_departure_revision(start, end)):
+                error.extra["oldest"] = min(oldest, left_at_revision)
             raise
         exact_revisions = [
             revision if position.revision is not None or await archive.is_revision_exact(revision) else 0
             for position, revision in zip(positions, revisions, strict=True)
         ]
-        cluster_id = self._sharding.identity.incarnation
-        serving = self._sharding.layout.serving
         page = HistoryPage(
-            serving, self._shard_epochs, cluster_id, now_ms, points, positions, exact_revisions, [], [], None
+            cluster_id=self._sharding.identity.incarnation,
+            serving=self._sharding.layout.serving,
+            epochs=self._shard_epochs,
+            now_ms=now_ms,
+            moments=points,
+            pins=positions,
+            revisions=exact_revisions,
+            rows=[],
+            formers=[],
+            rest=None,
         )
+        await self._fill_page(page, query, revisions, deadline)
+        for position, past in zip(positions, page.formers, strict=False):
+            _reject_ambiguous_time(position, past)
+        return page
+
+    async def _fill_page(
+        self, page: HistoryPage, query: PageQuery, revisions: list[int], deadline: float
+    ) -> None:
+        """Read the current rows, and the past rows at each of ``revisions``, into ``page``."""
+        archive = self._archive
+        store = self._store
+        start = query.start
+        end = query.end
+        lists_deleted_keys = not query.moments
+        reverse = query.reverse and not lists_deleted_keys
 
         # A sparse page has only the current rows of changed keys. A sharded store needs all rows, because
         # other groups may have changed any of them.
-        is_sparse = query.changed_only and not serving
+        is_sharded = bool(page.serving)
+        is_sparse = query.changed_only and not is_sharded
         if not is_sparse:
             page.rows, page.rest = self._read_current_rows(start, end, query.limit, reverse=reverse)
         past_by_revision: dict[int, HistoricalRange] = {}
         changed_keys: set[bytes] | None = None
-        # A query for deleted keys has no revisions, so it makes one pass with the placeholder -1.
-        for revision in sorted(set(revisions)) or [-1]:
+        for revision in sorted(set(revisions)) or [_NO_REVISION]:
+            # Read only as far as all earlier reads got. Each read may shorten the page further.
             low, high = (page.rest or start, end) if reverse else (start, page.rest or end)
-            if not points:
+            if lists_deleted_keys:
                 past = await archive.read_deletions(low, high, query.limit, deadline)
                 past = past._replace(records=self._convert_to_wall_times(past.records))
                 gap_ends_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in past.range_gaps)
@@ -202,11 +239,9 @@ class HistoryReader:
             past_by_revision[revision] = past if changed_keys is None else _filter_by_keys(past, changed_keys)
             page.rest = past.next_key or page.rest
         page.formers = [
-            _clip_range_gaps(past_by_revision[revision], start, end) for revision in revisions or [-1]
+            _clip_range_gaps(past_by_revision[revision], start, end)
+            for revision in revisions or [_NO_REVISION]
         ]
-        for position, past in zip(positions, page.formers, strict=False):
-            _reject_ambiguous_time(position, past)
-        return page
 
     def _read_current_rows(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
@@ -227,7 +262,7 @@ class HistoryReader:
     def _resolve_position(
         self, point: PointInTime, start: bytes, end: bytes | None, now_ms: int
     ) -> HistoryPosition:
-        """Resolve a point in time to this group's position for a range, even if the archive lacks it."""
+        """Resolve a point in time to this group's position, without checking that the archive has it."""
         if point.revision is not None:
             return HistoryPosition(self._to_local_revision(point.revision, start, end))
         if point.wall_ms is None:
@@ -244,6 +279,10 @@ class HistoryReader:
         return position
 
     def _resolve_wall_time(self, point: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
+        """Return this group's position for a timestamp.
+
+        An earlier request may have *pinned* ``point``, by recording each group's position in ``point.pins``.
+        """
         timeline = self._machine.timeline
         if (position := point.pins.get(self._sharding.identity.incarnation)) is not None:
             return position
@@ -258,7 +297,7 @@ class HistoryReader:
             wall_ms, now_ms, is_age=point.age_ms is not None
         )
         if earliest_ms >= timeline.now_ms and timeline.covers_time(earliest_ms):
-            # Pin the revision, because a later batch may still get the same time.
+            # Pin the revision, because a later write may still get the same time.
             return HistoryPosition(self._store.revision)
         return HistoryPosition(None, earliest_ms, min(latest_ms, timeline.now_ms))
 
@@ -271,7 +310,10 @@ class HistoryReader:
         return revision
 
     def _shard_departure_revision(self, start: bytes, end: bytes | None) -> int:
-        """Return the revision at which the range's only shard left this group, or 0."""
+        """Return the revision at which the range's shard left this group.
+
+        Return 0 if the shard hasn't left, or if the range isn't within a single shard.
+        """
         if (shards := self._sharding.shards) is None:
             return 0
         try:
@@ -286,28 +328,37 @@ class HistoryReader:
         A shard's revisions keep increasing when it moves, but its former groups also keep counting revisions
         of their own.
         """
-        if (shards := self._sharding.shards) is not None:
-            try:
-                shard = shard_of_range(start, end) or 0
-            except MultipleShardsError:
-                raise CrossShard(
-                    "these keys are in different shards, whose revisions differ: give a time or an age"
-                ) from None
-            local_shard = shards.local_shards[shard]
-            if not shards.serving[shard]:
-                # If the shard was never here, or had left by ``revision``, this group has no later changes to
-                # it.
-                has_no_changes = local_shard == LocalShard() or 0 < local_shard.frozen_revision <= revision
-                revision = self._store.revision if has_no_changes else min(revision, self._store.revision)
-            elif self._group_removed_ms and revision < local_shard.departure_revision:
-                error = self._history_lost_error()
-                error.extra["oldest"] = local_shard.departure_revision
-                raise error
-            # After a group's removal, the shard's owner rejects every revision that needs another group's
-            # history.
-            timeline = self._machine.timeline
-            if timeline.is_complete or (self._group_removed_ms and not shards.serving[shard]):
-                return max(revision, timeline.begins_after)
+        shards = self._sharding.shards
+        if shards is None:
+            return revision
+        try:
+            shard = shard_of_range(start, end) or 0
+        except MultipleShardsError:
+            raise CrossShard(
+                "these keys are in different shards, whose revisions differ: give a time or an age"
+            ) from None
+        local_shard = shards.local_shards[shard]
+        is_owner = shards.serving[shard]
+        if not is_owner:
+            was_never_here = local_shard == LocalShard()
+            had_already_left = 0 < local_shard.frozen_revision <= revision
+            if was_never_here or had_already_left:
+                # This group has no later changes to the shard, so it reads at its current revision.
+                revision = self._store.revision
+            else:
+                revision = min(revision, self._store.revision)
+        elif self._group_removed_ms and revision < local_shard.departure_revision:
+            # The shard was still with a previous owner at ``revision``, which may be the removed group.
+            error = self._history_lost_error()
+            error.extra["oldest"] = local_shard.departure_revision
+            raise error
+
+        # A revision before the start of this group's history is moved up to that start, instead of being
+        # rejected, in two cases: the group has never lost any history, or a group was removed, so that the
+        # shard's owner rejects every revision that needs another group's history (above).
+        timeline = self._machine.timeline
+        if timeline.is_complete or (self._group_removed_ms and not is_owner):
+            return max(revision, timeline.begins_after)
         return revision
 
     def _history_lost_error(self) -> RevisionCompacted:
@@ -322,16 +373,18 @@ class HistoryReader:
         is_hidden = self._sharding.make_hidden_key_filter()
         row = None if is_hidden is not None and is_hidden(key) else self._store.get_row(key)
         serving = self._sharding.layout.serving
-        changes = KeyChanges(serving, self._shard_epochs, row, [], has_more=True, gap=None, since_ms=0)
-        before = (self._store.revision if query.until is None else query.until) + 1
+        changes = KeyChanges(
+            serving, self._shard_epochs, row, records=[], has_more=True, gap=None, since_ms=0
+        )
+        before_revision = (self._store.revision if query.until is None else query.until) + 1
         size_bytes = 0
         # Once the page is full, read on only until it has the two records that ``KeyChanges`` guarantees.
         while changes.has_more and len(changes.records) < (query.limit if size_bytes < _PAGE_BYTES else 2):
-            records, changes.gap = await archive.read_key_history(key, before, query.limit, deadline)
+            records, changes.gap = await archive.read_key_history(key, before_revision, query.limit, deadline)
             changes.records += self._convert_to_wall_times(records)
             size_bytes += sum(len(key) + len(record.old or b"") for record in records)
             changes.has_more = bool(records)
-            before = records[-1].revision if records else 0
+            before_revision = records[-1].revision if records else 0
         changes.since_ms = self._history_start_ms
         return changes
 
@@ -343,6 +396,7 @@ class HistoryReader:
         """Convert the records' timestamps from history time to wall-clock time."""
         timeline = self._machine.timeline
         if not timeline.rewinds:
+            # The clocks were never set back, so both times are the same.
             return records
         return [record._replace(wall_ms=timeline.to_wall_ms(record.wall_ms)) for record in records]
 

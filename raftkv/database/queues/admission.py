@@ -1,6 +1,9 @@
 """Admission control that stops new jobs from filling the store's entire quota.
 
 Otherwise, a backlog would leave no capacity for the settings and locks that workers may need to process it.
+
+The *failure record* of a failed job needs capacity too. If capacity is low, the record is reduced to a *short
+error*: a truncated message without the traceback.
 """
 
 from __future__ import annotations
@@ -13,13 +16,14 @@ from raftkv.database.types import Quota
 from raftkv.errors import QuotaExceeded
 from raftkv.state_machine.store.store import Store
 
+# New jobs may fill the store up to this fraction of its quota.
 _JOB_QUOTA_FRACTION = 0.95
 
 # The share of the remaining capacity for new jobs that one queue's tracebacks may use.
 _TRACEBACK_FRACTION = 0.1
 
-# How far short errors may exceed the quota. This leaves most of the reserve for claims
-# (``quota_exemptions.py``).
+# How far short errors may exceed the quota. A full store may only grow by a limited amount
+# (``quota_exemptions.py``), and most of that is left for the keys with which workers claim jobs.
 _SHORT_ERRORS_BYTES = 128 << 10
 
 
@@ -39,17 +43,19 @@ class JobAdmissionControl:
         return self._store.size_bytes + self._quota.overhead_bytes
 
     def can_admit(self, adds_bytes: int) -> bool:
+        """Return whether the store can grow by ``adds_bytes`` without exceeding the limit for new jobs."""
         return (
             self._used_bytes + self._pending_bytes + adds_bytes
             <= _JOB_QUOTA_FRACTION * self._quota.limit_bytes
         )
 
     def can_store_traceback(self, record_bytes: int, stored_failures: int) -> bool:
-        """Return whether a queue with ``stored_failures`` may store another complete failure record.
+        """Return whether a queue that has ``stored_failures`` records may add one with a traceback.
 
         Assume that its other records have the same size, because summing their sizes would need a scan.
         """
-        return self.can_admit(round((stored_failures + 1) * record_bytes / _TRACEBACK_FRACTION))
+        all_records_bytes = (stored_failures + 1) * record_bytes
+        return self.can_admit(round(all_records_bytes / _TRACEBACK_FRACTION))
 
     @property
     def can_store_short_error(self) -> bool:

@@ -1,4 +1,7 @@
-"""Grouping of dead letters by task name and error type. Both are derived on read, so no index is stored."""
+"""Grouping of dead letters (jobs that have used up their attempts) by task name and error type.
+
+Both are derived on read, so no index is stored.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,10 @@ import msgspec
 
 from raftkv.database.queues.view import DeadJob
 
+# Task names, error types and example errors are truncated to this length.
 MAX_LABEL_CHARACTERS = 200
 
+# The start of a JSON object whose first field is ``task``, up to the closing quote of that field's value.
 _LEADING_TASK = re.compile(rb'\{"task": ?"[^"]{0,2000}(?<!\\)"')
 _ERROR_TYPE_END = re.compile(r"[:(]")
 

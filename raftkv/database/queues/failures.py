@@ -17,9 +17,10 @@ _ERROR_MESSAGE_RE = re.compile(r"(: |\().*")
 
 
 class FailureRecord(NamedTuple):
-    """The error, worker and start time of a failed attempt. Times are in ISO 8601.
+    """The error, traceback, worker name and start time of a failed attempt. Times are in ISO 8601.
 
-    Only a dead letter has ``time``, ``attempts`` and ``priority``.
+    Only the record of a dead letter (a job that has used up its attempts) also has the ``time`` of the
+    failure, and the job's ``attempts`` and ``priority``.
     """
 
     error: str = ""
@@ -37,13 +38,17 @@ class FailureRecord(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
+        """The approximate size, counting only the free-text fields."""
         return len(self.error) + len(self.traceback) + len(self.worker)
 
     def truncate(self, error_bytes: int) -> FailureRecord:
         """Return a copy with the error cut to ``error_bytes``, and no traceback, worker or start time."""
-        # JSON needs several bytes for an escaped character.
-        sizes = accumulate(len(json.dumps(character)) - 2 for character in self.error[:error_bytes])
-        error = self.error[: bisect_right(list(sizes), error_bytes)]
+        # Measure the error as JSON, which needs several bytes for an escaped character.
+        quotes_bytes = 2
+        prefix_sizes = accumulate(
+            len(json.dumps(character)) - quotes_bytes for character in self.error[:error_bytes]
+        )
+        error = self.error[: bisect_right(list(prefix_sizes), error_bytes)]
         return self._replace(error=error, traceback="", worker="", started="")
 
     def without_message(self) -> FailureRecord:

@@ -2,7 +2,7 @@
 
 | key | value |
 |---|---|
-| ``jobs/DUE-ID-ATTEMPTS`` | a job's payload. DUE is its due time in µs; ATTEMPTS counts earlier attempts |
+| ``jobs/DUE-ID-ATTEMPTS`` | a job's payload. DUE is explained below; ATTEMPTS counts earlier attempts |
 | ``jobs/DUE-ID-ATTEMPTS.CRASHES`` | the same, if the worker crashed in the last CRASHES attempts |
 | ``jobs/.../claim`` | empty; attached to the lease of the worker that runs the job |
 | ``ids/ID`` | index by job id: the part of the job's key after ``jobs/`` |
@@ -17,13 +17,16 @@
 A job has one key in ``ids/`` and one in ``jobs/``, plus its claim while it runs. The number of running jobs
 can therefore be derived from the key counts of these ranges.
 
-Priorities are encoded in DUE. The timestamps before September 2020 are divided into *bands*, one for each
-non-zero priority. Once a job with such a priority is due, its DUE is the start of its band plus the due time
-in ms. Keys thus sort from highest to lowest priority, except that priority 0 comes last. A delayed job keeps
-a plain timestamp until it is due, and is then *promoted* to its band.
+DUE is a 17-digit number that determines the order of the jobs:
 
-A band has only one DUE per ms, so a burst of puts runs ahead of the clock. To preserve the order, a job
-always gets a DUE after the last one in its band.
+- For a job with priority 0, DUE is the time at which the job is due, in µs since the Unix epoch.
+- The values that would be times before September 2020 encode priorities instead. They are divided into
+  *bands*, one for each non-zero priority. Once a job with such a priority is due, its DUE is the start of its
+  band plus the due time in ms. Keys thus sort from highest to lowest priority, but priority 0 comes last.
+- A delayed job has a plain time in µs, whatever its priority. Once it is due, it is *promoted* to its band.
+
+To preserve the order within a band, a job always gets a DUE after the last one in that band. A band has only
+one DUE per ms, so during a burst of puts, the DUE values run ahead of the clock.
 """
 
 from __future__ import annotations
@@ -39,11 +42,18 @@ QUEUES_PREFIX = b"queues/{"
 # Jobs without a delay are backdated by this much, so that they are also due on a node whose clock lags
 # slightly.
 BACKDATE_US = 1_000_000
+
+# The number of DUE values in a band, which is enough for about 250 years of milliseconds.
 _BAND_WIDTH = 8 * 10**12
+# The bands of the positive priorities start at 0, and those of the negative ("low") priorities start here.
 _LOW_BANDS_START = MAX_PRIORITY * _BAND_WIDTH
 _BANDS_END = 2 * MAX_PRIORITY * _BAND_WIDTH
+_MAX_DUE = 10**17 - 1
+
+# DUE-ID-ATTEMPTS, optionally followed by .CRASHES.
 _JOB_KEY_RE = re.compile(rb"([0-9]{17})-(.*)-([0-9]{1,7})(?:\.([0-9]{1,7}))?", re.DOTALL)
 
+# (inclusive start, exclusive end)
 KeyRange = tuple[bytes, bytes]
 
 
@@ -61,7 +71,7 @@ class JobKey(NamedTuple):
 
     @property
     def priority(self) -> int:
-        """The priority of the job's band. It is 0 for a delayed job."""
+        """The priority of the job's band, or 0 if the job is in no band, such as a delayed job."""
         band = self.due // _BAND_WIDTH
         if self.due >= _BANDS_END:
             return 0
@@ -70,6 +80,7 @@ class JobKey(NamedTuple):
 
     @property
     def due_us(self) -> int:
+        """The time that DUE encodes, in µs since the Unix epoch."""
         return self.due if self.due >= _BANDS_END else self.due % _BAND_WIDTH * 1000
 
     @property
@@ -85,7 +96,7 @@ class JobKey(NamedTuple):
         the due jobs, and is never due otherwise.
         """
         if (match := _JOB_KEY_RE.fullmatch(name)) is None:
-            return JobKey(10**17 - 1, name, MAX_ATTEMPTS, MAX_ATTEMPTS)
+            return JobKey(due=_MAX_DUE, id=name, attempts=MAX_ATTEMPTS, crashes=MAX_ATTEMPTS)
         due, job_id, attempts, crashes = match.groups()
         return JobKey(int(due), job_id, int(attempts), int(crashes or 0))
 
@@ -121,6 +132,7 @@ class QueueKeyLayout:
         self.paused = prefix + b"paused"
 
     def key_for_due_time(self, due: int) -> bytes:
+        """Return the range bound that sorts just before all jobs whose DUE is at least ``due``."""
         return b"%b%017d" % (self.jobs, due)
 
     @property
@@ -130,8 +142,11 @@ class QueueKeyLayout:
 
     def due_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
         """Return the key ranges of the due jobs in delivery order: positive, zero and negative priority."""
-        low = self.low_priority_range
-        return (self.jobs, low[0]), (low[1], self.key_for_due_time(now_us)), low
+        negative = self.low_priority_range
+        negative_start, negative_end = negative
+        positive = (self.jobs, negative_start)
+        zero = (negative_end, self.key_for_due_time(now_us))
+        return positive, zero, negative
 
     def worker_key(self, lease: int) -> bytes:
         return b"%bworkers/%d" % (self.prefix, lease)
@@ -146,4 +161,5 @@ class QueueKeyLayout:
 
 def prefix_range_end(prefix: bytes) -> bytes:
     """Return the exclusive end of the key range for ``prefix``, which must end with a slash."""
+    # ``prefix_end`` never returns None for such a prefix. The fallback is for the type checker.
     return prefix_end(prefix) or b""

@@ -1,8 +1,8 @@
 """The wait queue for requests that long-poll for a job on this node. Waiting causes no writes.
 
 Only the first waiter watches the job queue. It leaves the wait queue when there is a job that none of this
-node's in-flight claims is about to get. A new job therefore wakes only one request per node, however many are
-waiting.
+node's in-flight *claims* (writes that assign a job to a worker) is about to get. A new job therefore wakes
+only one request per node, however many are waiting.
 
 A job that is added through this node is *announced* to the first waiter before the put is proposed, so that
 the put and the claim can share a log entry.
@@ -40,13 +40,16 @@ class ConsumerWaitQueue:
     def __init__(self, hub: WatchHub, keys: QueueKeyLayout) -> None:
         self._hub = hub
         self._keys = keys
+
+        # The dicts whose values are None serve as ordered sets.
         self._waiters = OrderedDict[_JobWaiter, None]()
 
-        # The last DUE (see ``keys.py``) that this node allocated for each priority. Its job may not be stored
-        # yet.
+        # For ``JobQueue``: the last sort position in a job's key (DUE in ``keys.py``) that this node
+        # allocated for each priority. Its job may not be stored yet.
         self.last_due_by_priority: dict[int, int] = {}
 
-        # Ensures that only one request at a time promotes due jobs to their priority bands.
+        # For ``JobQueue``: lets only one request at a time move delayed jobs that have become due to the key
+        # ranges of their priorities.
         self.promotion_lock = asyncio.Lock()
 
         # In-flight writes, each of which may claim a job.
@@ -58,7 +61,7 @@ class ConsumerWaitQueue:
 
     @property
     def pending_claim_count(self) -> int:
-        """The number of waiting jobs that are about to be claimed through this node."""
+        """The number of this node's in-flight claims, each of which is expected to get a job."""
         return len(self._claim_tasks)
 
     @property
@@ -94,8 +97,7 @@ class ConsumerWaitQueue:
             waiter.wakeup.set()
 
         # In the next event loop iteration, the waiters create their claim tasks and the caller proposes its
-        # put. The claim tasks then run before the driver's next turn, which batches all proposals into one
-        # log entry.
+        # put. The claim tasks then run before the node next batches its pending proposals into one log entry.
         await asyncio.sleep(0)
 
     async def enqueue_and_wait(
@@ -134,8 +136,8 @@ class ConsumerWaitQueue:
     async def wait_until_ready(self, get_delay_s: Callable[[], float], until: float) -> None:
         """Wait until ``get_delay_s`` returns 0, or until the loop time ``until``. Raises ``ShuttingDown``.
 
-        ``get_delay_s`` is called again whenever the job queue or the permissions change, and when the delay
-        that it returned has elapsed.
+        ``get_delay_s`` returns how long it will take until a job is available. It is called again whenever
+        the job queue or the permissions change, and when the delay that it returned has elapsed.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
@@ -143,10 +145,12 @@ class ConsumerWaitQueue:
                     await self._wait_for_change(asyncio.Event(), wait_s)
 
     async def _wait_for_change(self, event: asyncio.Event, timeout_s: float) -> None:
+        """Wait at most ``timeout_s`` for the job queue to change, a claim to finish, or ``event``."""
         if (hub := self._hub).is_closed:
             raise ShuttingDown("this node is stopping; ask another", retry_after_ms=100)
-        watcher = hub.watch_prefix(self._keys.prefix, self._keys.end, None, event.set)
+        watcher = hub.watch_prefix(self._keys.prefix, self._keys.end, after=None, wake=event.set)
         timer = asyncio.get_running_loop().call_later(min(timeout_s, _CLOCK_CHECK_S), event.set)
+        # Like a request that waits for a lock, this watcher doesn't count towards the limit on watches.
         hub.lock_watcher_count += 1
         self._watch_events[event] = None
         try:

@@ -1,8 +1,9 @@
 """A barrier that brings a sharded node's accounts up to date before the node rejects credentials.
 
-The home cluster acknowledges a new token even if a group hasn't received it yet. A node therefore queries the
-home cluster for the accounts version, and waits until its own group's copy reaches that version (decision
-119).
+A sharded store consists of several Raft clusters, called *groups*. One of them, the *home cluster*, manages
+the *accounts* (users, roles and tokens), and copies them to the others. It acknowledges a new token even if a
+group hasn't received it yet. A node therefore queries the home cluster for the accounts version, and waits
+until its own group's copy reaches that version (docs/decisions/119-monitoring.md).
 
 Any client can trigger this query by guessing credentials. To bound the load, a node sends one query at a
 time, at a limited rate, and all requests that waited for a query share its result.
@@ -33,7 +34,7 @@ class AccountSyncBarrier:
         self._sharding = sharding
         self._get_groups = get_groups
         self._query_lock = asyncio.Lock()
-        self._last_query_s = -inf
+        self._last_query_at = -inf  # In loop time.
         # Query sequence numbers.
         self._last_started_query = 0
         self._last_finished_query = 0
@@ -46,6 +47,7 @@ class AccountSyncBarrier:
         Raises ``NoQuorum``, or ``GroupNotInStore`` if this group doesn't receive account changes.
         """
         if not self._sharding.has_store_accounts:
+            # This raises, because only a group that isn't a member of the store lacks its accounts.
             self._sharding.require_member()
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _MAX_WAIT_S)):
@@ -69,9 +71,9 @@ class AccountSyncBarrier:
         required_query = self._last_started_query + 1
         async with self._query_lock:
             if self._last_finished_query < required_query:
-                await asyncio.sleep(max(0.0, self._last_query_s + _INTERVAL_S - loop.time()))
+                await asyncio.sleep(max(0.0, self._last_query_at + _INTERVAL_S - loop.time()))
                 self._last_started_query += 1
-                self._last_query_s = loop.time()
+                self._last_query_at = loop.time()
                 self._home_version = await self._query_home_version()
                 self._last_finished_query = self._last_started_query
             return self._home_version

@@ -1,8 +1,12 @@
-"""Synchronization of metadata and membership between the groups of a sharded store (decision 48).
+"""Synchronization of metadata and membership between the groups of a sharded store.
 
-The home cluster copies its shard table and accounts to the other groups, and *confirms* new or restored
-groups, which makes them members. The other groups report their addresses, and learn from the response whether
-they are still members.
+Each *group* is a Raft cluster. Its *incarnation* is its cluster id, which changes when the group is restored
+from a backup. The replaced incarnation is then *fenced*: it permanently stops serving. See
+docs/decisions/48-identity-of-groups.md.
+
+One group, the *home cluster*, copies its table of shard owners and its accounts (users, roles and tokens) to
+the other groups. It also *confirms* new or restored groups, which makes them members. The other groups report
+their addresses, and learn from the response whether they are still members.
 
 Several nodes may do all of this concurrently, even with an outdated table, because each *step* (a sharding
 command) identifies the state that it expects.
@@ -36,7 +40,7 @@ GroupClients = Mapping[str, GroupClient]
 
 
 class GroupReport(NamedTuple):
-    """The state and the shards that a group has reported."""
+    """A group's response to the ``state`` RPC, and the shard state decoded from that response."""
 
     state: GroupState
     shards: GroupShardState
@@ -77,18 +81,20 @@ async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str
 
 
 async def send_steps(
-    group: GroupClient, home: str, sharding_steps: Iterable[ShardingStep], *, deadline: float
+    group: GroupClient, home_incarnation: str, sharding_steps: Iterable[ShardingStep], *, deadline: float
 ) -> list[str]:
-    """Apply steps in ``group`` on behalf of the home cluster incarnation ``home``.
+    """Apply steps in ``group`` on behalf of the home cluster.
 
     Return each step's rejection reason, or "" if it was applied.
     """
-    return await group.steps(home, [encode(step) for step in sharding_steps], deadline=deadline)
+    return await group.steps(home_incarnation, [encode(step) for step in sharding_steps], deadline=deadline)
 
 
-async def send_step(group: GroupClient, home: str, step: ShardingStep, *, deadline: float) -> None:
+async def send_step(
+    group: GroupClient, home_incarnation: str, step: ShardingStep, *, deadline: float
+) -> None:
     """Apply one step like ``send_steps``. Raises ``InvalidMoveStep`` if the step is rejected."""
-    rejections = await send_steps(group, home, [step], deadline=deadline)
+    rejections = await send_steps(group, home_incarnation, [step], deadline=deadline)
     if rejections[0]:
         raise InvalidMoveStep(rejections[0])
 
@@ -96,7 +102,10 @@ async def send_step(group: GroupClient, home: str, step: ShardingStep, *, deadli
 async def save_owners(
     change_table: TableUpdater, base_table: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
 ) -> ShardOwnerTable:
-    """Store ``owners``, which were derived from ``base_table``. Skip shards whose entry has changed since."""
+    """Store ``owners``, which were derived from ``base_table``, and return the resulting table.
+
+    Skip the shards whose entries have changed since ``base_table``.
+    """
 
     def change(table: ShardOwnerTable) -> ShardOwnerTable:
         # If a group was replaced in the meantime, decisions based on its shards are no longer valid.
@@ -121,13 +130,16 @@ async def publish_table_and_accounts(
 ) -> dict[str, RaftkvError]:
     """Send the table and accounts to the groups in ``reports`` that lag. Return the errors by group."""
     home = groups[table.home]
-    version = await home.accounts_version(deadline=deadline)
+    accounts_version = await home.accounts_version(deadline=deadline)
     other_states = {name: report.state for name, report in reports.items() if name != table.home}
-    needs_accounts = {name for name, state in other_states.items() if state.accounts_version < version}
+    needs_accounts = {
+        name for name, state in other_states.items() if state.accounts_version < accounts_version
+    }
     accounts = None
     if needs_accounts:
-        version, accounts = await home.accounts(deadline=deadline)
-    encoded_table = table._replace(accounts_version=version).encode()
+        accounts_version, accounts = await home.accounts(deadline=deadline)
+    encoded_table = table._replace(accounts_version=accounts_version).encode()
+    # The ``keep`` RPC stores the copies. ``state.version`` is the version of the group's table.
     _, errors = await gather_group_calls(
         {
             name: groups[name].keep(
@@ -145,11 +157,13 @@ async def confirm_waiting_groups(
 ) -> list[str]:
     """Confirm the table's groups that aren't members yet, and tell them which shards they own.
 
-    Return the names of the unresponsive groups that block the confirmation.
+    Return the names of the unresponsive groups that block the confirmation. Even if there are none, a
+    concurrent change may leave a group unconfirmed until the next call.
     """
-    # The table must be read after the reports. A group neither gains nor loses a shard while it isn't a
-    # member.
+    # Read the current table, by applying a change that does nothing. It must be read after the reports. A
+    # group neither gains nor loses a shard while it isn't a member.
     table = await change_table(lambda table: table, deadline)
+    # Ignore the reports of incarnations that aren't the current ones in the table.
     reports = {
         name: report
         for name, report in reports.items()
@@ -160,27 +174,32 @@ async def confirm_waiting_groups(
         for name, report in reports.items()
         if needs_confirmation(table, name, report.shards)
     }
-    if reverted_owners := _find_moves_to_revert(table, waiting):
-        table = await save_owners(change_table, table, reverted_owners, deadline)
+    if aborting_owners := _find_moves_to_abort(table, waiting):
+        table = await save_owners(change_table, table, aborting_owners, deadline)
     # All groups must learn of a new incarnation first, or they could still send requests to the old one.
     errors = await publish_table_and_accounts(table, groups, reports, deadline)
+    # A group that is being removed and has no shards left doesn't block the confirmation.
     unresponsive = [
         name
         for name, group in table.groups.items()
         if (name in errors or name not in reports)
         and not (group.is_leaving and name not in table.involved_groups())
     ]
-    if unresponsive or _find_moves_to_revert(table, waiting):
+    if unresponsive or _find_moves_to_abort(table, waiting):
         return unresponsive
+
+    # A shard's epoch is the sequence number of its last move.
     epochs = [owner.epoch for owner in table.owners]
 
     # The home cluster comes last, because clients wait for it.
     for name in sorted(waiting, key=lambda name: name == table.home):
         shards = waiting[name]
-        stages = bytes(
-            plan_confirmation(table.owners[shard], name, local_shard)[0]
+        plans = (
+            plan_confirmation(table.owners[shard], name, local_shard)
             for shard, local_shard in enumerate(shards.local_shards)
         )
+        # One byte per shard: its ``ShardStage`` in this group, such as SERVING.
+        stages = bytes(stage for stage, _ in plans)
         step = steps.Confirm(shards.membership.changed_revision, epochs, stages)
         rejections = await send_steps(groups[name], table.home_incarnation, [step], deadline=deadline)
         if not rejections[0]:
@@ -196,10 +215,13 @@ def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardStat
     )
 
 
-def _find_moves_to_revert(
+def _find_moves_to_abort(
     table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]
 ) -> dict[int, ShardOwner]:
-    """Return the owner updates that must be stored before the ``waiting`` groups can be confirmed."""
+    """Return the owner updates that abort the moves out of the ``waiting`` groups.
+
+    They must be stored before those groups can be confirmed.
+    """
     updates = {}
     for name, shards in waiting.items():
         for shard, owner in enumerate(table.owners):
@@ -217,7 +239,8 @@ async def report_to_home_cluster(
 ) -> None:
     """Report the addresses of the local group ``name``, and stop it serving if it is no longer a member.
 
-    ``successors`` are clients for the other groups that accept whichever incarnation runs at their addresses.
+    The clients in ``groups`` only reach the incarnations in ``table``. The clients in ``successors``, one for
+    each other group, also reach a newer incarnation that runs at the same addresses.
     """
     local = (await fetch_group_reports({name: groups[name]}, rpc_deadline())).get(name)
     if local is None or not local.shards.is_member:

@@ -1,10 +1,16 @@
 """The RPC interface of a group, used for shard moves and administration.
 
+A *group* is one of the Raft clusters of a sharded store. Its *incarnation* is its cluster id, which changes
+when the group is restored from a backup. One group, the *home cluster*, maintains the table of shard owners
+and the accounts, and controls the groups with commands called *steps*. A *row* is a key's stored value and
+metadata.
+
 ``GroupRpcHandler`` serves the calls, and ``GroupClient`` makes them (``await group.steps(...)``), either to
 the local group or to a node of another group.
 
 A call is sent as a method name and positional arguments, and the other group may run an earlier release.
-Method names, argument order and result fields are therefore a wire format, and must stay compatible.
+Method names, argument order and result fields are therefore a wire format, and must stay compatible. That is
+why terse names such as ``keep``, ``rest`` and ``left`` remain.
 """
 
 from __future__ import annotations
@@ -44,12 +50,13 @@ T = TypeVar("T")
 # The version that a group reports if it has no copy of the table or accounts.
 NO_COPY = -1
 
-# Limits on the account changes (users, roles and tokens) in one command, to stay within the work budget.
+# Limits on the account changes (users, roles and tokens) in one command, because the state machine limits the
+# work that a command may do.
 _MAX_CHANGES_PER_COMMAND = 100
 _MAX_BYTES_PER_COMMAND = 256 << 10
 
 
-# Cached because the mover polls every second, and the shards seldom change.
+# Cached because ``ShardMover`` polls each group's state every second, and that state seldom changes.
 _decode_shards = lru_cache(maxsize=32)(GroupShardState.decode)
 
 
@@ -58,8 +65,9 @@ class GroupState(NamedTuple):
 
     cluster_id: str
     urls: Sequence[str]
-    # The result of ``GroupShardState.encode``, or b"" if the cluster isn't sharded.
+    # The state of the group's shards (``GroupShardState.encode``), or b"" if the cluster isn't sharded.
     held: bytes
+    # The revision at which the cluster started after its last restore from a backup, or 0.
     restored_revision: int
     # The versions of the group's copies of the shard table and of the accounts. Both are ``NO_COPY`` if the
     # group has no copies from its current home cluster.
@@ -124,12 +132,12 @@ class GroupRpcHandler:
         table = self._get_home_table_copy()
         members = service.status()["members"]
         return GroupState(
-            service.cluster_id,
-            tuple(url for member in members if (url := service.client_url(member))),
-            b"" if shards is None else shards.encode(),
-            self._machine.store.restored_revision,
-            NO_COPY if table is None else table.version,
-            NO_COPY if table is None else table.accounts_version,
+            cluster_id=service.cluster_id,
+            urls=tuple(url for member in members if (url := service.client_url(member))),
+            held=b"" if shards is None else shards.encode(),
+            restored_revision=self._machine.store.restored_revision,
+            version=NO_COPY if table is None else table.version,
+            accounts_version=NO_COPY if table is None else table.accounts_version,
         )
 
     async def table(self, *, deadline: float) -> bytes:
@@ -140,7 +148,7 @@ class GroupRpcHandler:
     async def is_empty(self, *, deadline: float) -> bool:
         """Return whether the group has neither keys nor leases."""
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
-        return not (has_keys or self._machine.leases.list_page(MIN_ID - 1, 1))
+        return not (has_keys or self._machine.leases.list_page(after=MIN_ID - 1, limit=1))
 
     async def steps(self, home: str, encoded: Sequence[bytes], /, *, deadline: float) -> list[str]:
         """Apply sharding steps sent by the home cluster incarnation ``home``.
@@ -165,11 +173,14 @@ class GroupRpcHandler:
         return copying.read_rows(self._machine, frozenset(shards), after)
 
     async def pinned(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
-        """Return the subset of ``shards`` that can't move because leases pin them."""
+        """Return the numbers of the pinned shards among ``shards``.
+
+        A shard is *pinned*, and can't move, while it has keys attached to leases that predate sharding.
+        """
         return sorted(set(shards).intersection(await self.pins(deadline=deadline)))
 
     async def pins(self, *, deadline: float) -> dict[int, PinnedShard]:
-        """Return the pinned shards by number. Version 0.3.0 lacks this method."""
+        """Return the details of all pinned shards, by number. Version 0.3.0 lacks this method."""
         shards: dict[int, PinnedShard] = {}
         await TimeSlicer().collect(collect_pins(self._machine, shards))
         return shards
@@ -185,54 +196,62 @@ class GroupRpcHandler:
         home: str,
         shard_epochs: Sequence[tuple[int, int]],
         since: Sequence[int],
-        copied_ms: int,
+        copy_started_ms: int,
         /,
         *,
         deadline: float,
     ) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
-        """Stop serving the shards in ``shard_epochs``, a list of (shard, epoch of its move).
+        """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
-        Return the first results of ``changes`` and ``rest``. Raises ``InvalidMoveStep`` if another group
-        might be serving one of the shards.
+        To save round trips, return the first results of ``changes`` (from the cursor ``since``) and of
+        ``rest``. Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
         """
         await self.steps(
             home, [encode(Freeze(*shard_epoch)) for shard_epoch in shard_epochs], deadline=deadline
         )
         shards = frozenset(shard for shard, _ in shard_epochs)
-        metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copied_ms)
+        metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_ms)
         return copying.read_changes(self._machine, shards, since), metadata
 
     async def rest(
         self,
         shard_epochs: Sequence[tuple[int, int]],
-        copied_ms: int,
+        copy_started_ms: int,
         after: Sequence[Any],
         /,
         *,
         deadline: float,
     ) -> copying.ShardMetadataPage:
-        """Return the next page of the frozen shards' metadata, such as leases and idempotency keys."""
-        return copying.read_metadata_page(self._machine, dict(shard_epochs), copied_ms, after)
+        """Return the next page of the frozen shards' metadata, such as leases and idempotency keys.
+
+        ``copy_started_ms`` is this group's cluster time when the first rows were read, and ``after`` is the
+        previous page's cursor.
+        """
+        return copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_ms, after)
 
     async def left(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
-        """Return a page of the keys left over from ``shards``, by shard, and the next page's cursor."""
+        """Return a page of the leftover keys of ``shards``, which this group doesn't serve, by shard.
+
+        Also return the next page's cursor, or None on the last page.
+        """
         return copying.read_leftover_keys(self._machine, frozenset(shards), after)
 
     # -- copies of the home cluster's table and accounts ---------------------------------------------------
 
     async def accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
-        """Return the version of the accounts (users, roles and tokens), and all their rows."""
+        """Return the version of the accounts (users, roles and tokens), and all their (key, value) pairs."""
         store = self._machine.store
-        rows = {key: item.value for key, item in _read_account_rows(store)}
+        values = {key: item.value for key, item in _read_account_rows(store)}
 
-        # If authentication is required because of a root token, this row may not have been written yet.
+        # If authentication is required because of a root token, this key may not have been written yet.
         if self._host.accounts.auth_required:
-            rows[AUTH_REQUIRED_KEY] = b""
-        return store.mod_revision(CHANGE_MARKER_KEY), list(rows.items())
+            values[AUTH_REQUIRED_KEY] = b""
+        return store.mod_revision(CHANGE_MARKER_KEY), list(values.items())
 
     async def accounts_version(self, *, deadline: float) -> int:
+        """Return the version of the accounts: the revision of a marker key that every change rewrites."""
         return self._machine.store.mod_revision(CHANGE_MARKER_KEY)
 
     async def keep(
@@ -260,13 +279,13 @@ class GroupRpcHandler:
         local_table = self._get_home_table_copy()
         if shards is None or shards.membership.home != table.home_incarnation:
             raise InvalidMoveStep("this cluster follows another home cluster")
-        version = NO_COPY if local_table is None else local_table.accounts_version
+        accounts_version = NO_COPY if local_table is None else local_table.accounts_version
         changes: list[Put | Delete] = []
-        if accounts is not None and table.accounts_version > version:
+        if accounts is not None and table.accounts_version > accounts_version:
             changes = _diff_accounts(store, accounts)
-            version = table.accounts_version
+            accounts_version = table.accounts_version
         newest = table if local_table is None or table.version > local_table.version else local_table
-        newest = newest._replace(accounts_version=version)
+        newest = newest._replace(accounts_version=accounts_version)
         if newest == local_table:
             return True
 
@@ -300,21 +319,25 @@ class GroupRpcHandler:
     async def fence(self, incarnation: str, /, *, deadline: float) -> None:
         """Permanently stop serving if this cluster is the replaced ``incarnation``."""
         if incarnation == self._host.service.cluster_id:
+            # Any cluster may send a ``Fence``, so it needs no home cluster id.
             await self.steps("", [encode(Fence())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
 
     async def report(
         self, incarnation: str, home: str, urls: Sequence[str], /, *, deadline: float
     ) -> GroupStatus:
-        """Handle another group's report of its addresses and home cluster, and return that group's status.
+        """Handle another group's periodic report, and return that group's status.
 
-        Only the home cluster records the addresses, and only it can determine that the group was removed.
+        The group sends its own ``incarnation``, the incarnation of the ``home`` cluster that it follows, and
+        its addresses. Only the home cluster records the addresses, and only it can determine that the group
+        was removed. Other groups return MEMBER unless they know that the group was replaced.
         """
         sharding = self._host.sharding
         table = self._get_home_table_copy()
 
-        # Check ``home`` too: a group that was added after all backups is neither in the table nor fenced
-        # itself, but other groups now own its shards.
+        # ``table.fenced`` lists the replaced incarnations. A group that isn't in the table also counts as
+        # replaced if its home cluster was: it was added after the backups from which the store was restored,
+        # so other groups now own its shards.
         if (
             table is not None
             and not table.find_group_name(incarnation)
@@ -390,7 +413,8 @@ _RPC_METHODS = {
 
 
 def _read_account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
-    return store.read_page(ACCOUNTS_PREFIX, prefix_end(ACCOUNTS_PREFIX), len(store) or 1).items
+    limit = len(store) or 1  # Large enough for a single page.
+    return store.read_page(ACCOUNTS_PREFIX, prefix_end(ACCOUNTS_PREFIX), limit).items
 
 
 def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[Put | Delete]:

@@ -1,8 +1,11 @@
 """Shard ownership checks, and the interface for forwarding requests to other groups.
 
+A *group* is one of the Raft clusters of a sharded store. It may only serve clients while it is a *member* of
+the store: not before it is confirmed, nor after it was removed or replaced.
+
 The local group's replicated state determines which shards it serves (``state_machine/engine/shards.py``). The
-shard table says which group to contact for the others. An unsharded store has no table, and incurs no
-overhead.
+shard table, which one group (the *home cluster*) maintains, says which group to contact for the others. An
+unsharded store has no table, and incurs no overhead.
 """
 
 from __future__ import annotations
@@ -66,7 +69,8 @@ class GroupResponse(NamedTuple):
 class ForwardedRequest(NamedTuple):
     """An HTTP request to forward to another group.
 
-    ``path`` includes the query, but not ``timeout`` and ``wait``, which depend on when the request is sent.
+    ``path`` includes the query, except for the parameters ``timeout`` and ``wait`` (the duration of a long
+    poll), whose values depend on when the request is sent.
     """
 
     method: str
@@ -75,7 +79,8 @@ class ForwardedRequest(NamedTuple):
     body: bytes
     # Whether applying the request twice does no harm.
     is_idempotent: bool = False
-    # When the request's ``wait`` ends. The time from then to the deadline is its ``timeout``.
+    # The loop time at which ``wait`` ends, if there is one. The time from then to the deadline is
+    # ``timeout``.
     wait_until: float | None = None
 
     def remaining_wait_s(self, now_s: float) -> float:
@@ -83,13 +88,14 @@ class ForwardedRequest(NamedTuple):
 
 
 class ShardLayout(NamedTuple):
-    """The shard state that determines which rows this group lists.
+    """The shard state that determines which keys this group lists.
 
-    If the layout changes during a listing, the result may have extra or missing rows.
+    If the layout changes during a listing, the result may have extra or missing keys.
     """
 
-    # ``GroupShardState.serving``, or empty if the store isn't sharded.
+    # One byte per shard, which is non-zero if this group serves the shard. Empty if the store isn't sharded.
     serving: bytes
+    # Whether the group stores keys that it doesn't serve; see ``make_hidden_key_filter``.
     hides_rows: bool
 
 
@@ -135,9 +141,9 @@ class ShardLocator:
         self._machine = machine
         self._cluster_id = cluster_id
         self._store = machine.store
-        # Returns a client for each group, by name. The default returns an empty dict.
+        # Returns a client for each group, by name. Until the node's ``Database`` sets it, there are none.
         self.get_group_clients: Callable[[], Mapping[str, _GroupStateClient]] = dict
-        # The row from which the cached ``_table`` was decoded.
+        # The row (the stored value and metadata) from which the cached ``_table`` was decoded.
         self._table_row: bytes | None = None
         self._table: ShardOwnerTable | None = None
         self.load_tracker = ShardLoadTracker(machine.store)
@@ -146,19 +152,20 @@ class ShardLocator:
     def shards(self) -> GroupShardState | None:
         """The local group's shard state, or None if this node considers the store unsharded.
 
-        On a lagging node, None may be outdated: check again after a barrier or a write.
+        On a lagging node, None may be outdated: check again after a read barrier or a write.
         """
         return self._machine.shards
 
     @property
     def table(self) -> ShardOwnerTable | None:
-        """This node's copy of the shard table, with its version filled in."""
+        """This node's copy of the shard table, or None if it has none."""
         row = self._store.get_row(TABLE_KEY)
         if row is not self._table_row:
             self._table_row = row
             self._table = None
             if (item := self._store.get(TABLE_KEY)) is not None:
                 table = ShardOwnerTable.decode(item.value)
+                # The home cluster stores the version as 0, because there it is the key's revision.
                 self._table = table._replace(version=table.version or item.mod_revision)
         return self._table
 
@@ -171,9 +178,9 @@ class ShardLocator:
 
     @property
     def identity(self) -> GroupIdentity:
-        """The identity of this group."""
+        """The identity of this group. An unsharded cluster has only a cluster id (its *incarnation*)."""
         if self.shards is None:
-            return GroupIdentity("", "", self._cluster_id)
+            return GroupIdentity(store="", group="", incarnation=self._cluster_id)
         membership = self.shards.membership
         return GroupIdentity(membership.store_id, membership.group_id, self._cluster_id)
 
@@ -185,7 +192,10 @@ class ShardLocator:
 
     @property
     def has_store_accounts(self) -> bool:
-        """Whether this group's users and tokens are those of its store. Only members receive updates."""
+        """Whether this group's users and tokens are valid for the whole store.
+
+        That is true of members, which receive updates, and of a home cluster that awaits confirmation.
+        """
         shards = self.shards
         if shards is None or shards.is_member:
             return True
@@ -230,7 +240,7 @@ class ShardLocator:
     # -- checks, which raise ``ShardMoved`` if another group serves the keys -------------------------------
 
     def require_local_shard(self, shard: int | None) -> None:
-        """Check that this group serves ``shard``. None stands for internal rows, and always passes."""
+        """Check that this group serves ``shard``. None, for data that is in no shard, always passes."""
         shards = self.shards
         if shards is not None and shard is not None and not shards.serving[shard]:
             raise self.make_moved_error(shard)
@@ -238,6 +248,7 @@ class ShardLocator:
     def admit_key_request(self, key: bytes) -> None:
         """Check that this group serves ``key``, and count the request in the shard's load."""
         shards = self._machine.shards
+        # Internal keys start with a zero byte. ``shard_of_row`` returns None for those that are in no shard.
         shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_row(key)
         if shards is None or shard is None:
             return
@@ -246,7 +257,10 @@ class ShardLocator:
         self.load_tracker.request_counts[shard] += 1
 
     def spans_groups(self, start: bytes, end: bytes | None) -> bool:
-        """Return whether a key range may span several groups. If it can't, check that it is local."""
+        """Return whether a key range spans several shards, and therefore possibly several groups.
+
+        Raises ``ShardMoved`` if the range is within a single shard that this group doesn't serve.
+        """
         if self.shards is None:
             return False
         try:
@@ -295,6 +309,7 @@ class ShardLocator:
 
     def _count_batch(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
         """Count a batch's commands in the load of the shard that they all belong to."""
+        # Don't count an empty batch (``IndexError``). Commands without a shard count towards shard 0.
         with suppress(MultipleShardsError, IndexError):
             shard = shards.shard_of_command(commands[0])
             self.load_tracker.request_counts[shard or 0] += len(commands)
@@ -321,13 +336,14 @@ class ShardLocator:
     def to_local_revision(self, start: bytes, end: bytes | None, revision: int) -> int:
         """Translate a range's ``revision`` to this group's numbering, which differs after a shard move.
 
-        Raises ``RevisionCompacted`` if the revision is too old.
+        A revision of 0 is returned unchanged. Raises ``RevisionCompacted`` if the revision is too old.
         """
         if self.shards is None or not revision:
             return revision
         shard = self.require_local_range(start, end)
         local_revision = revision if shard is None else self.shards.translate_revision(shard, revision)
         if local_revision is None:
+            # ``shard`` isn't None here. The fallback is for the type checker.
             oldest = self.shards.local_shards[shard or 0].arrival_revision
             detail = (
                 f"revision {revision} is from before the shard moved; the oldest that can be read is {oldest}"
@@ -371,6 +387,7 @@ class ShardLocator:
         Return None if there are no such keys.
         """
         shards = self.shards
+        # ``has_rows`` indicates leftovers of an earlier move, and ``last_chunk`` a partially imported copy.
         if shards is None or not any(
             (local_shard.has_rows or local_shard.last_chunk) and not is_serving
             for local_shard, is_serving in zip(shards.local_shards, shards.serving, strict=True)

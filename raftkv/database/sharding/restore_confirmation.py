@@ -1,7 +1,12 @@
 """The server side of ``raftkv shards confirm``, which reassembles a sharded store after a restore.
 
-Restoring a group creates a new *incarnation*: a cluster with a new id, which serves no clients until it is
-confirmed. This module decides which clusters form the store, and which of them owns each shard (decision 48).
+The store consists of Raft clusters, called *groups*. One of them, the *home cluster*, maintains the table of
+groups and shard owners. Each group *follows* one home cluster, whose cluster id is in ``membership.home``.
+
+Restoring a group creates a new *incarnation*: a cluster with a new id, which follows no home cluster (""),
+and serves no clients until it is confirmed. An incarnation that it replaces is *fenced*: it permanently stops
+serving. This module decides which clusters form the store, and which of them owns each shard
+(docs/decisions/48-identity-of-groups.md).
 
 Nothing changes until all groups have responded and are consistent with each other. The decision is stored as
 a single update of the home cluster's table, and ``group_status.confirm_waiting_groups`` carries it out. After
@@ -84,19 +89,21 @@ async def probe_cluster(connect: GroupConnector, urls: Sequence[str], deadline: 
     """Identify the cluster that is running at ``urls``. Raises ``RaftkvError``."""
     state = await connect(urls, None).state(deadline=deadline)
     shards = state.decode_shards()
-    ids = ("", "") if shards is None else (shards.membership.store_id, shards.membership.group_id)
-    return await _fetch_cluster_details(
-        connect(urls, GroupIdentity(*ids, state.cluster_id)), urls, state, deadline
-    )
+    if shards is None:
+        identity = GroupIdentity(store="", group="", incarnation=state.cluster_id)
+    else:
+        identity = GroupIdentity(shards.membership.store_id, shards.membership.group_id, state.cluster_id)
+    return await _fetch_cluster_details(connect(urls, identity), urls, state, deadline)
 
 
 async def _fetch_cluster_details(
-    client: GroupClient, urls: Sequence[str], state: GroupState, deadline: float
+    client: GroupClient, fallback_urls: Sequence[str], state: GroupState, deadline: float
 ) -> DiscoveredCluster:
     shards = state.decode_shards()
-    urls = tuple(state.urls or urls)
+    urls = tuple(state.urls or fallback_urls)
     if shards is None:
-        return DiscoveredCluster(client, urls, state, None, None, await client.is_empty(deadline=deadline))
+        is_empty = await client.is_empty(deadline=deadline)
+        return DiscoveredCluster(client, urls, state, membership=None, table=None, is_empty=is_empty)
     table = await client.table(deadline=deadline)
     return DiscoveredCluster(
         client,
@@ -138,8 +145,9 @@ class RestoreConfirmation:
 
         ``addresses`` maps group names to URLs, for the groups whose addresses differ from the table's.
         """
+        home_state = await self._local_group.state(deadline=deadline)
         home = await _fetch_cluster_details(
-            self._local_group, (), await self._local_group.state(deadline=deadline), deadline
+            self._local_group, fallback_urls=(), state=home_state, deadline=deadline
         )
         _check_is_home_cluster(home, addresses)
         old_table, clusters = await self._discover_clusters(home, addresses, deadline)
@@ -151,7 +159,7 @@ class RestoreConfirmation:
                     "it with --group NAME=URLS"
                 )
             # An earlier run has already stored the decision.
-            return ConfirmationResult(old_table, [])
+            return ConfirmationResult(old_table, incomplete_shards=[])
         try:
             reports = await self._adopt_clusters(old_table, clusters, deadline)
             if self._replace:
@@ -187,7 +195,8 @@ class RestoreConfirmation:
         therefore repeats until no new addresses turn up.
         """
         table = home.table
-        is_home_current = home.table is not None and home.table.home_incarnation == home.state.cluster_id
+        # A restored home cluster has no table, or a table that still names its previous incarnation.
+        is_home_restored = home.table is None or home.table.home_incarnation != home.state.cluster_id
         discovered: dict[_Urls, DiscoveredCluster] = {}
         errors: dict[_Urls, RaftkvError] = {}
         while True:
@@ -197,11 +206,12 @@ class RestoreConfirmation:
                 if table.home in addresses:
                     raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
                 del group_urls[table.home]
-                if not (self._replace or is_home_current or set(home.urls) & set(table_urls[table.home])):
+                is_separate_copy = is_home_restored and not self._replace
+                if is_separate_copy and set(home.urls).isdisjoint(table_urls[table.home]):
                     _require_group_addresses([name for name in group_urls if name not in addresses])
             # The clusters being replaced may still be running, and may know of groups that are in no backup.
             candidates = list(group_urls.values())
-            if self._replace and not is_home_current:
+            if self._replace and is_home_restored:
                 candidates.extend(table_urls.values())
             unprobed = [
                 urls for urls in dict.fromkeys(candidates) if urls not in discovered and urls not in errors
@@ -214,8 +224,10 @@ class RestoreConfirmation:
             )
             discovered = discovered | results
             errors = errors | failures
-            if not is_home_current:
+            if is_home_restored:
                 table = self._select_latest_table(home, list(discovered.values()))
+
+        # Every group of the latest table must have responded.
         for name, urls in group_urls.items():
             if urls in errors:
                 raise ChangeRefused(
@@ -227,8 +239,8 @@ class RestoreConfirmation:
             raise ChangeRefused("this cluster was not restored from the home cluster of these groups")
         clusters = {name: discovered[urls] for name, urls in group_urls.items()}
 
-        # The last table of a removed group still lists that group.
-        if self._replace and not is_home_current:
+        # Omit removed groups. The table may come from such a group, whose last copy still lists it.
+        if self._replace and is_home_restored:
             clusters = {name: cluster for name, cluster in clusters.items() if not cluster.is_removed}
         return table, {table.home: home, **clusters}
 
@@ -236,6 +248,8 @@ class RestoreConfirmation:
         self, home: DiscoveredCluster, others: Sequence[DiscoveredCluster]
     ) -> ShardOwnerTable | None:
         """Return this store's latest table, preferring the tables of live groups to those from backups."""
+        # A group's id is the cluster id of its first incarnation. If this cluster's backup predates sharding,
+        # it has no group id, so any of its ancestors may have become the home cluster.
         home_ids = self._ancestors if home.membership is None else [home.membership.group_id]
         ranked_tables = []
         for cluster in (home, *others):
@@ -245,7 +259,10 @@ class RestoreConfirmation:
             if table.groups[table.home].id in home_ids or table.home_incarnation in self._ancestors:
                 rank = (cluster.is_live, table.version)
                 ranked_tables.append((rank, table))
-        return max(ranked_tables, key=itemgetter(0))[1] if ranked_tables else None
+        if not ranked_tables:
+            return None
+        _, latest_table = max(ranked_tables, key=itemgetter(0))
+        return latest_table
 
     def _find_new_incarnations(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
@@ -293,6 +310,8 @@ class RestoreConfirmation:
         ):
             return "was permanently replaced. Restore it again"
         if membership is None:
+            # An unsharded cluster is usable if it is this cluster, restored from a backup that predates
+            # sharding, or another, empty cluster that replaces a lost group.
             is_usable = name == old_table.home or (
                 cluster.is_empty and group is not None and cluster_id != home_id
             )
@@ -300,13 +319,14 @@ class RestoreConfirmation:
 
         # A group that isn't in the table was removed after its backup.
         if group is None:
-            is_same = membership.name == name and (
+            is_same_group = membership.name == name and (
                 membership.store_id == old_table.store_id or membership.home == home_id
             )
         else:
-            is_same = membership.name == name and membership.group_id == group.id
-        if not is_same:
+            is_same_group = membership.name == name and membership.group_id == group.id
+        if not is_same_group:
             return f"is not group {name} of this store"
+        # Accept a cluster that no other home cluster has adopted, or that the table already lists.
         is_unclaimed = membership.status is GroupStatus.WAITING and membership.home in ("", home_id)
         if is_unclaimed or old_table.find_group_name(cluster_id) == name:
             return ""
@@ -315,17 +335,20 @@ class RestoreConfirmation:
     # -- building the new store ----------------------------------------------------------------------------
 
     def _choose_store_id(self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]) -> str:
+        """Return the old store's id if it is replaced. A separate store takes its home cluster's id."""
         return old_table.store_id if self._replace else clusters[old_table.home].state.cluster_id
 
     async def _adopt_clusters(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
     ) -> dict[str, GroupReport]:
-        """Make all clusters follow this home cluster, and return their reports.
+        """Make all clusters follow this home cluster, and return their states.
 
-        If this home cluster was restored, the reported states no longer change afterwards.
+        If this home cluster was restored, the shard states no longer change afterwards, because the groups
+        now reject the commands of the old home cluster.
         """
         home_id = clusters[old_table.home].state.cluster_id
         store_id = self._choose_store_id(old_table, clusters)
+        # The revision that the clusters skip ahead to, past any that clients may remember from an old group.
         revision = max(cluster.state.restored_revision for cluster in clusters.values())
         if any(cluster.membership is None for name, cluster in clusters.items() if name != old_table.home):
             # An empty cluster starts at an unused revision, as it would after a restore.
@@ -333,10 +356,12 @@ class RestoreConfirmation:
         for name, cluster in clusters.items():
             step: ShardingStep
             if cluster.membership is not None:
-                step = steps.Follow(store_id, cluster.membership.home, revision)
+                step = steps.Follow(store_id, former=cluster.membership.home, revision=revision)
             elif name == old_table.home:
+                # This cluster was restored from a backup that predates sharding.
                 step = steps.TakeOver(old_table.encode())
             else:
+                # An empty cluster replaces a lost group.
                 step = steps.Join(name, store_id, old_table.groups[name].id, old_table.first_lease, revision)
             await send_step(cluster.client, home_id, step, deadline=deadline)
         reports = await fetch_group_reports(
@@ -367,10 +392,11 @@ class RestoreConfirmation:
         if current_ids == _collect_cluster_ids(groups):
             # A concurrent run of the same command has already stored this table.
             return current_table
-        if current_table.home_incarnation == home_id and current_ids != _collect_cluster_ids(
-            old_table.groups
-        ):
+        is_home_restored = current_table.home_incarnation != home_id
+        if not is_home_restored and current_ids != _collect_cluster_ids(old_table.groups):
             raise ChangeRefused("the groups have changed meanwhile")
+
+        # Find the incarnations that are being replaced.
         former_ids = {group.cluster_id for name, group in old_table.groups.items() if name in clusters}
 
         # Include the groups' previous home clusters, because one whose confirmation was interrupted is in no
@@ -378,9 +404,12 @@ class RestoreConfirmation:
         former_ids |= {
             cluster.membership.home for cluster in clusters.values() if cluster.membership is not None
         }
+        # "" comes from the restored groups, which followed no home cluster.
         replaced = sorted(former_ids - {"", *_collect_cluster_ids(groups), *old_table.fenced})
         fenced = (*old_table.fenced, *replaced) if self._replace else ()
-        if current_table.home_incarnation == home_id:
+
+        if not is_home_restored:
+            # The shard owners and the pending group removals are still valid.
             groups = {
                 name: group._replace(is_leaving=current_table.groups.get(name, group).is_leaving)
                 for name, group in groups.items()

@@ -17,8 +17,8 @@ from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 from raftkv.state_machine.store.store import Store
 
-# Rows to scan before yielding to the event loop. This takes about a millisecond.
-_SLICE_ROWS = 1_000
+# Keys to scan before yielding to the event loop. This takes about a millisecond.
+_SCAN_BATCH_KEYS = 1_000
 _RECOUNT_INTERVAL_S = 60.0
 
 # The longest that a request waits for a scan, such as the first scan of a large store.
@@ -74,7 +74,8 @@ class ShardLoadTracker:
         while next_start is not None:
             # ``next_start`` stays None if the batch is empty, which ends the scan.
             start, next_start = next_start, None
-            for key, row in islice(self._store.rows(start, None), _SLICE_ROWS):
+            for key, row in islice(self._store.rows(start, None), _SCAN_BATCH_KEYS):
+                # ``row`` is the stored value and metadata. Some internal keys are in no shard.
                 shard = shard_of_row(key)
                 if shard is not None:
                     keys[shard] += 1
