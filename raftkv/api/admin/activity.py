@@ -1,7 +1,8 @@
 """``GET /v1/activity``: the busiest users, clients and prefixes, and the slow requests, across all nodes.
 
 The node that receives the request queries all other nodes with the user's credentials, and merges their
-reports. The CLI and the dashboard therefore need to reach only one node, even behind a load balancer
+reports. In a sharded store, this includes the nodes of all *groups*, the clusters among which the keys are
+divided. The CLI and the dashboard therefore need to reach only one node, even behind a load balancer
 (decision 119).
 """
 
@@ -27,6 +28,8 @@ routes = RouteTable("nodes", served_by="own_cluster")
 # Timeout for the other nodes' reports.
 _REPORT_TIMEOUT_S = 2.0
 _MAX_TOP_ENTRIES = 10
+# More prefixes are considered than reported, because redundant ones are omitted.
+_MAX_CANDIDATE_PREFIXES = 10 * _MAX_TOP_ENTRIES
 _VERSION_MISMATCH_REASON = "it runs another version of raftkv, whose report this node can't read"
 
 # A prefix is omitted if a single longer prefix accounts for this share of its requests.
@@ -66,9 +69,11 @@ async def get_activity(request: Request) -> Response:
     """
     if (session := request.database.session) is not None:
         session.require_admin()
+    # This request waits for other nodes, so it must not be reported as slow itself.
     request.exchange.is_long_running = True
     local_report = _build_local_report(request)
     if request.is_forwarded:
+        # Another node is collecting the reports, and only needs this one.
         return json_response(local_report)
     request.deadline = min(request.deadline, asyncio.get_running_loop().time() + _REPORT_TIMEOUT_S)
     reports = [local_report]
@@ -79,6 +84,7 @@ async def get_activity(request: Request) -> Response:
     for node, result in zip(remote_nodes, results, strict=True):
         if isinstance(result, BaseException):
             raise result
+        # If two URLs lead to the same node, don't count its requests twice.
         is_duplicate = any(result.nodes.keys() & report.nodes.keys() for report in reports)
         reports.append(
             _build_placeholder_report(node, "another node answers at its URL") if is_duplicate else result
@@ -93,9 +99,15 @@ def _build_local_report(request: Request) -> ActivityReport:
     users, clients, prefixes = map(stats.most_common, DIMENSIONS)
     slow_requests = [msgspec.structs.replace(slow_request, node=name) for slow_request in stats.slow_requests]
     disk_warning = request.database.node.brief_status().get("warnings", {}).get(f"{node}/disk_slow")
+    # The warning reads "Slow disk on NODE: ...". Substitute the qualified name.
     warnings = [disk_warning.replace(f" {node}:", f" {name}:")] if disk_warning else []
     return ActivityReport(
-        {name: stats.count_recent_requests()}, users, clients, prefixes, slow_requests, warnings
+        nodes={name: stats.count_recent_requests()},
+        users=users,
+        clients=clients,
+        prefixes=prefixes,
+        slow=slow_requests,
+        warnings=warnings,
     )
 
 
@@ -106,9 +118,10 @@ def _qualify_node_name(request: Request, node: str) -> str:
 
 
 def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
+    """Yield the other members of this cluster, and then the nodes of all other groups."""
     for peer in request.database.node.peers():
         url = (peer.status or {}).get("internal_url") or peer.client_url
-        yield _RemoteNode(_qualify_node_name(request, peer.node), None, url)
+        yield _RemoteNode(_qualify_node_name(request, peer.node), group=None, url=url)
     table = request.database.sharding.table
     shards = request.database.sharding.shards
     if table is not None and shards is not None:
@@ -132,11 +145,14 @@ async def _fetch_report(request: Request, node: _RemoteNode) -> ActivityReport:
     except msgspec.ValidationError:
         return _build_placeholder_report(node, _VERSION_MISMATCH_REASON)
     except RaftkvError as error:
-        return _build_placeholder_report(node, error.detail.rpartition("no node of the group answers: ")[2])
+        # Only one node was queried, so strip the forwarder's introduction about the whole group.
+        _, _, reason = error.detail.rpartition("no node of the group answers: ")
+        return _build_placeholder_report(node, reason)
 
 
 def _build_placeholder_report(node: _RemoteNode, reason: str) -> ActivityReport:
-    return ActivityReport({}, {}, {}, {}, [], [f"The requests of {node.name} are missing: {reason}"])
+    warning = f"The requests of {node.name} are missing: {reason}"
+    return ActivityReport(nodes={}, users={}, clients={}, prefixes={}, slow=[], warnings=[warning])
 
 
 def _merge_reports(reports: Sequence[ActivityReport]) -> ActivityReport:
@@ -159,7 +175,7 @@ def _merge_reports(reports: Sequence[ActivityReport]) -> ActivityReport:
 
 def _select_top_prefixes(prefixes: Counter[str]) -> dict[str, int]:
     """Return the busiest prefixes, omitting any prefix whose requests nearly all go to one longer prefix."""
-    busiest = prefixes.most_common(10 * _MAX_TOP_ENTRIES)
+    busiest = prefixes.most_common(_MAX_CANDIDATE_PREFIXES)
 
     def is_redundant(prefix: str, requests: int) -> bool:
         longer_prefix_counts = (

@@ -22,9 +22,13 @@ def select_internal_urls(database: Database, status: NodeStatus, host: str) -> d
     """
     if "internal_url" not in status or not _is_internal_client(host, status["url"], status["internal_url"]):
         return {}
-    reports = {peer.node: peer.status or {} for peer in database.node.peers()}
-    reports[status["node"]] = status
-    return {node: url for node, report in reports.items() if type(url := report.get("internal_url")) is str}
+    statuses = {peer.node: peer.status or {} for peer in database.node.peers()}
+    statuses[status["node"]] = status
+    return {
+        node: url
+        for node, node_status in statuses.items()
+        if type(url := node_status.get("internal_url")) is str
+    }
 
 
 def _is_internal_client(host: str, advertised_url: str, internal_url: str) -> bool:
@@ -36,8 +40,8 @@ def _is_internal_client(host: str, advertised_url: str, internal_url: str) -> bo
         target = urlsplit(f"//{host}")
         if target.port != urlsplit(internal_url).port:
             return False
-        return (
-            target.port != urlsplit(advertised_url).port or not Address(target.hostname or "", 0).is_loopback
-        )
+        if target.port != urlsplit(advertised_url).port:
+            return True
+        return not Address(target.hostname or "", port=0).is_loopback
     except ValueError:
         return False

@@ -92,8 +92,10 @@ async def get_overview(request: Request) -> Response:
             | {name: (peer.status or {}).get(name) for name in _PEER_FIELDS}
             for peer in database.node.peers()
         ],
+        # The number of commits and their total duration, from the latency histogram.
         "commits": sum(metrics.commit.counts),
         "commit_s": metrics.commit.sum,
+        # In a sharded store, each cluster is a named group, and a versioned table maps shards to groups.
         "group": None if database.sharding.shards is None else database.sharding.shards.group,
         "shards_version": 0 if table is None else table.version,
         **metrics.events.get_recent(float("inf") if request[_ALL_EVENTS] else _RECENT_EVENTS_S),
@@ -103,7 +105,8 @@ async def get_overview(request: Request) -> Response:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
         overview["silent_groups"] = await database.sharding.find_unresponsive_groups(deadline)
     if not request[_ALL_EVENTS]:
-        # The dashboard polls constantly, so only a page's first request goes to the audit log.
+        # The dashboard polls constantly, so only a page's first request, which has ``all_events``, goes to
+        # the audit log. Marking the record as written suppresses it.
         request.exchange.audit_record.is_written = True
     return Response(
         headers={"Content-Type": "application/json", "Cache-Control": "no-store"},

@@ -26,6 +26,9 @@ routes = RouteTable("nodes", served_by="own_cluster", is_memory_intensive=True)
 # own fields.
 _OVERHEAD_BYTES = 1 << 10
 
+# How much of an oversized key the error message shows.
+_KEY_PREVIEW_BYTES = 60
+
 
 class ImportPartResponse(ApiDocument):
     """The result of one part of an import. If `more` is true, send the same part again."""
@@ -57,6 +60,7 @@ async def import_part(request: Request) -> Response:
         raise BadRequest(f"the body isn't a part of an import: {error}") from None
     if isinstance(command.part, ImportChanges):
         _check_key_sizes(command.part, request.limits.max_key_bytes)
+    # An estimate of how much the store will grow, for the quota check.
     added_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
     result = await etcd.import_part(command, added_bytes, request.deadline)
     return request.respond(ImportPartResponse(result.revision, result.more))
@@ -67,10 +71,12 @@ def _check_key_sizes(part: ImportChanges, max_key_bytes: int) -> None:
 
     Once imported, such a key could be neither written nor used as a pagination cursor (decision 71).
     """
-    for _, key, _ in part.changes:
+    for _revision, key, _row in part.changes:
+        # Keys are in their stored form. Those below ``FIRST_KEY`` are internal, and exempt from the limit.
         if key >= FIRST_KEY and (size_bytes := len(to_client_key(key))) > max_key_bytes:
             raise TooLarge(
                 f"etcd has a key that is {format_over_limit(size_bytes, max_key_bytes)}. It begins with "
-                f"{format_stored_key(key[:60])!r}. Raise --max-key-bytes, or delete the key in etcd and "
+                f"{format_stored_key(key[:_KEY_PREVIEW_BYTES])!r}. "
+                "Raise --max-key-bytes, or delete the key in etcd and "
                 "compact its history. Then run the import again"
             )

@@ -1,4 +1,8 @@
-"""``/v1/cluster/members``: list, add, promote, remove and move members."""
+"""``/v1/cluster/members``: list, add, promote, remove and move members.
+
+A new member starts as a *learner*, which receives the log but doesn't vote. Promotion makes it a voter. To
+*move* a member means to change its peer address.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,9 @@ class AddMemberRequest(ApiDocument):
 
     id: NodeName
     address: _PeerAddress
+    # Whether to promote the learner automatically once it has caught up.
     promote: bool = True
+    # The new member's predecessor: a member that is removed when the new one is promoted.
     replaces: NodeName | None = None
     force: bool = False
 
@@ -57,8 +63,10 @@ class Member(ApiDocument):
     lag: NonNegativeInt | None
     healthy: bool
     version: str | UnsetType | None = UNSET
+    # ``promote`` and ``replaces`` are as in ``AddMemberRequest``.
     promote: bool | UnsetType = UNSET
     replaces: str | UnsetType | None = UNSET
+    # The reason, if the connection between this node and the member was rejected.
     rejected: str | UnsetType = UNSET
     waiting: str | UnsetType = UNSET
     blocked: str | UnsetType = UNSET
@@ -69,8 +77,10 @@ class MembersResponse(ApiDocument):
 
     members: list[Member]
     leader: str | None
+    # Whether a membership change is in joint consensus.
     joint: bool
     index: NonNegativeInt
+    # Whether the entry at ``index`` is committed.
     committed: bool
 
 

@@ -31,6 +31,7 @@ routes = RouteTable("accounts", served_by="home_cluster")
 
 _MAX_DOCUMENT_BYTES = 256 << 10
 _ROLE_NAME = account_name_param("name", "RoleName", "The role's name")
+# The JSON schema that matches a permission with the action ``admin``.
 _ADMIN_SCHEMA: Schema = {"properties": {"actions": {"contains": {"const": "admin"}}}}
 
 
@@ -165,6 +166,8 @@ async def _update_permission(
     accounts = request.database.accounts
     name = request[_ROLE_NAME]
     permission = _parse_permission(await request.parse_body(PermissionRequest, _MAX_DOCUMENT_BYTES))
+    # A placeholder. ``update_role`` calls ``compute_permissions`` again after each conflict, so the last
+    # result is the one that was stored.
     updated_role = account_rows.Role(name, ())
 
     def compute_permissions(current_role: account_rows.Role | None) -> Iterable[permissions.Permission]:
@@ -194,15 +197,18 @@ async def delete_role(request: Request) -> Response:
 
 
 def _parse_permission(requested: PermissionRequest) -> permissions.Permission:
+    """Convert a requested permission to its internal form, which has a range of stored keys."""
     actions = frozenset(requested.actions)
     if Action.ADMIN in actions:
-        if requested != PermissionRequest(actions=requested.actions) or len(actions) > 1:
+        selects_keys = requested != PermissionRequest(actions=requested.actions)
+        if selects_keys or len(actions) > 1:
             raise BadRequest("admin allows everything: give no other actions, and no keys")
         return permissions.Permission(actions)
     selection = requested.key_or_range
     if isinstance(selection, bytes):
         if not selection:
             raise BadRequest("a key can't be empty: for all keys, give an empty prefix")
+        # Appending NUL gives the next possible key, so this range contains exactly one key.
         return permissions.Permission(actions, to_stored_key(selection), to_stored_key(selection) + b"\0")
     start, end = selection
     if end is not None and end <= start:

@@ -28,7 +28,11 @@ routes = RouteTable("accounts", served_by="home_cluster")
 
 _MAX_DESCRIPTION_CHARS = 200
 _TOKEN_ID = account_name_param(
-    "id", "TokenId", "The token's id", TOKEN_ID_PATTERN, "is like shop~5f0c1a2b3c4d"
+    "id",
+    component="TokenId",
+    description="The token's id",
+    pattern=TOKEN_ID_PATTERN,
+    pattern_description="is like shop~5f0c1a2b3c4d",
 )
 
 
@@ -113,4 +117,5 @@ async def delete_token(request: Request) -> Response:
 
 def _get_public_fields(token: account_rows.Token) -> tuple[str, str, str, int, int | None]:
     """Return the positional arguments for ``TokenMetadata``."""
+    # A token that never expires is stored with ``expires_s`` 0.
     return token.id, token.user, token.description, token.created_s, token.expires_s or None

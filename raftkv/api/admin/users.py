@@ -2,6 +2,9 @@
 
 Passwords are never returned. The role and token routes share this module's helpers for *accounts*, the
 collective term for users, roles and tokens. See docs/operations/security.md.
+
+A sharded store consists of several clusters, called *groups*. The first one, the *home cluster*, handles
+account changes and copies them to the others.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from raftkv.errors import BadRequest, NotFound, TimedOut
 routes = RouteTable("accounts", served_by="home_cluster")
 
 _MIN_PASSWORD_CHARS = 8
+# The largest value of a field of ``UserLimits``.
 _MAX_USER_LIMIT = 1_000_000_000
 
 
@@ -45,23 +49,31 @@ def account_name_param(
     pattern: str = NAME_PATTERN,
     pattern_description: str = NAME_RULE_TEXT,
 ) -> Parameter[str]:
-    """Declare a path parameter that names a user, role or token.
+    """Declare a path parameter that names a user, role or token. ``component`` is its name in OpenAPI.
 
     If a value doesn't match ``pattern``, the error message joins ``description`` ("The token's id") and
     ``pattern_description`` ("is like ...").
     """
 
     def parse(data: bytes, _: ApiLimits) -> str:
-        if re.fullmatch(pattern, decode_utf8(data)) is None or decode_utf8(data).encode() != data:
-            raise BadRequest(f"{description} {pattern_description}, got {decode_utf8(data)[:100]!r}")
-        return decode_utf8(data)
+        text = decode_utf8(data)
+        # Invalid UTF-8 doesn't survive the round trip.
+        if re.fullmatch(pattern, text) is None or text.encode() != data:
+            raise BadRequest(f"{description} {pattern_description}, got {text[:100]!r}")
+        return text
 
     return Parameter(
-        name, description, string_schema(pattern=f"^{pattern}$"), parse, "", "path", component=component
+        name,
+        description,
+        string_schema(pattern=f"^{pattern}$"),
+        parse,
+        default="",
+        location="path",
+        component=component,
     )
 
 
-_USER_NAME = account_name_param("name", "UserName", "The user's name")
+_USER_NAME = account_name_param("name", component="UserName", description="The user's name")
 AccountName = Annotated[str, extra_schema(pattern=f"^{NAME_PATTERN}$")]
 _Password = Annotated[str, extra_schema(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_PASSWORD_CHARS)]
 _LimitValue = Annotated[int, Meta(ge=0, le=_MAX_USER_LIMIT)] | UnsetType
@@ -174,7 +186,8 @@ async def put_user(request: Request) -> Response:
     body = await request.parse_body(PutUserRequest)
     roles = None if body.roles is UNSET else body.roles
     password = body.password
-    # For ``accounts.put_user``, None keeps the current password, and "" removes it.
+    # The conventions differ. In the request, UNSET keeps the current password, and None removes it. For
+    # ``accounts.put_user``, None keeps it, and "" removes it.
     password_hash: str | None = None
     if password is None:
         password_hash = ""
@@ -233,6 +246,7 @@ async def require_credentials(request: Request) -> Response:
             "the cluster would have no administrator: first create a user with the permission admin"
         )
     if required and request.database.sharding.shards is not None:
+        # The store is sharded, so check that its groups will be able to authenticate to each other.
         request.database.shard_admin.require_node_credentials()
     await accounts.set_auth_required(request.deadline, required=required)
     return await respond_to_account_change(request, RequireCredentialsResponse(accounts.auth_required))

@@ -87,6 +87,7 @@ def negotiate_media_type(offers: tuple[str, ...], accept: str) -> str:
     ranges = parse_media_ranges(accept)
 
     def rank(offer: str) -> tuple[float, int, int]:
+        """Return the sort key (weight, specificity, negated index) of the range that matches best."""
         # Indexes are negated, so that the earlier range wins a tie.
         matches = [(media_range.match_specificity(offer), -index) for index, media_range in enumerate(ranges)]
         specificity, negated_index = max(matches, default=(0, 0))

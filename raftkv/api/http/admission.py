@@ -1,19 +1,20 @@
 """Admission control: authentication and per-user limits for all APIs on the client port (decision 1).
 
-Every request goes through these steps, regardless of its protocol:
+A request goes through these steps:
 
 1. ``AdmissionController.admit`` authenticates the user and applies the user's limits. Each API only supplies
    its own ``RequestCredentials``. Permissions are checked by the database view that ``admit`` returns.
 2. ``AdmissionController.acquire_request_slot`` limits the user's concurrent requests. The slot is held until
    ``release_request_slot``. Only etcd's API skips this step.
-3. A ``MemoryReservation`` accounts for the request's memory until ``release``.
+3. A ``MemoryReservation`` tracks the request's memory until ``release``.
 4. ``RequestMetrics`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
 An admitted request may carry nested requests, such as the messages of a stream. For these, ``count_request``
 replaces the first step.
 
 *Accounts* are the replicated users, roles and tokens. A node's copy may be stale, so admission sometimes has
-to catch up with the log first.
+to catch up with the log first. In a sharded store, accounts are changed in the *home cluster*, so the other
+clusters may also have to catch up with that one.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class RequestCredentials(Protocol):
     def may_be_newly_created(self) -> bool:
         """Return whether the credentials could belong to an account that hasn't reached this node yet.
 
-        This is never the case for another node's root token.
+        This is never the case for another node's root token, which is configured rather than replicated.
         """
         ...
 
@@ -103,6 +104,7 @@ class AdmissionController:
         """
         accounts = self._accounts
         deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
+        # First bring the accounts up to date, if necessary.
         if accounts.auth_required:
             must_catch_up = (
                 not accounts.can_check_credentials(for_write=is_write) and credentials.needs_account_lookup()
@@ -114,26 +116,29 @@ class AdmissionController:
             try:
                 await self._sync_accounts(deadline)
             except RaftkvError:
+                # Only a status request may proceed without catching up, and only if authentication is off.
                 if accounts.may_require_auth or not shows_state:
                     raise
         if not accounts.auth_required:
             return self._database
+        # Then verify the credentials. If they are rejected, catch up where that may help, and retry once.
         checked_version = accounts.version
         try:
             database = await credentials.authenticate(deadline)
         except (Unauthenticated, PermissionDenied):
-            # Password hashing may have used up the timeout. A healthy node resets the deadline, so that it
-            # still reports a wrong password as wrong.
-            has_leader = accounts.can_check_credentials(for_write=True)
-            if has_leader:
+            # Password hashing may have used up the timeout. A node that has recently heard from a leader (as
+            # writes require) resets the deadline, so that it reports a wrong password instead of a timeout.
+            has_recent_leader_contact = accounts.can_check_credentials(for_write=True)
+            if has_recent_leader_contact:
                 deadline = asyncio.get_running_loop().time() + timeout_s
 
             # The credentials may have been created since this node last heard from a leader.
-            accounts_may_be_stale = credentials.may_be_newly_created() or not has_leader
-            if accounts_may_be_stale and not must_catch_up and credentials.needs_account_lookup():
+            accounts_may_be_stale = credentials.may_be_newly_created() or not has_recent_leader_contact
+            has_already_synced = must_catch_up
+            if accounts_may_be_stale and not has_already_synced and credentials.needs_account_lookup():
                 await self._sync_accounts(deadline)
 
-            # They may also have been created since this group last synced with the home cluster.
+            # In a sharded store, they may also have been created since the last sync with the home cluster.
             if self._database.sharding.shards is not None and credentials.may_be_newly_created():
                 await self._database.shard_admin.accounts_barrier.catch_up(deadline)
 
@@ -142,6 +147,7 @@ class AdmissionController:
             if accounts.version == checked_version:
                 raise
             database = await credentials.authenticate(deadline)
+        # Finally, require a role, and apply the user's limits, if it has any.
         session = database.session
         session.require_role()
         if session.usage is not None:
@@ -149,6 +155,7 @@ class AdmissionController:
         return database
 
     async def _sync_accounts(self, deadline: float) -> None:
+        """Wait until this node has applied all committed account changes."""
         try:
             await self._accounts.catch_up(deadline)
         except TimedOut as error:
@@ -162,7 +169,8 @@ class AdmissionController:
     def acquire_request_slot(self, user: str) -> None:
         """Count a request as in progress until ``release_request_slot``.
 
-        Raises ``UserLimitExceeded`` if ``user`` has used up its fair share of the slots.
+        Raises ``UserLimitExceeded`` if ``user`` has used up its fair share of the slots. ``NO_USER``, which
+        is used when authentication is disabled, is exempt.
         """
         if user != NO_USER:
             resource = "requests in progress (--max-connections)"

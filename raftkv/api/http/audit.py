@@ -63,7 +63,8 @@ class AuditRecord:
     # The user's view of the database, or None if the request has no valid credentials.
     database: Database | None = None
     commands: list[UserCommand] = field(default_factory=list)
-    # Also set in advance to exclude a request from the audit log.
+    # Whether ``AuditLog.write`` has handled the record. Callers set it in advance to exclude a request from
+    # the audit log.
     is_written: bool = False
 
     # ``perf_counter`` times: the request's arrival, and a (name, end time) pair for each phase.
@@ -83,6 +84,7 @@ class AuditLog:
         self._node = node
         self._lines: list[bytes] = []
         self._buffered_bytes = 0
+        # Records that were dropped or couldn't be written. The next batch reports their number.
         self._lost_records = 0
 
         # The number of unauthenticated records in the one-second window starting at ``_window_start_s``.
@@ -124,12 +126,14 @@ class AuditLog:
             "duration_ms": round((perf_counter() - record.started_s) * 1000, 1),
         }
         if record.commands:
+            # Each operation is described by the permission that it requires: an action, and keys or a lease.
             permissions = (
                 permission for command in record.commands for permission in iter_required_permissions(command)
             )
             fields["operations"] = [
                 _format_operation(permission) for permission in islice(permissions, _MAX_OPERATIONS)
             ]
+            # Count what ``islice`` has left in the generator.
             fields["more_operations"] = sum(1 for _ in permissions)
         self._buffer_line(msgspec.json.encode(fields) + b"\n")
 
@@ -152,7 +156,9 @@ class AuditLog:
             self._flush_task = asyncio.create_task(self._flush_loop())
 
     async def _flush_loop(self) -> None:
+        """Write the buffered lines in batches, until none are left."""
         while self._lines:
+            # Collect more lines for the batch, unless the log is closing.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_FLUSH_DELAY_S):
                     await self._closing.wait()
@@ -207,6 +213,7 @@ def _append_to_file(path: Path, data: bytes) -> bytes:
 
 
 def _wait_until_writable(fd: int, deadline_s: float) -> bool:
+    """Wait until the ``time.monotonic`` deadline, and return whether ``fd`` became writable."""
     poll = select.poll()
     poll.register(fd, select.POLLOUT)
     remaining_s = deadline_s - time.monotonic()

@@ -1,11 +1,18 @@
 """Request authentication, by the ``Authorization`` header or, in its absence, the client certificate.
 
-A request forwarded by another group carries the user's original header, or the name that the forwarding node
-read from the user's certificate. The forwarding node's own certificate grants such a request no permissions.
+Users are verified against the replicated *accounts* (users, roles and tokens). Nodes identify themselves with
+a *node certificate*, which contains ``NODE_URI``, or with the *root token*, the administrator's secret in
+their configuration.
+
+A sharded store consists of several clusters, called *groups*. A request forwarded by another group has the
+client's address in ``FORWARDED_HEADER``. It carries the user's original ``Authorization`` header, or, in
+``CERT_NAME_HEADER``, the name that the forwarding node read from the user's certificate. The forwarding
+node's own certificate grants such a request no permissions.
 
 Authentication yields a ``UserDatabase``, a view of the database with the user's permissions. Views are cached
-by header value, so that credentials are verified only once. The cache needs no invalidation, because a
-session always reflects the current permissions, and detects when its credentials are no longer valid.
+by header value, so that credentials aren't verified for each request. The cache needs no invalidation,
+because a view's ``Session`` always reflects the current permissions, and detects when its credentials are no
+longer valid.
 """
 
 from __future__ import annotations
@@ -39,7 +46,10 @@ AUTHORIZATION_HEADER = "Authorization"
 _MAX_NODE_TOKENS = 16
 _MAX_CACHED_CREDENTIALS = 10_000
 
-# The cache key prefix for tokens that only etcd's API accepts. No header value can contain it.
+# Cache keys for credentials other than an ``Authorization`` header. No header value can contain these
+# characters, so a header can't match such an entry.
+_COMMON_NAME_PREFIX = "\0"
+_NODE_CERTIFICATE_KEY = "\0\0"
 _ETCD_ONLY_PREFIX = "\n"
 
 
@@ -50,8 +60,8 @@ class RequestAuthenticator:
         self.database = database
         self._authentication = Authenticator(database.accounts)
 
-        # Keyed by the ``Authorization`` header value, a NUL plus a certificate's common name, two NULs for a
-        # node certificate, or ``_ETCD_ONLY_PREFIX`` plus a token.
+        # Keyed by the ``Authorization`` header value, ``_COMMON_NAME_PREFIX`` plus a certificate's common
+        # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_ONLY_PREFIX`` plus a token that was sent to etcd's API.
         self._cache: dict[str, UserDatabase] = {}
 
     def _get_cached_user(self, headers: MultiMapping[str]) -> UserDatabase | None:
@@ -72,7 +82,9 @@ class RequestAuthenticator:
         """Return the database for a verified certificate's common name, or None if ``name`` is empty."""
         if not name:
             return None
-        return self._authenticate_cached(f"\0{name}", self._authentication.authenticate_certificate, name)
+        return self._authenticate_cached(
+            _COMMON_NAME_PREFIX + name, self._authentication.authenticate_certificate, name
+        )
 
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
         """Return whether a node forwarded the request, as proven by a node certificate or the root token."""
@@ -123,19 +135,19 @@ class RequestAuthenticator:
         auth_headers = http.headers.getall(AUTHORIZATION_HEADER, ())
         if CERT_NAME_HEADER in http.headers and not self.is_forwarded_by_node(http):
             raise Unauthenticated(f"only nodes may send {CERT_NAME_HEADER}, with requests that they forward")
-        name = (
+        certificate_name = (
             http.headers.get(CERT_NAME_HEADER)
             if FORWARDED_HEADER in http.headers
             else _get_certificate_name(http.transport)
         )
 
-        # In an RPC between groups, the node certificate takes precedence, because the token may be valid only
-        # in the sender's group.
+        # In an RPC between groups (``SENDER_HEADER`` names the calling group), the node certificate takes
+        # precedence, because the token may be valid only in the sender's group.
         is_group_rpc = SENDER_HEADER in http.headers and FORWARDED_HEADER not in http.headers
-        if name == NODE_URI and (is_group_rpc or not auth_headers):
-            return self._authenticate_cached("\0\0", self._authentication.create_node_session)
+        if certificate_name == NODE_URI and (is_group_rpc or not auth_headers):
+            return self._authenticate_cached(_NODE_CERTIFICATE_KEY, self._authentication.create_node_session)
         if not auth_headers:
-            database = self._authenticate_common_name(unquote(name or ""))
+            database = self._authenticate_common_name(unquote(certificate_name or ""))
             if database is None:
                 raise Unauthenticated(
                     "this cluster requires credentials: send a token, or a user and a password"
@@ -146,6 +158,7 @@ class RequestAuthenticator:
                 f"the request has {len(auth_headers)} {AUTHORIZATION_HEADER} headers: send one"
             )
         if (cached := self._get_cached_user(http.headers)) is not None:
+            # A cache hit would confirm a guessed password, so the rate limit applies here too.
             if cached.session.has_password:
                 self._throttle_password_login(http, cached.session)
             return cached
@@ -154,10 +167,9 @@ class RequestAuthenticator:
             case "bearer":
                 session = self._authentication.authenticate_token(credentials.strip())
             case "basic":
-                name, password = _parse_basic_auth(credentials)
-                session = await self._authentication.authenticate_password(
-                    (self.resolve_client_address(http), name), password
-                )
+                user, password = _parse_basic_auth(credentials)
+                login_source = (self.resolve_client_address(http), user)
+                session = await self._authentication.authenticate_password(login_source, password)
                 if (connection := _get_connection(http)) is not None:
                     connection.password_session = session
             case _:
@@ -182,7 +194,8 @@ class RequestAuthenticator:
         ``source`` is (client address, user name). If ``password`` is one of the user's access tokens, that
         token is returned. Raises the same errors as ``authenticate``.
         """
-        if (session := self._authentication.try_user_token(source[1], password)) is not None:
+        _, user = source
+        if (session := self._authentication.try_user_token(user, password)) is not None:
             return password, UserDatabase(self.database, session)
         session = await self._authentication.authenticate_password(source, password)
         token = await self.database.etcd_tokens.issue_token(
@@ -197,6 +210,7 @@ class RequestAuthenticator:
         """
         login_tokens = self.database.etcd_tokens
         is_login_token = token.startswith(ETCD_LOGIN_PREFIX)
+        # ``touch_token`` returns whether the token is known and unexpired, and resets its idle timer.
         if is_login_token and not login_tokens.touch_token(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)
@@ -270,7 +284,8 @@ class HttpCredentials:
             database = UserDatabase(authenticator.database, session)
         self._audit_record.database = database
         if not (database.session.is_root or database.sharding.has_store_accounts):
-            # This group no longer receives account changes, so the user may have been deleted.
+            # This group isn't a member of its store and no longer receives account changes, so the user may
+            # have been deleted. This call raises ``GroupNotInStore``.
             database.sharding.require_member()
         return database
 

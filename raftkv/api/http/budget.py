@@ -3,11 +3,13 @@
 The budget covers incoming request bodies, unread responses and watch events. Small requests and responses
 aren't counted, because their number is limited.
 
-Large reads also reserve memory in advance (``memory_reservation.py``). Reservations are limited to three
-quarters of the budget in total, so that unread responses to large reads leave capacity for other requests.
+Large reads also reserve memory in advance, from a ``MemoryPool`` (see ``memory_reservation.py``). The two
+pools add up to three quarters of the budget, so that unread responses to large reads leave capacity for other
+requests.
 
-Streams of etcd's API may stay paused indefinitely. Their buffered messages are therefore limited to a quarter
-of the budget, and so is the unread data on their connections (decision 71).
+A stream of etcd's API is *paused* while its client doesn't read, and may stay so indefinitely. The buffered
+messages of such streams are therefore limited to a quarter of the budget, and so is the unread data on their
+connections (decision 71).
 """
 
 from __future__ import annotations
@@ -48,8 +50,8 @@ class ByteBudget:
 
         # An attribute rather than a property, for speed: every request reads it.
         self.is_exhausted = False
-        # Reservations for large reads. Requests forwarded by other groups have a separate pool, which
-        # prevents circular waits.
+        # Reservations for large reads. Requests forwarded by other groups (the clusters of a sharded store)
+        # have a separate pool, so that two groups can't deadlock by waiting for each other's memory.
         self.client_pool = MemoryPool(limit_bytes // 2)
         self.group_pool = MemoryPool(limit_bytes // 4)
         # The size of the messages buffered by paused etcd streams, and its limit.
@@ -77,10 +79,12 @@ class ByteBudget:
         self.add_usage(size_bytes)
 
     def release(self, user: str, size_bytes: int) -> None:
+        """Undo ``charge_user``."""
         self._shares.add(user, -size_bytes)
         self.add_usage(-size_bytes)
 
     def is_exhausted_without(self, excluded_bytes: int) -> bool:
+        """Return whether the budget would be exhausted even if ``excluded_bytes`` were freed."""
         return self.used_bytes - excluded_bytes >= self._limit_bytes
 
     def check_capacity(self) -> None:
@@ -95,6 +99,8 @@ class ByteBudget:
 
 
 class _MemoryWaiter(Protocol):
+    """A request that waits for a ``MemoryPool``. The pool sets ``reserved_bytes`` when it grants them."""
+
     reserved_bytes: int
 
 
@@ -117,6 +123,7 @@ class MemoryPool:
             if not self.can_reserve(size_bytes):
                 return
             del self.waiters[waiter]
+            # The future is already done if the waiter was cancelled or has timed out.
             if not granted.done():
                 waiter.reserved_bytes = size_bytes
                 self.reserved_bytes += size_bytes

@@ -1,7 +1,7 @@
 """Helpers for ``--client-cert-auth``, which requires a CA-signed certificate except for health probes.
 
 The TLS layer verifies any certificate that a client presents. It doesn't require one, because Kubernetes and
-load balancer probes have none. Instead, each front end rejects requests on a connection without a
+load balancer probes have none. Instead, the REST API and etcd's API reject requests on a connection without a
 certificate, before checking any other credentials.
 """
 

@@ -1,15 +1,16 @@
 """Limits on client connections: the connection count, idle eviction and slow readers.
 
-- At the connection limit, the longest-idle connections are closed. If none is idle, new clients get a 503
+- At the connection limit, the longest-idle connections are evicted. If none is idle, new clients get a 503
   (``OverloadRejectionProtocol``).
 - A connection is *stalled* while its client reads none of a pending response, and is reset after a timeout.
-  The timeout is shorter if the byte budget is exhausted or large reads are waiting for memory. Watchers are
-  disconnected first, because they can resume.
-- etcd clients might not resume, so connections with etcd streams are exempt, as long as their total unread
-  data fits into their share of the byte budget. Connections with the least unread data are exempted first.
+  The timeout is shorter if the *byte budget* (the node's limit on memory for clients) is exhausted, or large
+  reads are waiting for memory. Watchers are disconnected first, because they can resume.
+- etcd clients might not resume, so connections with etcd streams (``may_pause``) are exempt, as long as their
+  total unread data fits into their share of the byte budget. Connections with the least unread data are
+  exempted first.
 - Thousands of connections can close simultaneously, for example when a proxy restarts. Only a few are cleaned
   up in each event loop iteration, so that heartbeats aren't delayed.
-- Nothing here runs per request. All connections are checked once a second.
+- Stalls are detected by checking all connections once a second, so requests need no timers for this.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ _CLEANUP_BACKLOG_DIVISOR = 128
 
 # Maximum connections held open for a 503 response, because they use reserved file descriptors.
 _MAX_REJECTED_CONNECTIONS = 32
+# How long such a connection is held open.
 _REJECTION_LINGER_S = 2.0
 
 # The SO_LINGER value that makes the kernel discard unsent data on close.
@@ -66,11 +68,14 @@ _LINGER_RESET = struct.pack("ii", 1, 0)
 
 
 class ClientConnection(Protocol):
-    """A client connection over HTTP/1 or gRPC. See ``connection.HttpConnection`` for the methods."""
+    """A client connection over HTTP/1 (``connection.HttpConnection``) or gRPC."""
 
     has_sent_nothing: bool
+    # Whether the connection is streaming a watch.
     is_watcher: bool
+    # Whether the node requires a client certificate, and the client has presented none.
     lacks_certificate: bool
+    # Unread response bytes that are currently charged to the byte budget.
     unread_bytes: int
 
     @property
@@ -84,17 +89,25 @@ class ClientConnection(Protocol):
         ...
 
     @property
-    def unused_since_s(self) -> float | None: ...
+    def unused_since_s(self) -> float | None:
+        """The event loop time at which the connection became idle, or None if it is busy."""
+        ...
 
     def drain(self) -> None:
         """Notify the connection that the node is shutting down."""
         ...
 
-    def close_if_idle(self) -> bool: ...
+    def close_if_idle(self) -> bool:
+        """Start closing the connection if it is idle, and return whether it is closing."""
+        ...
 
-    def close_if_unused(self) -> bool: ...
+    def close_if_unused(self) -> bool:
+        """Like ``close_if_idle``, but don't wait for the rest of a request body that is no longer needed."""
+        ...
 
-    def cancel_for_shutdown(self) -> None: ...
+    def cancel_for_shutdown(self) -> None:
+        """Cancel the requests in progress, so that they get an immediate response."""
+        ...
 
 
 class _WriteStall(NamedTuple):
@@ -172,7 +185,10 @@ class ConnectionRegistry:
         return len(self) < self._limits.max_connections
 
     def try_reregister(self, connection: ClientConnection, transport: Any) -> bool:
-        """Register a connection again after a possible eviction. Return False if no slot is free."""
+        """Register a connection again after a possible eviction. Return False if no slot is free.
+
+        An evicted connection closes only after a short grace period, during which a request may still arrive.
+        """
         if connection not in self._transports and not self.try_ensure_capacity():
             return False
         self.register(connection, transport)
@@ -191,12 +207,12 @@ class ConnectionRegistry:
         now_s = asyncio.get_running_loop().time()
         idle = []
         for tiebreaker, connection in enumerate(self._transports):
-            since_s = connection.unused_since_s
-            if since_s is None:
+            idle_since_s = connection.unused_since_s
+            if idle_since_s is None:
                 continue
             min_idle_s = _MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S
-            if now_s - since_s >= min_idle_s:
-                idle.append((since_s, tiebreaker, connection))
+            if now_s - idle_since_s >= min_idle_s:
+                idle.append((idle_since_s, tiebreaker, connection))
         longest_idle = nsmallest(_CLOSE_BATCH_SIZE, idle)
         closed = [connection for *_, connection in longest_idle if connection.close_if_unused()]
         if closed:
@@ -230,25 +246,33 @@ class ConnectionRegistry:
             unread_bytes = transport.get_write_buffer_size() + connection.queued_bytes
             if unread_bytes:
                 previous = self._stalls.get(connection)
+                # The stall continues unless the unread data has shrunk.
                 if previous is not None and unread_bytes >= previous.unread_bytes:
                     since_s = previous.since_s
                 else:
                     since_s = now_s
                 stalls[connection] = _WriteStall(since_s, unread_bytes)
             if unread_bytes or connection.unread_bytes:
+                # Watches charge their events to the byte budget themselves.
                 self.set_unread_bytes(connection, 0 if connection.is_watcher else unread_bytes)
         self._stalls = stalls
         self._disconnect_stalled(now_s)
 
     def _disconnect_stalled(self, now_s: float) -> None:
         """Reset the connections that have been stalled for too long, starting with watchers."""
-        stalls = sorted(self._stalls.items(), key=lambda item: (not item[0].is_watcher, item[1].since_s))
+
+        def watchers_then_oldest(item: tuple[ClientConnection, _WriteStall]) -> tuple[bool, float]:
+            connection, stall = item
+            return not connection.is_watcher, stall.since_s
+
+        stalls = sorted(self._stalls.items(), key=watchers_then_oldest)
         limits = self._limits
         exempt = self._select_exempt_connections()
         for connection, stall in stalls:
             if connection in exempt:
                 continue
             timeout_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
+            # Above the low-water mark, the response may be blocked, and hold memory that others wait for.
             if self.budget.is_exhausted or (
                 self.budget.has_waiters and stall.unread_bytes >= _LOW_WATER_BYTES
             ):

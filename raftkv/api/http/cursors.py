@@ -11,6 +11,10 @@ from raftkv.api.http.parameters import Parameter, decode_utf8, string_schema
 from raftkv.database.history.point_in_time import PointInTime
 from raftkv.errors import BadRequest
 
+# An encoded position starts with one byte for the direction, followed by the revision.
+_REVISION_BYTES = 8
+_HEADER_BYTES = 1 + _REVISION_BYTES
+
 
 class PageCursor(NamedTuple):
     """The position at which a listing continues. All pages use the same revision or ``points_in_time``."""
@@ -19,13 +23,16 @@ class PageCursor(NamedTuple):
     bound: bytes
     reverse: bool = False
 
-    # 0 means the current revision, which is used if the range spans several groups.
+    # 0 means that each page reads the current revision. This is used if the range spans several clusters of a
+    # sharded store, which have separate revisions.
     revision: int = 0
 
-    # Pinned, so that they refer to the same points in the history on every page.
+    # For history queries: the times or revisions to read at. They are pinned, so that a relative time such as
+    # "five minutes ago" means the same on every page.
     points_in_time: tuple[PointInTime, ...] = ()
 
-    # The key at which a rollback continues in order to free space, before it returns to ``bound``.
+    # Only for rollbacks, which restore old values page by page. If the store is too full for the page at
+    # ``bound``, the rollback first runs ahead and makes the changes that free space. This is its next key.
     lookahead_key: bytes | None = None
 
     def encode(self) -> str:
@@ -35,7 +42,7 @@ class PageCursor(NamedTuple):
         the lookahead key are in URL-safe base64, without padding.
         """
         direction = b"R" if self.reverse else b"F"
-        data = direction + self.revision.to_bytes(8, "big") + self.bound
+        data = direction + self.revision.to_bytes(_REVISION_BYTES, "big") + self.bound
         position = b"~".join(
             base64.urlsafe_b64encode(part) for part in (data, self.lookahead_key) if part is not None
         )
@@ -51,12 +58,20 @@ class PageCursor(NamedTuple):
             data, *lookahead = map(_decode_base64, position.split(b"~", 1))
             points = tuple(PointInTime.parse(decode_utf8(point)) for point in encoded_points)
         except (binascii.Error, ValueError, BadRequest):
+            # Rejected by the check below.
             data = b""
             lookahead = []
             points = ()
-        if data[:1] not in (b"F", b"R") or len(data) < 9:
+        direction = data[:1]
+        if direction not in (b"F", b"R") or len(data) < _HEADER_BYTES:
             raise BadRequest("the cursor is invalid; start again without it")
-        return PageCursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"), points, *lookahead)
+        return PageCursor(
+            bound=data[_HEADER_BYTES:],
+            reverse=direction == b"R",
+            revision=int.from_bytes(data[1:_HEADER_BYTES], "big"),
+            points_in_time=points,
+            lookahead_key=lookahead[0] if lookahead else None,
+        )
 
     def clamp_to_range(self, start: bytes, end: bytes | None) -> bytes:
         """Return the next page's bound, clamped to the requested range.
@@ -69,9 +84,10 @@ class PageCursor(NamedTuple):
 
 
 def _decode_base64(encoded: bytes) -> bytes:
+    """Decode URL-safe base64, after restoring its padding to a multiple of four characters."""
     return base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
 
 
 CURSOR: Parameter[PageCursor | None] = Parameter(
-    "cursor", "The `cursor` of the previous page", string_schema(), PageCursor.parse, None
+    "cursor", "The `cursor` of the previous page", string_schema(), PageCursor.parse, default=None
 )

@@ -36,8 +36,10 @@ class StreamEvent:
         self.id = id
         self.data = data
 
-        # The number of streams whose clients haven't read the event yet.
+        # The number of streams whose clients haven't read the event yet. ``streams.py`` maintains it, to
+        # count the memory of a shared event only once.
         self.pending_readers = 0
+        # Empty until ``encode`` is first called for that format.
         self._encoded_ndjson = b""
         self._encoded_sse = b""
 
@@ -78,7 +80,8 @@ class EventCache(Generic[T]):
         """
         cached = self._events.get(key)
         if cached is not None:
-            return cached[0]
+            event, _ = cached
+            return event
         event = create()
         size_bytes = size if isinstance(size, int) else size(event)
         self._events[key] = event, size_bytes

@@ -57,10 +57,11 @@ class HttpExchange:
         self.raw_path = record.path
         self.raw_query = http.rel_url.raw_query_string
 
-        # Like ``raw_path``, and also percent-encoded, but the dispatcher replaces a ``/v1/named/`` path with
-        # the equivalent regular path.
+        # The percent-encoded path for routing. It equals ``raw_path``, except that the dispatcher rewrites
+        # the proxy-safe form ``/v1/named/kv/-?name=KEY`` to ``/v1/kv/KEY``.
         self.path = record.path
         self.connection = connection
+        # The request's part of the byte budget, which is the node's limit on memory for clients.
         self.memory = MemoryReservation(budget, is_forwarded=FORWARDED_HEADER in http.headers)
 
         # Written only if the audit log is enabled.
@@ -114,6 +115,9 @@ class HttpExchange:
     async def send_headers(self, response: web.StreamResponse) -> None:
         """Send the headers.
 
+        If the client's ``Prefer`` header asks for it, all ``Raftkv-`` headers are *packed* into one,
+        ``Raftkv-Packed``.
+
         Raises ``ConnectionError`` if the client is gone, and ``ValueError`` if a header has a control
         character.
         """
@@ -129,6 +133,7 @@ class HttpExchange:
         may_pack = PREFER_HEADER in http.headers and response.status != HTTPStatus.NOT_MODIFIED
         if may_pack and prefers_packed_headers(http.headers.getall(PREFER_HEADER)):
             if self.connection.accepts_websockets:
+                # Tell the client that it may send its requests over a WebSocket.
                 headers[SOCKET_OFFER_HEADER] = "true"
             packed = pack_headers(headers.items(), http.method)
             headers.clear()
@@ -142,11 +147,15 @@ class HttpExchange:
         """
         large_response, self._large_response = self._large_response, None
         if self.memory.reserved_bytes:
+            # The reservation was an estimate. From now on, only the response body needs memory.
             self.memory.resize_reservation(response.content_length or 0)
         if not response.prepared:
             await self.send_headers(response)
-        if large_response is not None and large_response[0] is response and self.http.method != "HEAD":
-            await self._write_large_body(*large_response)
+        if large_response is not None:
+            built_response, chunks = large_response
+            # Another response, such as an error, may have replaced the one that the chunks belong to.
+            if built_response is response and self.http.method != "HEAD":
+                await self._write_large_body(built_response, chunks)
         await response.write_eof()
 
     async def _write_large_body(self, response: web.StreamResponse, chunks: deque[bytes]) -> None:

@@ -25,9 +25,11 @@ from raftkv.errors import BadRequest, UnsupportedMediaType
 JSON = "application/json"
 MSGPACK = "application/msgpack"
 
-# A JSON chunk ends at this size or this number of fragments. Either takes about a millisecond to encode.
+# Large JSON documents are encoded as *fragments* (values or punctuation), which are joined into *chunks*. A
+# chunk ends at this size or this number of fragments. Either takes about a millisecond to encode.
 _CHUNK_BYTES = 32 << 10
 _CHUNK_FRAGMENTS = 500
+# How much of a parser's error message is passed on to the client.
 _MAX_REASON_CHARS = 300
 _SCALAR_TYPES = frozenset({int, str, bool, type(None)})
 
@@ -61,6 +63,7 @@ def to_jsonable(value: Any) -> Any:
     for name in names:
         field_value = fields[name]
         if type(field_value) is bytes:
+            # The result has one entry: either ``{NAME: text}`` or ``{NAME_base64: base64}``.
             encoded = encode_text_or_base64(name, field_value)
             if name in encoded:
                 fields[name] = encoded[name]
@@ -83,9 +86,9 @@ def _replace_field(fields: dict[str, Any], name: str, replacements: dict[str, An
 def _decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
     """Return copies of ``documents`` with their bytes fields decoded to text.
 
-    This fast path converts column by column, so that no Python code runs per key of a page. It returns None
-    unless all documents have the same class, and all fields to convert are UTF-8 bytes that are short enough
-    to never need base64.
+    This fast path converts one field of all documents (a *column*) at a time, so that no Python code runs per
+    document. It returns None unless all documents have the same class, and all fields to convert are UTF-8
+    bytes of at most ``ALWAYS_TEXT_BYTES``. Longer values may use base64 even if they are UTF-8.
     """
     classes: set[Any] = set(map(type, documents))
     if len(classes) != 1:
@@ -113,6 +116,7 @@ def _find_fields_to_convert(cls: Any) -> tuple[str, ...]:
         return ()
     hints = get_type_hints(cls)
     names = [field.name for field in msgspec.structs.fields(cls)]
+    # Skip a field if its type, or each member of its union, is scalar.
     return tuple(
         name for name in names if not _SCALAR_TYPES.issuperset(get_args(hints[name]) or [hints[name]])
     )
@@ -120,6 +124,7 @@ def _find_fields_to_convert(cls: Any) -> tuple[str, ...]:
 
 @cache
 def _may_have_bytes(hint: Any) -> bool:
+    """Return whether a value of the type ``hint`` may contain bytes, at any depth."""
     if isinstance(hint, type) and issubclass(hint, Struct):
         return any(map(_may_have_bytes, get_type_hints(hint).values()))
     return hint in (bytes, list, Any) or any(map(_may_have_bytes, get_args(hint)))
@@ -134,7 +139,7 @@ def _dump_json_chunks(document: Struct | list[Any]) -> Iterator[bytes]:
     chunk = bytearray()
     for count, fragment in enumerate(_iter_json_fragments(document), 1):
         chunk += fragment
-        if len(chunk) >= _CHUNK_BYTES or not count % _CHUNK_FRAGMENTS:
+        if len(chunk) >= _CHUNK_BYTES or count % _CHUNK_FRAGMENTS == 0:
             yield bytes(chunk)
             chunk.clear()
     yield bytes(chunk) + b"\n"
@@ -150,6 +155,7 @@ def _iter_json_fragments(value: Any) -> Iterator[bytes]:
     elif type(value) is str and len(value) > _CHUNK_BYTES:
         yield b'"'
         for start in range(0, len(value), _CHUNK_BYTES):
+            # Strip the quotes from each encoded slice.
             yield msgspec.json.encode(value[start : start + _CHUNK_BYTES])[1:-1]
         yield b'"'
     elif isinstance(value, Struct) and any(map(_is_splittable, msgspec.structs.astuple(value))):
@@ -170,6 +176,7 @@ def _iter_json_fields(document: Struct) -> Iterator[tuple[str, Any]]:
 
 
 def _is_splittable(value: Any) -> bool:
+    """Return whether a field's value may be large enough to justify encoding its struct in fragments."""
     return len(value) > _CHUNK_BYTES if type(value) is bytes else isinstance(value, list | Struct)
 
 
@@ -215,13 +222,16 @@ def parse_document(headers: MultiMapping[str], body: bytes, cls: type[D]) -> D:
         return msgspec.msgpack.decode(body, type=cls) if is_msgpack else msgspec.json.decode(body, type=cls)
     except msgspec.ValidationError as error:
         reason = str(error)[:_MAX_REASON_CHARS]
+        # Reword msgspec's message for a list that is too short or too long.
         if match := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):
-            bound = "at least" if match[1] == ">" else "at most"
-            raise BadRequest(f"{match[3]} must have {bound} {format_count(int(match[2]), 'item')}") from None
+            comparison, limit, field_path = match.groups()
+            bound = "at least" if comparison == ">" else "at most"
+            raise BadRequest(f"{field_path} must have {bound} {format_count(int(limit), 'item')}") from None
 
         # Follow the path at the end of the message, such as `$.ops[3].put`, to list the fields of the invalid
         # nested object. Without a path, list the top-level fields.
-        for name in re.findall(r"\.(\w+)", reason.partition(" - at `$")[2]):
+        _, _, error_path = reason.partition(" - at `$")
+        for name in re.findall(r"\.(\w+)", error_path):
             cls = _find_nested_struct_type(cls, name) or cls
         raise BadRequest(f"the body is invalid: {reason}. {describe_fields(cls)}") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -235,6 +245,7 @@ def _find_nested_struct_type(cls: type[Struct], name: str) -> Any:
     """Return the first struct class in the type annotation of the field ``name``, or None."""
     types = [field.type for field in msgspec.structs.fields(cls) if field.encode_name == name]
     while types and not (isinstance(types[0], type) and issubclass(types[0], Struct)):
+        # Search depth first: replace the first type by its arguments, such as ``list[X]`` by ``X``.
         types[:1] = get_args(types[0])
     return types[0] if types else None
 

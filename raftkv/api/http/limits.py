@@ -38,7 +38,7 @@ class ApiLimits:
     # How long the client of a backup download may go without reading.
     max_backup_stall_ms: float = 30_000.0
 
-    # Maximum size of the old rows that one backup retains because they changed during the download.
+    # Maximum size of the old values that one backup retains because their keys changed during the download.
     max_backup_kept_bytes: int = 256 << 20
 
     # Maximum number of comparisons and operations across all branches of a transaction, which is parsed

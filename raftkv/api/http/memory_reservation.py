@@ -1,8 +1,11 @@
-"""Per-request memory accounting for all APIs. The node-wide byte budget is in ``budget.py``.
+"""Per-request memory accounting for all APIs. The node-wide limit, the byte budget, is in ``budget.py``.
 
-Memory that is already in use is only counted: ``charge_bytes`` may reject it, while ``add_received_bytes``
-and ``add_response_bytes`` never do. Large reads *reserve* memory before they use it, and wait for it in FIFO
-order (decision 72).
+A request accounts for memory in three ways:
+
+- ``add_received_bytes`` and ``add_response_bytes`` *count* memory in use towards the budget. They never fail.
+- ``charge_bytes`` *charges* memory in use to both the budget and a user's share of it. It raises if either is
+  exhausted.
+- Large reads *reserve* memory from a pool before they use it, and wait for it in FIFO order (decision 72).
 
 A handler calls ``MemoryReservation.reserve`` as soon as it knows that it needs a lot of memory, and before it
 has changed anything. If too little is available, ``MemoryUnavailable`` unwinds the handler, which frees the
@@ -14,8 +17,8 @@ Invariants:
 - Up to ``SMALL_BYTES`` need no reservation, so small requests never wait.
 - A request that holds a reservation never waits for more. Its reservation grows immediately, and later
   requests wait longer.
-- Requests forwarded by other groups use a separate pool and never call a further group, so waits can't form a
-  cycle.
+- Requests forwarded by other groups (the clusters of a sharded store) use a separate pool and never call a
+  further group, so waits can't form a cycle.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from raftkv.base.text import format_size
 from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import NO_USER
 
+# The reservation threshold: a request may use this much memory without reserving it.
 SMALL_BYTES = 128 << 10
 # The lower reservation threshold for responses over a WebSocket, because one socket carries many calls.
 TINY_BYTES = 4 << 10
@@ -69,7 +73,7 @@ class MemoryReservation:
         self._pool = budget.group_pool if is_forwarded else budget.client_pool
 
     def release(self) -> None:
-        """Release all memory. Call this once the response has been sent or abandoned."""
+        """Release all reserved, charged and counted memory, once the response has been sent or abandoned."""
         if self.reserved_bytes:
             self.resize_reservation(0)
         if self._charged_bytes:
@@ -122,6 +126,7 @@ class MemoryReservation:
         """Reserve memory like ``reserve``, but return False instead of raising."""
         if size_bytes <= max(SMALL_BYTES, self.reserved_bytes):
             return True
+        # Only a first reservation can fail. It must fit, and must not overtake waiting requests.
         if not self.reserved_bytes and (self._pool.waiters or not self._pool.can_reserve(size_bytes)):
             return False
         self.resize_reservation(size_bytes)
@@ -130,7 +135,8 @@ class MemoryReservation:
     async def wait_and_reserve(self, size_bytes: int, deadline: float = inf) -> None:
         """Wait until at least ``size_bytes`` are reserved.
 
-        Raises ``Overloaded`` shortly before ``deadline``.
+        Raises ``Overloaded`` when only ``_WORK_TIME_SHARE`` of the time until ``deadline`` (in event loop
+        time) is left.
         """
         if self.try_reserve(size_bytes):
             return
@@ -154,11 +160,12 @@ class MemoryReservation:
             pool.wake_waiters()
 
     def resize_reservation(self, size_bytes: int) -> None:
-        """Set the reservation to ``size_bytes`` without waiting, because that memory is already in use."""
+        """Set the reservation to ``size_bytes`` without waiting, even if that exceeds the pool's limit."""
         self._pool.reserved_bytes += size_bytes - self.reserved_bytes
         self.reserved_bytes = size_bytes
         self._pool.wake_waiters()
 
     def release_reservation(self) -> None:
+        """Release only the reserved memory. Unlike ``release``, this keeps the charged and counted bytes."""
         if self.reserved_bytes:
             self.resize_reservation(0)

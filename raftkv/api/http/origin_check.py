@@ -2,8 +2,8 @@
 
 **Cluster id.** Every response carries the cluster's id in ``Raftkv-Cluster``, and clients send it back in
 later requests. This stops a client from mixing two clusters if its endpoints are taken over by a new cluster
-or a restored copy. Requests between the groups of a sharded store identify both their sender and their
-receiver (decision 48).
+or a restored copy. A sharded store consists of several clusters, called *groups*. Requests between them
+identify both their sender and their receiver (decision 48).
 
 **Browsers.** A web page can send requests to any address that the browser's machine can reach, including
 private networks. Two checks restrict access to the members' own pages and explicitly allowed sites:
@@ -47,6 +47,7 @@ _ALLOWED_METHODS = "GET, HEAD, PUT, POST, DELETE"
 
 # How long a browser may cache a preflight response. This is Chrome's maximum.
 _PREFLIGHT_MAX_AGE_S = 7200
+# HOST[:PORT]. Captures the host: an IPv6 address in brackets, or else a name or an IPv4 address.
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[\]]*)(?::[0-9]*)?")
 # Suffixes that don't exist in public DNS: RFC 6761 and 6762, ICANN's private-use domain, and Kubernetes
 # services.
@@ -68,7 +69,7 @@ class OriginCheck:
         self._service = database.service
         self._sharding = database.sharding
         self._hosts = {host for host in hosts if not host.startswith("*.")}
-        self._domains = tuple(host[1:] for host in hosts if host.startswith("*."))
+        self._domains = tuple(host.removeprefix("*") for host in hosts if host.startswith("*."))
         self._origins = frozenset(origins)
 
     def check(self, http: web.BaseRequest) -> None:
@@ -91,9 +92,13 @@ class OriginCheck:
             raise _cross_site_error(headers.get("Origin"))
         if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
             self._check_group_headers(headers, http.path)
+
+        # The client may name this cluster, or any other group of the same store.
         service = self._service
         requested_id = headers.get(CLUSTER_HEADER, service.cluster_id)
         if requested_id != service.cluster_id and not self._sharding.has_group(requested_id):
+            # The clusters that this one was restored from or has replaced. Any other id may belong to a group
+            # that this node doesn't know about yet.
             previous_ids = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
             if requested_id not in previous_ids:
                 self._require_shard_table()
@@ -105,8 +110,8 @@ class OriginCheck:
     def _check_group_headers(self, headers: MultiMapping[str], path: str) -> None:
         """Check the sender and the receiver of a request from another group.
 
-        The sender is checked only for forwarded requests, because the calls that move shards identify their
-        authors themselves.
+        The sender is checked only for forwarded client requests. The internal calls that move shards carry
+        their own identification of the caller.
         """
         try:
             sender, receiver = (
@@ -120,7 +125,8 @@ class OriginCheck:
         if not receiver.matches(local_group):
             raise WrongCluster(f"this node belongs to {local_group}, not to {str(receiver)[:200]}")
 
-        # Members query each other's activity even in an unsharded store, so that request is exempt.
+        # The members of one cluster forward ``/v1/activity`` to each other even in an unsharded store, which
+        # has no shard table to check the sender against.
         if FORWARDED_HEADER in headers and not (path == "/v1/activity" and sender.matches(local_group)):
             try:
                 self._sharding.check_sender(sender)
@@ -129,16 +135,17 @@ class OriginCheck:
                 raise
 
     def _require_shard_table(self) -> None:
-        """Raise ``NoQuorum`` if this node has just started. Call this before rejecting an unknown cluster.
+        """Raise ``NoQuorum`` if this node hasn't caught up with a leader since it started.
 
-        At startup, the shard table, which lists the groups, may still be in log entries that aren't applied
-        yet.
+        Call this before rejecting an unknown cluster: the shard table, which lists the groups, may still be
+        in log entries that aren't applied yet.
         """
         if self._service.staleness_ms() is None:
             detail = "this node has just started, and doesn't know yet which groups its store has"
             raise NoQuorum(detail, retry_after_ms=100) from None
 
     def _check_host(self, host: str) -> None:
+        """Reject ``host`` unless it is an IP address, a private or allowed name, or a member's name."""
         name = _parse_hostname(host)
         if name is None:
             raise BadRequest(f"the Host header isn't HOST or HOST:PORT: {host[:100]!r}")

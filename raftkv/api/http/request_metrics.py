@@ -23,6 +23,7 @@ class RequestMetrics:
 
         # True during graceful shutdown, when each connection is closed after its response.
         self.is_draining = False
+        # Graceful shutdown compares these counters to tell whether requests are still running.
         self.started_count = 0
         self.finished_count = 0
 
@@ -35,7 +36,8 @@ class RequestMetrics:
         self.node_metrics.requests[method, route].observe(perf_counter() - started_s)
 
     def log_request(self, method: str, path: str, status: int) -> None:
-        # This check is cheaper than calling the logger for each request.
+        # Checking the level on the standard library's logger is cheaper than calling the structured logger
+        # for each request.
         if _standard_logger.isEnabledFor(logging.DEBUG):
             logger.debug("request", method=method, path=path, status=status)
 
@@ -53,4 +55,5 @@ class RequestMetrics:
     def record_internal_error(self, event: str, **fields: str) -> None:
         """Log an unexpected exception as ``event``, and count it. Call this in the ``except`` block."""
         logger.exception(event, **fields)
+        # The base class's error code stands for an internal error.
         self.node_metrics.errors[RaftkvError.code] += 1

@@ -31,7 +31,8 @@ from raftkv.state_machine.store.row import to_client_key
 SLOW_THRESHOLD_S = 0.1
 MAX_SLOW_REQUESTS = 200
 
-# Slow requests recorded per second. Beyond this limit, only much slower requests are recorded.
+# Slow requests recorded per second. Beyond this limit, a request is recorded only if it took at least twice
+# as long as all those recorded in that second.
 _SLOW_REQUESTS_PER_S = 5
 
 # Counts cover a sliding window of one minute, divided into buckets.
@@ -44,15 +45,18 @@ _REQUESTS_PER_STEP = 50
 _MAX_MEAN_GAP = 100
 _MAX_GAP_S = 1.0
 
-# A bucket holds up to twice this many names per dimension.
+# The number of names (of users, clients or key prefixes) reported per dimension. A bucket holds up to twice
+# as many.
 _TOP_NAMES = 100
 _MAX_NAME_BYTES = 128
 
 # Only the first keys of a transaction or batch are counted, and only the first segments of each key.
 _MAX_SAMPLED_KEYS = 16
 _MAX_PREFIX_DEPTH = 3
+# A segment of a key, up to and including the next "/" or ":".
 _KEY_SEGMENT = re.compile(r"[/:]*+[^/:]++[/:]")
 
+# Limits how many hops of ``X-Forwarded-For`` are parsed.
 _MAX_PROXIES = 8
 _NO_NAME = "(none)"
 _NO_PREFIX = "(no prefix)"
@@ -81,8 +85,11 @@ class SlowRequest(ApiDocument, forbid_unknown_fields=False):
 class _TimeBucket:
     """Request counts for one interval of ``_BUCKET_S`` seconds.
 
-    ``seen_requests`` sets the sampling rate. Unlike ``requests``, it includes requests that aren't reported,
-    such as forwarded ones.
+    Attributes:
+        number: The interval's start on the event loop's clock, divided by ``_BUCKET_S``.
+        seen_requests: All requests, including unreported ones such as forwarded requests. Sets the sampling
+            rate.
+        requests: The requests that are reported in the statistics.
     """
 
     def __init__(self, number: int) -> None:
@@ -112,12 +119,14 @@ class RequestStats:
         self.slow_requests = deque[SlowRequest](maxlen=MAX_SLOW_REQUESTS)
         self._node = node
         self._trusted_proxies = [ip_network(proxy) for proxy in trusted_proxies]
+        # The (start, end) times of recent periods in which the event loop was blocked.
         self._loop_stalls = node_metrics.loop_stalls
         self._buckets = deque([_TimeBucket(0)], maxlen=_BUCKET_COUNT)
 
         # Sample gaps are random, so that a client with a periodic pattern can't always fall between samples.
         self._random = Random(node)  # noqa: S311 - not used for security
         self._sample_gap = self._requests_until_sample = 1
+        # The ``perf_counter`` time at which the current gap ends early.
         self._sample_deadline_s = 0.0
         self._previous_bucket_requests = 0
 
@@ -126,9 +135,10 @@ class RequestStats:
         self._slow_durations_s: list[float] = []
 
     def sample_request(self, started_s: float) -> int | None:
-        """Return the weight of a finished request, or None if the caller can skip ``record_request``.
+        """Decide whether to sample a finished request, which arrived at ``perf_counter`` time ``started_s``.
 
-        A slow request that isn't sampled has weight 0. ``started_s`` is a ``perf_counter`` time.
+        Returns the weight to pass to ``record_request``: positive if the request is sampled, or 0 if it is
+        only slow. Returns None if it is neither, so there is nothing to record.
         """
         now_s = perf_counter()
         self._requests_until_sample -= 1
@@ -156,6 +166,7 @@ class RequestStats:
         bucket.seen_requests += weight
         load = max(bucket.seen_requests, self._previous_bucket_requests)
         mean_gap = min(1 + load // _REQUESTS_PER_STEP, _MAX_MEAN_GAP)
+        # Uniformly distributed around ``mean_gap``.
         self._sample_gap = self._requests_until_sample = self._random.randrange(1, 2 * mean_gap)
 
     def record_request(
@@ -173,10 +184,17 @@ class RequestStats:
     ) -> None:
         """Count a finished request, and add it to ``slow_requests`` if it was slow.
 
-        ``weight`` is the value that ``sample_request`` has just returned. ``address`` is the connection's
-        remote address, and ``forwarded_for`` is the ``X-Forwarded-For`` header. ``request`` is the route
-        name. ``key`` is a key or prefix that the request specifies outside of its commands. A long-running
-        request, such as a watch, never counts as slow.
+        Args:
+            record: The request's user, commands and timing.
+            weight: The value that ``sample_request`` has just returned.
+            address: The connection's remote address.
+            forwarded_for: The ``X-Forwarded-For`` header.
+            request: The route's name.
+            key: A key or prefix that the request specifies outside of ``record.commands``.
+            status: The response's status, or None if the client didn't wait for it.
+            is_read: Whether the request's last phase is labeled ``read`` rather than ``commit``.
+            is_long_running: Whether the request is meant to wait, like a watch. If so, it never counts as
+                slow.
         """
         ended_s = perf_counter()
         duration_s = ended_s - record.started_s
@@ -236,7 +254,7 @@ class RequestStats:
             bucket.add("prefixes", prefix, weight)
 
     def _admit_slow_request(self, duration_s: float) -> bool:
-        """Return whether the rate limit allows recording a slow request.
+        """Return whether the rate limit allows recording a slow request, and if so, count it.
 
         On an overloaded node every request is slow, and recording them all would add to the load.
         """
@@ -251,15 +269,24 @@ class RequestStats:
         return True
 
     def _compute_phases_ms(self, record: AuditRecord, ended_s: float, last_phase: str) -> dict[str, int]:
-        """Return each phase's duration, longest first. Event loop stalls form a separate ``busy`` phase."""
+        """Return the duration of each phase that took at least 1 ms, longest first.
+
+        ``last_phase`` names the time after the phases in ``record``. Event loop stalls are subtracted from
+        the phases that they overlap, and reported as a separate ``busy`` phase.
+        """
         spent_s = defaultdict[str, float](float)
-        since_s = record.started_s
-        for phase, until_s in (*record.phases, (last_phase, ended_s)):
-            overlaps_s = (min(end_s, until_s) - max(start_s, since_s) for start_s, end_s in self._loop_stalls)
-            busy_s = min(sum(overlap_s for overlap_s in overlaps_s if overlap_s > 0), until_s - since_s)
+        phase_start_s = record.started_s
+        for phase, phase_end_s in (*record.phases, (last_phase, ended_s)):
+            overlaps_s = (
+                min(stall_end_s, phase_end_s) - max(stall_start_s, phase_start_s)
+                for stall_start_s, stall_end_s in self._loop_stalls
+            )
+            busy_s = min(
+                sum(overlap_s for overlap_s in overlaps_s if overlap_s > 0), phase_end_s - phase_start_s
+            )
             spent_s["busy"] += busy_s
-            spent_s[phase] += until_s - since_s - busy_s
-            since_s = until_s
+            spent_s[phase] += phase_end_s - phase_start_s - busy_s
+            phase_start_s = phase_end_s
         longest_first = sorted(spent_s.items(), key=lambda pair: -pair[1])
         return {phase: round(duration_s * 1000) for phase, duration_s in longest_first if duration_s >= 0.001}
 
@@ -272,6 +299,8 @@ def _iter_request_keys(record: AuditRecord, explicit_key: bytes | None) -> Itera
     """Yield the first few keys of a request, using the start key for a range and the name for a lock."""
     if explicit_key is not None:
         yield explicit_key
+    # The permissions that a command requires list the key ranges that it accesses. Admin and lease
+    # permissions are skipped.
     permissions = (
         permission for command in record.commands for permission in iter_required_permissions(command)
     )

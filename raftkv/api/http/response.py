@@ -40,7 +40,7 @@ class Response(Struct, kw_only=True):
     # Whether the connection is closed after this response.
     closes_connection: bool = False
 
-    # In aiohttp, whether the headers have been sent.
+    # Whether the headers have been sent. Always False, because this response isn't streamed.
     prepared: ClassVar[bool] = False
 
     @property
@@ -65,8 +65,8 @@ def build_store_headers(
 ) -> Headers:
     """Return the headers common to all responses about the store.
 
-    ``revision`` is the store's revision. Content-Type is omitted if ``content_type`` is None. Only reads have
-    a ``freshness``.
+    ``service`` is the local node, and ``revision`` is the store's revision. Content-Type is omitted if
+    ``content_type`` is None. Only reads have a ``freshness``: their consistency level and staleness.
     """
     headers = {"Raftkv-Revision": str(revision), "Raftkv-Node": service.node_id}
     if content_type is not None:
@@ -157,6 +157,7 @@ class ProblemDetails(Struct):
     retry_after_ms: NonNegativeInt | UnsetType = UNSET
     revision: NonNegativeInt | UnsetType = UNSET
     mod_revision: NonNegativeInt | UnsetType = UNSET
+    # After compaction: the oldest revision that is still available.
     oldest: NonNegativeInt | UnsetType = UNSET
     holder: LockHolder | UnsetType | None = UNSET
     allow: str | UnsetType = UNSET

@@ -15,8 +15,10 @@ from raftkv.state_machine.commands.operations import Condition, ConditionKind
 
 # One ETag and the separators around it. Lists may have empty elements (RFC 9110 section 5.6.1).
 _ETAG = re.compile(r'[ \t,]*(?:W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')
+# The text between an ETag's quotes. Captures the revision, and an optional suffix such as ``-json-gzip``.
 _ETAG_REVISION = re.compile(r"([1-9][0-9]{0,17})(-[-a-z]+)?")
 _CODINGS = frozenset({"br", "deflate", "gzip", "zstd"})
+# The syntax of the whole header, for the OpenAPI document only.
 _ETAG_LIST_PATTERN = '^[ \\t]*(\\*|[ \\t,]*(W/)?"[^"]*"[ \\t]*(,[ \\t,]*(W/)?"[^"]*"[ \\t]*)*)[ \\t]*$'
 
 IF_MATCH = header_param(
@@ -31,7 +33,11 @@ IF_NONE_MATCH = header_param(
     string_schema(examples=["*"], pattern=_ETAG_LIST_PATTERN),
 )
 IF_REVISION = integer_param(
-    "if_revision", 0, MAX_REVISION, None, "Like `If-Match`. 0: the key must not exist"
+    "if_revision",
+    low=0,
+    high=MAX_REVISION,
+    default=None,
+    description="Like `If-Match`. 0: the key must not exist",
 )
 IF_ABSENT = flag_param("if_absent", "Like `If-None-Match: *`")
 READ_CONDITIONS = (IF_MATCH, IF_NONE_MATCH)
@@ -49,7 +55,7 @@ def parse_read_condition(request: Request, etag_suffix: str) -> Condition | None
 
 def parse_write_condition(request: Request) -> Condition | None:
     """Return the condition of a write, or None. ETags match regardless of their format suffix."""
-    conditions = _parse_conditional_headers(request, None)
+    conditions = _parse_conditional_headers(request, etag_suffix=None)
     if (revision := request[IF_REVISION]) is not None:
         conditions.append(Condition(ConditionKind.REVISION_IN, (revision,)))
     if request[IF_ABSENT]:
@@ -87,16 +93,17 @@ def _parse_etag_revisions(tags: str, header_name: str, etag_suffix: str | None =
     revisions = []
     position = 0
     # Run at least once, so that an empty header is rejected.
-    while position < len(tags) or not position:
+    while position < len(tags) or position == 0:
         match = _ETAG.match(tags, position)
         if match is None:
             raise BadRequest(f'{header_name} must be * or a list of quoted revisions like "42", got {tags!r}')
 
-        # The pattern excludes revision 0, because it means "absent" in a condition, which no ETag may
-        # express.
-        tag = _ETAG_REVISION.fullmatch(match[1])
-        if tag and etag_suffix in (None, _strip_content_codings(tag[2] or "")):
-            revisions.append(int(tag[1]))
+        # ``_ETAG_REVISION`` doesn't match "0", because revision 0 in a condition would match an absent key.
+        if tag := _ETAG_REVISION.fullmatch(match[1]):
+            revision = tag[1]
+            format_suffix = _strip_content_codings(tag[2] or "")
+            if etag_suffix is None or format_suffix == etag_suffix:
+                revisions.append(int(revision))
         position = match.end()
     return tuple(revisions)
 

@@ -31,6 +31,7 @@ routes = RouteTable("services")
 
 _LABEL_PREFIX = "__meta_raftkv_"
 _INVALID_LABEL_CHARS = re.compile(r"[^A-Za-z0-9_]")
+# Captures the HOST[:PORT] of a URL, without any credentials.
 _URL = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]+)")
 
 # The approximate factor by which metadata with short names and values grows in memory when converted to
@@ -54,6 +55,8 @@ _RETURNS_TARGETS = response_spec(
 async def list_all_targets(request: Request) -> AnyResponse:
     """List the instances of all services for Prometheus' `http_sd_configs`."""
 
+    # In a sharded store, each Raft group contributes a (targets, revision) pair. The local pair comes first,
+    # and only its revision is used.
     async def read_local_targets() -> tuple[list[TargetGroup], int]:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
         page = await read_page(request, view, None)
@@ -65,7 +68,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
 
     parts = await gather_from_groups(request, read_local_targets, parse_remote_targets)
     merged = merge(
-        *(groups for groups, _ in parts), key=lambda group: group.labels[f"{_LABEL_PREFIX}service"]
+        *(targets for targets, _ in parts), key=lambda target: target.labels[f"{_LABEL_PREFIX}service"]
     )
     _, revision = parts[0]
     return await _respond_with_targets(request, await TimeSlicer().collect(merged), revision)
@@ -75,6 +78,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
 async def list_targets(request: Request) -> AnyResponse:
     """List the instances of one service for Prometheus' `http_sd_configs`."""
     await request.ensure_fresh()
+    # A service's instances are stored like the holders of a lock.
     entries = request.database.locks.get_entries(LockId(SERVICE, request[SERVICE_NAME]))
     rows = [(entry.key, entry.value) for entry in entries]
     revision = request.database.revision
@@ -95,6 +99,7 @@ async def _build_target_groups(
 
 
 def _build_target_group(key: bytes, value: bytes) -> TargetGroup:
+    # The key consists of the ``SERVICE`` prefix, the service's name, a NUL byte and the instance's id.
     service, _, instance_id = key.removeprefix(SERVICE).decode(errors="backslashreplace").partition("\0")
     stored = msgspec.json.decode(value, type=StoredInstance)
     labels = {"service": service, "id": instance_id, "address": stored.address}
@@ -116,5 +121,7 @@ def _iter_meta_labels(meta: object) -> Iterable[tuple[str, str]]:
             yield f"meta_{_INVALID_LABEL_CHARS.sub('_', name)}", text
 
 
-async def _respond_with_targets(request: Request, groups: list[TargetGroup], revision: int) -> AnyResponse:
-    return await request.respond_large(groups, revision, ITEM_BYTES * len(groups))
+async def _respond_with_targets(
+    request: Request, target_groups: list[TargetGroup], revision: int
+) -> AnyResponse:
+    return await request.respond_large(target_groups, revision, ITEM_BYTES * len(target_groups))

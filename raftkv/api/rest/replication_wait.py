@@ -1,7 +1,10 @@
 """Support for ``?replicated=all``: waiting until every member has applied a write (decision 107).
 
-These functions run after the write has been applied, so they report every failure as ``NotReplicated`` with
-the outcome ``applied``.
+These functions run after the write has been applied, so they report a missing confirmation as
+``NotReplicated`` with the outcome ``applied``.
+
+A *group* is one of the Raft clusters of a sharded store. In an unsharded store, ``sharding.shards`` is None,
+and "this group" is the whole cluster.
 """
 
 from __future__ import annotations
@@ -40,12 +43,14 @@ async def wait_for_replication(request: Request, revision: int) -> None:
         return
     service = request.database.service
     shards = request.database.sharding.shards
-    if missing := await service.wait_for_members_to_apply(request.deadline):
-        names = f"member{'s' if len(missing) > 1 else ''} {', '.join(missing)}"
+    if unconfirmed_members := await service.wait_for_members_to_apply(request.deadline):
+        names = f"member{'s' if len(unconfirmed_members) > 1 else ''} {', '.join(unconfirmed_members)}"
         group_suffix = "" if shards is None else f" of group {shards.group}"
         when = "before this node stopped" if service.stopping else "in time"
         reason = f"{names}{group_suffix} did not confirm it {when}"
-        raise _not_replicated_error([reason], missing, [] if shards is None else [shards.group], revision)
+        raise _not_replicated_error(
+            [reason], unconfirmed_members, [] if shards is None else [shards.group], revision
+        )
 
 
 async def wait_for_replication_in_groups(request: Request, groups: Collection[str], revision: int) -> None:
@@ -56,17 +61,19 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
     shards = request.database.sharding.shards
     if request[REPLICATED] != "all" or shards is None:
         return
-    names = sorted(groups)
+    group_names = sorted(groups)
     confirmations = (
         wait_for_replication(request, revision)
         if name == shards.group
         else request.context.forwarder.call_group(request, name, {"ops": []}, route=_CONFIRMATION_ROUTE)
-        for name in names
+        for name in group_names
     )
     reasons = list[str]()
     unconfirmed_members = list[str]()
     failed_groups = list[str]()
-    for name, result in zip(names, await asyncio.gather(*confirmations, return_exceptions=True), strict=True):
+    for name, result in zip(
+        group_names, await asyncio.gather(*confirmations, return_exceptions=True), strict=True
+    ):
         if isinstance(result, NotReplicated):
             reasons.append(result.detail.removeprefix(_APPLIED_PREFIX))
             unconfirmed_members += cast(list[str], result.extra["members"])
@@ -75,6 +82,7 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
         elif isinstance(result, BaseException):
             raise result
         else:
+            # This group has confirmed the write.
             continue
         failed_groups.append(name)
     if failed_groups:

@@ -129,18 +129,20 @@ async def list_services(request: Request) -> Response:
     """List services that have instances."""
 
     async def read_local_names() -> tuple[list[bytes], int]:
+        # In a sharded store, ``partial`` limits the view to the keys of this node's Raft group.
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
         # An instance's key starts with ``SERVICE``, the service name and a NUL byte (see
-        # ``state_machine/store/locks.py``), so grouping by NUL yields one prefix per service.
-        prefixes = (await read_page(request, view, None, prefix=SERVICE, delimiter=b"\0")).folders
-        return [prefix[len(SERVICE) : -1] for prefix in prefixes], view.revision
+        # ``state_machine/store/locks.py``), so grouping by NUL yields one common prefix (folder) per service.
+        page = await read_page(request, view, limit=None, prefix=SERVICE, delimiter=b"\0")
+        return [prefix[len(SERVICE) : -1] for prefix in page.folders], view.revision
 
-    # Each part is (service names, revision). Only the revision of the first part, the local one, is used.
+    # Each group's part is (service names, revision). Only the revision of the first part, the local one, is
+    # used.
     parts = await gather_from_groups(
         request, read_local_names, lambda document: ([service["name"] for service in document["services"]], 0)
     )
     sorted_names = merge(*(names for names, _ in parts))
-    revision = parts[0][1]
+    _, revision = parts[0]
     services = await TimeSlicer().collect(map(Service, sorted_names))
     return request.respond(ListServicesResponse(services, revision), revision)
 
@@ -226,10 +228,10 @@ async def deregister_instance(request: Request) -> Response:
 
 def _decode_instance(service: LockId, entry: LockEntry, response_format: ResponseFormat) -> ServiceInstance:
     stored = msgspec.json.decode(entry.value, type=StoredInstance)
+    # The stored JSON can be embedded in a JSON response without being decoded.
     meta = stored.meta if response_format is JSON_FORMAT else msgspec.json.decode(stored.meta)
-    return ServiceInstance(
-        entry.key[len(service.prefix) :].decode(), stored.address, meta, entry.lease, entry.token
-    )
+    instance_id = entry.key[len(service.prefix) :].decode()
+    return ServiceInstance(instance_id, stored.address, meta, entry.lease, create_revision=entry.token)
 
 
 def _is_json_compatible(value: object, depth: int = 0) -> bool:

@@ -20,7 +20,8 @@ routes = RouteTable("nodes", served_by="own_cluster")
 # How long to wait for the client to acknowledge that the socket is closed.
 _CLOSE_TIMEOUT_S = 1.0
 
-# Disables aiohttp's write backpressure. Data that the client hasn't read counts against the byte budget.
+# Disables aiohttp's write backpressure. Data that the client hasn't read counts against the node's memory
+# limit for requests and responses (``--max-buffer-bytes``) instead.
 _NO_LIMIT = 1 << 62
 
 

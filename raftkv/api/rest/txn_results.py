@@ -123,8 +123,8 @@ def serialize_txn_result(
     operations = txn_request.then if result.succeeded else txn_request.otherwise
     # Report the transaction's revision for every put. If the transaction ends up changing nothing, the
     # revision in a put's own result will be assigned to another request.
-    applied_at = result.revision if revision is None else revision
-    return TxnOpResult(result.succeeded, serialize_results(operations, result.results, applied_at))
+    txn_revision = result.revision if revision is None else revision
+    return TxnOpResult(result.succeeded, serialize_results(operations, result.results, txn_revision))
 
 
 def serialize_results(
@@ -146,13 +146,12 @@ def _serialize_result(
     revision: int | None,
 ) -> OperationResponse:
     match result:
-        case PutResult(applied_at, version, lease):
-            reported_revision = applied_at if revision is None else revision
-            return OperationResponse(
-                put=PutOpResult(reported_revision, version, version == 1, lease or UNSET)
-            )
+        case PutResult(put_revision, version, lease):
+            reported_revision = put_revision if revision is None else revision
+            created = version == 1
+            return OperationResponse(put=PutOpResult(reported_revision, version, created, lease or UNSET))
 
-        # Another group has already serialized this result.
+        # In a sharded store, another Raft group has run this operation, and already serialized its result.
         case OperationResponse():
             return result
         case GetResult(item=item):

@@ -1,4 +1,4 @@
-"""Scatter-gather for listings that span several groups.
+"""Scatter-gather for listings that span several Raft groups of a sharded store.
 
 The user's request is sent to each group, which responds with the *part* of the listing that is in its own
 shards. Each part reflects one revision of its group, but the combined result is not a consistent snapshot.
@@ -33,6 +33,7 @@ async def gather_from_groups(
     other groups respond with, and ``NoQuorum``.
     """
     sharding = request.database.sharding
+    # ``shards`` is None if the store isn't sharded.
     if sharding.shards is None:
         await request.ensure_fresh()
         local_part = await read_local()
@@ -53,6 +54,7 @@ async def gather_from_groups(
         freshness = await request.ensure_fresh()
         layout = sharding.layout
         local_part = await read_local()
+        # The local part is valid only if this group's shards didn't change during the read.
         if layout == sharding.layout:
             if request.is_forwarded:
                 request.exchange.extra_headers[SERVED_SHARDS_HEADER] = layout.serving.hex()
@@ -67,6 +69,7 @@ async def gather_from_groups(
             ]
             serving_counts = list(map(sum, zip(layout.serving, *remote_serving, strict=True)))
             if serving_counts == [1] * SHARDS:
+                # A stale read reports the staleness of its stalest part.
                 if freshness.staleness_ms is not None:
                     remote_staleness_ms = [float(headers["raftkv-staleness-ms"]) for _, headers in responses]
                     request.freshness = freshness._replace(
