@@ -1,6 +1,9 @@
 """Handlers for etcd's ``Auth`` service, backed by raftkv's own users and roles.
 
 etcd's READ permission maps to the actions ``read`` and ``watch``, and its root role maps to ``admin``.
+
+``call.database`` checks the caller's permissions, and ``call.context.database`` doesn't. Most error messages
+are copied from etcd, because clients identify errors by their text.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ async def enable_auth(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthDisable", "auth/disable")
 async def disable_auth(call: EtcdCall, request: Message) -> Fields:
+    # ``root_digests`` holds the hashes of the tokens in ``--root-token-file``.
     if call.database.accounts.root_digests:
         raise GrpcError(
             StatusCode.FAILED_PRECONDITION, "raftkv: first restart the nodes without --root-token-file"
@@ -219,6 +223,7 @@ async def get_role(call: EtcdCall, request: Message) -> Fields:
     # Users may read their own roles, so use the database without permission checks in that case.
     database = call.context.database if calling_user and request.role in calling_user.roles else call.database
     role = _require_role(database.accounts.get_role(request.role))
+    # Hide the admin permission that ``add_role`` gives the root role.
     visible = [
         permission for permission in role.permissions if role.name != ROOT or permission != _ADMIN_PERMISSION
     ]
@@ -250,6 +255,7 @@ async def grant_permission(call: EtcdCall, request: Message) -> Fields:
         raise invalid_argument_error("permission not given")
     if not (requested.key or requested.range_end):
         raise invalid_argument_error("invalid auth management")
+    # An empty key means the smallest key, which is a NUL byte.
     new_permission = Permission(
         _ACTIONS_BY_PERM_TYPE[requested.permType],
         *parse_key_range(requested.key or b"\0", requested.range_end),

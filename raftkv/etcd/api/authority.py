@@ -17,10 +17,16 @@ import hpack
 # Maximum size of a request's headers. It equals the maximum HTTP/2 frame size.
 MAX_HEADERS_BYTES = 16 << 10
 
-# See RFC 9113, sections 3.4 and 4.1. A frame header has the payload length (3 bytes), the frame type (1), the
-# flags (1) and the stream id (4).
+# See RFC 9113, sections 3.4, 4.1 and 6.2.
 _PREFACE_BYTES = 24
 _FRAME_HEADER_BYTES = 9
+_PRIORITY_BYTES = 5
+
+# A frame header has the payload length, the frame type, the flags and the stream id.
+_LENGTH_BYTES = 3
+_TYPE_OFFSET = 3
+_FLAGS_OFFSET = 4
+_STREAM_ID_OFFSET = 5
 
 # Frame types.
 _HEADERS = 1
@@ -59,8 +65,8 @@ class AuthorityHeaderRewriter:
             self._passthrough_bytes -= len(chunk)
             if len(buffer) < _FRAME_HEADER_BYTES:
                 return bytes(output)
-            if buffer[3] != _HEADERS:
-                self._passthrough_bytes = _FRAME_HEADER_BYTES + int.from_bytes(buffer[:3])
+            if buffer[_TYPE_OFFSET] != _HEADERS:
+                self._passthrough_bytes = _FRAME_HEADER_BYTES + int.from_bytes(buffer[:_LENGTH_BYTES])
             elif (block_and_end := self._peek_header_block()) is None:
                 return bytes(output)
             else:
@@ -74,19 +80,23 @@ class AuthorityHeaderRewriter:
         buffer = self._buffer
         block = b""
         end = 0
-        while len(buffer) >= (start := end + _FRAME_HEADER_BYTES):
-            frame_type, flags = buffer[end + 3 : end + 5]
-            is_first = not end
-            end = start + int.from_bytes(buffer[end : end + 3])
+        while len(buffer) >= end + _FRAME_HEADER_BYTES:
+            frame_start = end
+            payload_start = frame_start + _FRAME_HEADER_BYTES
+            frame_type = buffer[frame_start + _TYPE_OFFSET]
+            flags = buffer[frame_start + _FLAGS_OFFSET]
+            is_first = frame_start == 0
+            end = payload_start + int.from_bytes(buffer[frame_start : frame_start + _LENGTH_BYTES])
             if end > MAX_HEADERS_BYTES or not (is_first or frame_type == _CONTINUATION):
                 raise ValueError("the headers are too long, or incomplete")
             if end > len(buffer):
                 break
-            payload = bytes(buffer[start:end])
-            # Strip the padding and the 5 priority bytes, which only the HEADERS frame can have.
+            payload = bytes(buffer[payload_start:end])
+            # Strip the padding and the priority, which only the HEADERS frame can have.
             if is_first and flags & _PADDED and payload:
-                payload = payload[1 : len(payload) - payload[0]]
-            block += payload[5:] if is_first and flags & _PRIORITY else payload
+                padding_bytes = payload[0]
+                payload = payload[1 : len(payload) - padding_bytes]
+            block += payload[_PRIORITY_BYTES:] if is_first and flags & _PRIORITY else payload
             if flags & _END_HEADERS:
                 return block, end
         return None
@@ -107,9 +117,8 @@ class AuthorityHeaderRewriter:
             return
         other_headers = [header for header in headers if header[0] != b":authority"]
         block = self._encoder.encode([(b":authority", b"etcd"), *other_headers], huffman=False)
-        flags = buffer[4] & _END_STREAM | _END_HEADERS
-        buffer[:end] = (
-            len(block).to_bytes(3) + bytes([_HEADERS, flags]) + buffer[5:_FRAME_HEADER_BYTES] + block
-        )
+        flags = (buffer[_FLAGS_OFFSET] & _END_STREAM) | _END_HEADERS
+        stream_id = buffer[_STREAM_ID_OFFSET:_FRAME_HEADER_BYTES]
+        buffer[:end] = len(block).to_bytes(_LENGTH_BYTES) + bytes([_HEADERS, flags]) + stream_id + block
         self._has_rewritten = True
         self._passthrough_bytes = _FRAME_HEADER_BYTES + len(block)

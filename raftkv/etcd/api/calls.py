@@ -11,6 +11,9 @@ handler calls ``send``, and returns None.
 Terms:
 
 - The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``).
+- A call's ``reservation`` tracks its share of that budget: the memory that it uses (``received_bytes`` and
+  ``response_bytes``), and the memory that it has *reserved* in advance for a large read. If a handler can't
+  reserve memory, it raises ``MemoryUnavailable``, and the server retries it later.
 - A large response message is encoded in *chunks*, and written in *parts* of one or more chunks.
 - A stream is *paused* while it may wait indefinitely for a client that isn't reading. See ``EtcdCall.pause``.
 """
@@ -45,10 +48,11 @@ from raftkv.state_machine.commands.etcd import EtcdOperation
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
-# As in etcd, a request that exceeds the limit by less than this gets a clearer error.
+# As in etcd, transports accept this much more than ``--max-request-bytes``, so that a slightly oversized
+# request gets the clearer error from ``check_write_size``.
 _OVERHEAD_BYTES = 512 << 10
 
-# Maximum size of a streamed request, excluding its two keys.
+# Maximum size of a streamed request, excluding its ``key`` and ``range_end``.
 _FIELDS_BYTES = 4 << 10
 # Memory overhead of a queued request, in addition to its own bytes.
 _MESSAGE_OVERHEAD_BYTES = 64
@@ -185,6 +189,7 @@ class EtcdCall:
     """
 
     codec: MessageCodec
+    # The client's authentication token; empty if it has sent none.
     token = ""
     # The ``X-Forwarded-For`` header.
     forwarded_for = b""
@@ -204,6 +209,8 @@ class EtcdCall:
     usage: UsageLimiter | None = None
     # Whether the user's rate limit is delaying requests. See ``admit_requests``.
     is_throttled = False
+    # The limit on the size of this stream's queued requests. The server lowers it for anonymous and
+    # rate-limited clients.
     max_waiting_bytes = _MAX_WAITING_BYTES
     # The error with which the call was aborted.
     failure: RaftkvError | None = None
@@ -211,7 +218,7 @@ class EtcdCall:
     task: asyncio.Task[Any] | None = None
     # Arrival time (``perf_counter``); 0 until the server has counted the call.
     started_s = 0.0
-    # When the credentials were checked; 0 if the call needs none.
+    # When the credentials were checked (``perf_counter``); 0 if the call needs none.
     admitted_s = 0.0
     # A completed read barrier that was requested after the call arrived. See ``read_batcher``.
     barrier: asyncio.Future[None] | None = None
@@ -225,6 +232,7 @@ class EtcdCall:
     unsent_bytes = 0
     # This stream's share of the memory for paused streams; 0 unless the stream is paused.
     paused_bytes = 0
+    # Whether the stream has ever been paused. A watch then keeps its messages small.
     was_paused = False
     # The size of the reservation that ``pause`` released, to be reacquired when the stream resumes.
     _suspended_reservation_bytes = 0
@@ -249,7 +257,7 @@ class EtcdCall:
         return self.context.time() + self.context.timeout_s
 
     def make_header(self, revision: int = 0) -> Fields:
-        """Build a response header. ``revision`` defaults to the store's current revision."""
+        """Build a response header. ``revision`` defaults to the store's current revision (at least 1)."""
         context = self.context
         return {
             "cluster_id": context.cluster_id,
@@ -260,16 +268,23 @@ class EtcdCall:
 
     @property
     def has_stale_admission(self) -> bool:
-        """Whether the cluster has started to require credentials, or become sharded, during the call."""
+        """Whether the cluster has started to require credentials, or become sharded, during the call.
+
+        The checks that admitted the call then no longer hold. etcd's API doesn't support sharded stores.
+        """
         database = self.context.database
         is_anonymous = self.database.session is None
         return (is_anonymous and database.accounts.auth_required) or database.sharding.shards is not None
 
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
-        """Record the call and its ``operation`` in the audit log, if enabled, and in ``RequestStats``."""
+        """Record the call in the audit log, if enabled, and in ``RequestStats``.
+
+        Also clear ``operation`` and ``audit_query``, for a stream's next request.
+        """
         audit = self.context.audit
         stats = self.context.request_metrics.stats
         method = self.method
+        # The number of requests that this one represents in the sampled statistics; None to skip it.
         weight = stats.sample_request(self.started_s)
         if (audit is not None or weight is not None) and not method.is_probe:
             record = self._make_audit_record(error)
@@ -292,6 +307,8 @@ class EtcdCall:
         self.audit_query = ""
 
     def _make_audit_record(self, error: GrpcError | None) -> AuditRecord:
+        # The record takes the user from ``database``, which is unset if the call failed before
+        # authentication.
         database = None if self.method.allows_anonymous and error else getattr(self, "database", None)
         commands: list[UserCommand] = [] if self.operation is None else [Etcd(self.operation)]
         record = AuditRecord(
@@ -308,6 +325,7 @@ class EtcdCall:
     # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
 
     def needs_account_lookup(self) -> bool:
+        """Return whether this node's accounts must be up to date before the credentials are checked."""
         # A call that accesses data always waits for up-to-date accounts, regardless of its token, so that it
         # never reads from a partly applied log.
         if not self.method.reports_status:
@@ -315,6 +333,7 @@ class EtcdCall:
         return self.context.authenticator.etcd_needs_account_lookup(self.token, self.connection.transport)
 
     def may_be_newly_created(self) -> bool:
+        """Return whether the credentials could belong to an account that hasn't reached this node yet."""
         if self.token:
             return looks_like_token(self.token.removeprefix("Bearer "))
         return self.context.authenticator.etcd_needs_account_lookup(self.token, self.connection.transport)
@@ -337,6 +356,7 @@ class EtcdCall:
             # etcd treats such a certificate as a user without permissions.
             raise PermissionDenied(error.detail) from None
         if database is None:
+            # This is etcd's message for missing credentials.
             raise invalid_argument_error("user name is empty")
         return database
 
@@ -355,6 +375,7 @@ class EtcdCall:
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
                 )
             elif self.paused_bytes:
+                # Recompute the paused stream's size, which includes its queued requests.
                 self.pause()
         self.wake()
 
@@ -478,7 +499,7 @@ class EtcdCall:
             self.context.budget.check_capacity()
 
     def get_row_tracker(self) -> RowMemoryTracker:
-        """Return the memory tracker for the ranges that this call reads, creating it on first use."""
+        """Return the memory tracker for the keys and values that this call reads. It is created lazily."""
         if self._row_tracker is None:
             self._row_tracker = RowMemoryTracker(
                 self.reservation.reserve, self.charge_response_memory, self.abort
@@ -535,13 +556,14 @@ class EtcdCall:
         data = encode()
         budget_bytes = self.context.limits.max_buffer_bytes
         response_bytes = self.reservation.response_bytes
-        has_capacity = self.context.budget.used_bytes < budget_bytes // 2
+        node_has_capacity = self.context.budget.used_bytes < budget_bytes // 2
         if response_bytes <= SMALL_BYTES or (
-            has_capacity and response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
+            node_has_capacity and response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
         ):
-            self.count_response_memory(0, len(data))
+            self.count_response_memory(item_count=0, size_bytes=len(data))
             return data
-        self.count_response_memory(1, 0)
+        # Count only the overhead of the ``DeferredChunk``.
+        self.count_response_memory(item_count=1, size_bytes=0)
         return DeferredChunk(len(data), encode)
 
     async def send(self, response: Fields) -> None:
@@ -549,6 +571,7 @@ class EtcdCall:
         await self.send_encoded(await self.encode_response(response))
 
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
+        """Call ``write``, and then stop counting the message against the byte budget."""
         await self.write(chunks)
         self.reservation.add_response_bytes(-self.reservation.response_bytes)
 
@@ -586,7 +609,7 @@ class EtcdCall:
     def pause(self) -> None:
         """Let the blocked write wait indefinitely, if the stream fits in the memory for paused streams.
 
-        A paused stream releases its reservation, so that it doesn't delay large reads.
+        A paused stream releases its reserved memory, so that it doesn't delay large reads.
 
         Queued requests count toward the stream's size, so call this again after each new request. The pause
         ends if the stream no longer fits.
@@ -622,4 +645,6 @@ class EtcdCall:
 @lru_cache(maxsize=256)
 def derive_etcd_id(*names: str) -> int:
     """Derive the cluster or member id that etcd's clients see. It always has 16 hex digits."""
-    return int.from_bytes(sha256("/".join(names).encode()).digest()[:8]) >> 2 | 1 << 62
+    hash_64 = int.from_bytes(sha256("/".join(names).encode()).digest()[:8])
+    # The top two bits are 01, so the id has no leading zero digit, and is positive as a signed integer.
+    return (hash_64 >> 2) | (1 << 62)

@@ -2,6 +2,9 @@
 
 Each message of a stream is sent as one line in exactly one HTTP chunk, or as one WebSocket message. Clients
 rely on this framing.
+
+A call sets two flags on its connection, which select the timeouts in ``connection_limits.py``: ``is_watcher``
+marks a long-running stream, and ``may_pause`` keeps the connection open even if the client stops reading.
 """
 
 from __future__ import annotations
@@ -60,10 +63,12 @@ class JsonGateway:
         if http.method == "OPTIONS":
             return self._origin_check.handle_preflight(http.headers).to_aiohttp()
         if path in ("/version", "/health"):
+            # Exclude probes from the audit log.
             exchange.audit_record.is_written = True
             if http.method not in ("GET", "HEAD"):
                 return _make_text_response(405, Allow="GET")
             return await self._handle_probe(http)
+        # Redirect a path with repeated slashes, or a bare ``/v3`` or ``/v3beta``, to its canonical form.
         if "//" in path or path.count("/") == 1:
             canonical_path = re.sub("/+", "/", path) if "//" in path else f"{path}/"
             return web.Response(headers={"Location": canonical_path}, status=301)
@@ -87,6 +92,7 @@ class JsonGateway:
                 "storage": ETCD_CLUSTER_VERSION,
             }
             return web.Response(headers=_JSON_HEADERS, body=msgspec.json.encode(versions))
+        # Why the node is unhealthy; empty if it is healthy.
         reason = ""
         context = self.server.context
         try:
@@ -122,15 +128,18 @@ class _HttpCall(EtcdCall):
         self._server = server
         self._exchange = exchange
         self._http_request = http
+        # The streamed response, once ``write_part`` has started it. Otherwise, ``_response`` has the body.
         self._stream: web.StreamResponse | None = None
         self._response: list[bytes] = []
         self._error: GrpcError | None = None
 
     async def serve(self) -> web.StreamResponse:
+        """Run the call, and return its HTTP response."""
         await self._run_call()
         if self._stream is None:
             response = self._make_buffered_response()
             if not self.is_half_closed:
+                # The request body wasn't read to its end, so the connection can't be reused.
                 response.force_close()
             return response
         if self.is_mid_message:
@@ -158,6 +167,8 @@ class _HttpCall(EtcdCall):
         task = asyncio.current_task()
         connection.may_pause = self.method.is_long_running
         if self.method.is_long_running or self.method.server_streaming:
+            # Cancel the call when the client disconnects or the node shuts down. If ``is_abandoned`` is set,
+            # that has already happened.
             connection.tasks_to_cancel.add(task)
             if connection.is_abandoned:
                 self.abort(GrpcError(StatusCode.CANCELED, "context canceled"))
@@ -192,10 +203,11 @@ class _HttpCall(EtcdCall):
         splitter = JsonStreamSplitter()
         is_stream = self.method.client_streaming
         self._exchange.send_100_continue()
-        # Only buffer growth beyond this size is charged to the byte budget.
+        # Only buffer growth beyond this size counts against the node's memory limit (``--max-buffer-bytes``).
         high_water_bytes = _READ_BYTES
         while chunk := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
             if http.content.is_eof():
+                # Reading the body makes aiohttp resume the transport, even if the connection had paused it.
                 self.connection.keep_reading_paused()
             if is_stream:
                 for request in splitter.feed(chunk):
@@ -205,9 +217,9 @@ class _HttpCall(EtcdCall):
                 splitter.buffer += chunk
             # The body may be twice as large as a message, because base64 enlarges its keys and values.
             if len(splitter.buffer) > 2 * self.max_message_bytes:
-                raise message_too_large_error(
-                    (http.content_length or len(splitter.buffer)) * 3 // 4, self.max_message_bytes
-                )
+                body_bytes = http.content_length or len(splitter.buffer)
+                base64_decoded_bytes = body_bytes * 3 // 4
+                raise message_too_large_error(base64_decoded_bytes, self.max_message_bytes)
             if len(splitter.buffer) > high_water_bytes and not self.method.has_small_requests:
                 self._exchange.memory.charge_bytes(len(splitter.buffer) - high_water_bytes)
                 high_water_bytes = len(splitter.buffer)
@@ -221,13 +233,16 @@ class _HttpCall(EtcdCall):
         await super().write(
             [b'{"result":', *chunks, self._message_suffix] if self.method.server_streaming else chunks
         )
+        # Restore the flag, which ``pause`` may have changed during the write.
         self.connection.may_pause = self.method.is_long_running
 
     def pause(self) -> None:
+        """Let a blocked write wait for the client indefinitely, if there is enough memory for that."""
         super().pause()
         self.connection.may_pause = self.paused_bytes > 0
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+        """Write the next part of a message, after which ``remaining_bytes`` of the message remain."""
         is_continuation = self.is_mid_message
         self.is_mid_message = remaining_bytes > 0
         if self._stream is None:
@@ -275,13 +290,15 @@ class _WebSocketCall(_HttpCall):
             if frame.type in (WSMsgType.TEXT, WSMsgType.BINARY) and not self.is_half_closed:
                 self.feed_request(frame.data.encode() if frame.type == WSMsgType.TEXT else frame.data)
                 self.is_half_closed = not self.method.client_streaming
+        # The socket was closed, which cancels the call.
         raise GrpcError(StatusCode.CANCELED, "context canceled")
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         is_continuation = self.is_mid_message
         self.is_mid_message = remaining_bytes > 0
         size_bytes = sum(map(len, chunks))
-        if (size_bytes <= LARGE_BYTES and not (is_continuation or remaining_bytes)) or self._socket.closed:
+        is_whole_message = not is_continuation and remaining_bytes == 0
+        if (is_whole_message and size_bytes <= LARGE_BYTES) or self._socket.closed:
             await self._socket.send_frame(b"".join(chunks), WSMsgType.TEXT)
         else:
             # aiohttp can only send whole messages, so write the fragments directly. Each part must be a
@@ -296,6 +313,7 @@ def _make_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> byt
     fin_bit = 0x80 if is_last else 0
     opcode = WSMsgType.TEXT if is_first else WSMsgType.CONTINUATION
     flags = fin_bit | opcode
+    # A length byte of 126 or 127 means that the real length follows in 2 or 8 bytes.
     if size_bytes < 126:
         return bytes([flags, size_bytes])
     marker, width = (126, 2) if size_bytes < 1 << 16 else (127, 8)

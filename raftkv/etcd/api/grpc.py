@@ -4,7 +4,10 @@ A connection to the client port is handed over to ``GrpcConnection`` if it start
 nghttp2 implements all of HTTP/2, and replies to pings however frequent they are. This module adds the gRPC
 framing: a five-byte prefix before each message, and a status after the last message.
 
-See https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md and docs/decisions.
+The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
+call's ``reservation`` tracks its share of that budget.
+
+See https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md and docs/decisions/71-etcds-api.md.
 """
 
 from __future__ import annotations
@@ -39,17 +42,21 @@ _MESSAGE_PREFIX = Struct(">?I")
 _MAX_RESPONSE_BYTES = (1 << 32) - 1
 _RESPONSE_HEADERS = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK_TRAILERS = ((b"grpc-status", b"0"),)
+# The characters that need no percent-encoding in ``grpc-message``.
 _PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
+# The HTTP/2 flow control window, for the connection and for each stream.
 _WINDOW_BYTES = 4 << 20
+# An unknown method's path is truncated to this length in the error message.
+_MAX_REPORTED_PATH_BYTES = 200
 
-# Bytes of input to process between two checks of the time slice.
+# Bytes of input to process between two checks of whether to yield to the event loop.
 _READ_BYTES = 4 << 10
 
 # Maximum number of bytes to write per event loop iteration.
 _WRITE_BYTES = 1 << 20
 
-# The memory that a call is assumed to use.
+# The memory that a call is assumed to use. Messages up to this size aren't counted individually.
 _CALL_BYTES = 4 << 10
 
 # Concurrent calls per connection that are accepted even if the byte budget is exhausted.
@@ -69,6 +76,7 @@ class GrpcConnection(asyncio.Protocol):
     is needed for other clients (``ConnectionRegistry.evict_idle_connections``).
     """
 
+    # Flags of the ``ClientConnection`` interface.
     has_sent_nothing = False
     is_watcher = False
     lacks_certificate = False
@@ -163,7 +171,8 @@ class GrpcConnection(asyncio.Protocol):
             with suppress(ngh2.NGH2Error):
                 self.http2.reset_stream(stream_id, ngh2.ErrorCode.HTTP_1_1_REQUIRED)
         elif method is None:
-            service, _, name = headers.get(b":path", b"")[1:200].decode("latin-1").rpartition("/")
+            path = headers.get(b":path", b"")[1:_MAX_REPORTED_PATH_BYTES].decode("latin-1")
+            service, _, name = path.rpartition("/")
             self._reject_stream(
                 stream_id, GrpcError(StatusCode.UNIMPLEMENTED, f"unknown method {name} for service {service}")
             )
@@ -217,6 +226,7 @@ class GrpcConnection(asyncio.Protocol):
         if len(data) == _WRITE_BYTES:
             self.flush_soon()
         elif not (self._is_writing_paused or self.http2.want_read or self.http2.want_write):
+            # The HTTP/2 session has ended.
             self.transport.close()
 
     def update_unread_bytes(self) -> None:
@@ -238,6 +248,7 @@ class GrpcConnection(asyncio.Protocol):
 
     @property
     def may_pause(self) -> bool:
+        """Whether the connection has streams that must stay open even if the client stops reading."""
         return any(call.method.is_long_running for call in self.calls.values())
 
     @property
@@ -250,6 +261,7 @@ class GrpcConnection(asyncio.Protocol):
 
     @property
     def unused_since_s(self) -> float | None:
+        """The event loop time of the last activity, or None while there are calls or unsent responses."""
         return None if self.calls or self.queued_bytes else self._last_active_s
 
     def drain(self) -> None:
@@ -259,15 +271,18 @@ class GrpcConnection(asyncio.Protocol):
         self._flush()
 
     def close_if_idle(self) -> bool:
+        """Close the connection unless it has calls or unsent responses, and return whether it was closed."""
         if self.transport is None or self.unused_since_s is None:
             return False
         self.drain()
         self.transport.close()
         return True
 
+    # The interface has both methods, but they differ only for HTTP/1.
     close_if_unused = close_if_idle
 
     def cancel_for_shutdown(self) -> None:
+        """Cancel all calls, because the node is shutting down or the connection is lost."""
         call_in_batches(_GrpcCall.cancel, self.calls.values())
 
 
@@ -319,13 +334,16 @@ class _GrpcCall(EtcdCall):
             request_class = _GzippedRequest if is_compressed else bytes
             self.feed_request(request_class(data[start:end]))
             offset = end
+            # Unless the client streams, its first message is also its last.
             self.is_half_closed = not self.method.client_streaming
+        # Avoid a copy if ``data`` already is ``_partial_message``, and none of it was consumed.
         if offset or self._partial_message is None:
             self._partial_message = bytearray(data[offset:]) if offset < len(data) else None
         if len(data) > _CALL_BYTES:
             self._charge_request_memory(len(data))
 
     def _charge_request_memory(self, size_bytes: int) -> None:
+        """Increase the request's share of the byte budget to ``size_bytes``. May raise ``Overloaded``."""
         counted_bytes = self.reservation.received_bytes
         if size_bytes > max(counted_bytes, _CALL_BYTES) and not self.method.has_small_requests:
             self.context.budget.check_capacity()
@@ -349,6 +367,7 @@ class _GrpcCall(EtcdCall):
         )
 
     def cancel(self) -> None:
+        """Cancel the call. It has no ``task`` if it hasn't started, or is waiting in a batch of reads."""
         if self.task is None and self.connection.server.read_batcher.try_detach_call(self):
             # The call has just been given its own task, which will have started by the next loop iteration.
             asyncio.get_running_loop().call_soon(self.cancel)
@@ -359,6 +378,7 @@ class _GrpcCall(EtcdCall):
             self.task.cancel()
 
     def _queue_response_data(self, chunks: list[bytes], remaining_bytes: int = 0) -> None:
+        """Pass a part of a message to nghttp2, after which ``remaining_bytes`` of the message remain."""
         http2 = self.connection.http2
         size_bytes = sum(map(len, chunks))
         if size_bytes + remaining_bytes > _MAX_RESPONSE_BYTES:
@@ -392,8 +412,9 @@ class _GrpcCall(EtcdCall):
     async def _wait_for_client_read(self, queued_bytes: int) -> None:
         """Wait until the client has read enough that fewer than ``queued_bytes`` remain on this stream.
 
-        Unless it is paused, a stalled stream is reset after the stall timeout, or earlier if other calls need
-        its memory. The connection's other streams are unaffected.
+        A stalled stream is reset after the stall timeout, or earlier if other calls need its memory. The
+        connection's other streams are unaffected. A stream with nonzero ``paused_bytes`` is exempt: the
+        server has allowed it to wait indefinitely (``EtcdCall.pause``).
         """
         http2 = self.connection.http2
         limits = self.context.limits
@@ -428,6 +449,7 @@ class _GrpcCall(EtcdCall):
             if response:
                 self._queue_response_data(response)
             if self.is_mid_message:
+                # A reset tells the client that the last message is truncated.
                 http2.reset_stream(self.stream_id, ngh2.ErrorCode.INTERNAL_ERROR)
             elif self._headers_sent:
                 http2.send_trailers(self.stream_id, trailers)

@@ -1,6 +1,11 @@
 """Handlers for etcd's ``KV`` service: ranges, puts, deletes, transactions and compaction.
 
-Requests are validated as in etcd, and converted to the operations that ``state_machine.engine.etcd`` runs.
+Requests are validated as in etcd, with etcd's error messages, and converted to the operations that
+``state_machine.engine.etcd`` runs. Handlers set ``call.operation`` for the audit log.
+
+The node's *byte budget* limits the memory of requests and responses. A handler first *reserves* the memory
+that it expects to need. If that fails, the server waits for the memory, and calls the handler again. The
+handler then *counts* the memory that its response really uses.
 """
 
 from __future__ import annotations
@@ -46,7 +51,11 @@ KeyRange = tuple[bytes, bytes | None]
 
 # The limit for a whole transaction. etcd allows 128 operations per list, and more in nested transactions.
 MAX_OPERATIONS = 5_000
+# A result with this many keys yields to the event loop before it is converted.
+_MANY_ITEMS = 100
 _STALE = Consistency("stale")
+
+# The next three tables are keyed by the numeric values of etcd's protobuf enums.
 _SORT_OPTIONS = {(int(order), int(target)): (order, target) for order in SortOrder for target in SortTarget}
 _RELATIONS = dict(
     enumerate(
@@ -64,6 +73,7 @@ _TARGETS = dict(
         ]
     )
 )
+# For each target, the field of etcd's ``Compare`` message that holds the operand.
 _OPERANDS = {target: target.name.lower() for target in _TARGETS.values()}
 
 
@@ -79,6 +89,7 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
         result = await call.database.etcd.read_range(query, call.get_row_tracker())
         kvs = await _build_kvs_field(call, result.items)
     else:
+        # There is at most one item. Count that one item and its value against the byte budget.
         for key, item in result.items:
             call.reservation.reserve(len(item.value))
             call.charge_response_memory(1, len(item.value))
@@ -142,10 +153,11 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
         call.check_write_size()
         _reserve_result_memory(call, operation)
         if parser.write_count > 1:
-            steps = operation.min_cost
-            budget = call.context.limits.work_budget
-            if steps > budget:
-                raise WorkBudgetExceeded(cost.format_budget_error(budget, steps))
+            # Reject a transaction that is certain to exceed the limit on the work of one request.
+            min_cost = operation.min_cost
+            work_budget = call.context.limits.work_budget
+            if min_cost > work_budget:
+                raise WorkBudgetExceeded(cost.format_budget_error(work_budget, min_cost))
             await _check_write_conflicts([operation], TimeSlicer())
         if call.request_bytes > LARGE_BYTES:
             await pause_if_large(call.request_bytes)
@@ -161,6 +173,7 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     database.etcd.require_admin()
     await database.service.read_barrier(call.deadline)
+    # ``oldest_revision`` is 0 if nothing was compacted yet. Revision 0 is then accepted too.
     if request.revision <= (database.etcd.oldest_revision or -1):
         raise RevisionCompacted("it is compacted already")
     result: CompactResult = await database.execute(Compact(request.revision), deadline=call.deadline)
@@ -168,7 +181,11 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
 
 
 async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> Any:
-    """Apply a put or transaction unless an alarm forbids it. Exceeding the quota activates NOSPACE."""
+    """Apply a put or transaction unless an alarm forbids it, and return its result.
+
+    ``adds_bytes`` is the size of the keys and values that it may write. Exceeding the quota activates the
+    NOSPACE alarm.
+    """
     database = call.database
     call.operation = operation
     if database.etcd.alarms:
@@ -201,10 +218,11 @@ async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
         for nested_result in result.results or ():
             await _count_result_memory(call, nested_result)
     elif items := result.items:
-        # A ``RangeCollector`` only holds references to its rows.
+        # A ``RangeCollector`` holds the items in pages, which only refer to the store's keys and values.
         if isinstance(items, RangeCollector):
             sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.pages())
-            # Count enough items that the response is encoded in chunks.
+            # The items are converted page by page, so not all are counted. Two pages are enough to make the
+            # response count as large, so that it is encoded in chunks.
             call.count_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
         else:
             call.count_response_memory(len(items), sum(map(_pair_size_bytes, items)))
@@ -215,6 +233,7 @@ def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable
     """Wait until a read may run: a stale read if ``is_serializable``, and otherwise a linearizable one."""
     if is_serializable:
         return call.database.wait_until_fresh(_STALE, call.deadline)
+    # ``call.barrier`` is set if the call has already shared a read barrier with a batch of reads.
     return call.barrier or call.context.service.read_barrier(call.deadline)
 
 
@@ -228,6 +247,7 @@ def parse_key_range(key: bytes, range_end: bytes) -> KeyRange:
     """
     if not key:
         raise invalid_argument_error("key is not provided")
+    # A stored key differs from the client's key only if it starts with a NUL byte, which is escaped.
     start = key if key[0] else to_stored_key(key)
     if not range_end:
         return start, start + b"\0"
@@ -243,6 +263,7 @@ def parse_writable_key(call: EtcdCall, key: bytes) -> bytes:
 
 def _parse_range_request(request: Message) -> EtcdRange:
     start, end = parse_key_range(request.key, request.range_end)
+    # Unknown enum values fall back to the protobuf defaults.
     order, sort_by = _SORT_OPTIONS.get((request.sort_order, request.sort_target)) or _SORT_OPTIONS[0, 0]
     return EtcdRange(
         start,
@@ -393,9 +414,8 @@ async def _check_write_conflicts(
 
 
 def _count_keys_in_range(sorted_keys: list[bytes], start: bytes, end: bytes | None) -> int:
-    return (len(sorted_keys) if end is None else bisect_left(sorted_keys, end)) - bisect_left(
-        sorted_keys, start
-    )
+    end_index = len(sorted_keys) if end is None else bisect_left(sorted_keys, end)
+    return end_index - bisect_left(sorted_keys, start)
 
 
 # -- responses ---------------------------------------------------------------------------------------------
@@ -418,6 +438,7 @@ async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any,
             responses.append({field_name: await _build_response(call, nested, nested_result, nested_header)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     items = result.items
+    # Count the response's own overhead as one item without data.
     call.count_response_memory(1, 0)
     kvs = await _build_kvs_field(call, items) if items else None
     match operation:
@@ -432,7 +453,8 @@ async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any,
 
 
 async def _build_kvs_field(call: EtcdCall, items: KeyItemPairs) -> list[Fields] | LazyRepeatedField:
-    if len(items) >= 100:
+    """Convert ``items`` to ``KeyValue`` messages, lazily if the response is encoded in chunks."""
+    if len(items) >= _MANY_ITEMS:
         # Yield first, because many calls that waited for the same command may resume together.
         await yield_to_event_loop()
     if call.is_chunked and items:
@@ -445,7 +467,8 @@ def _iter_pages(items: KeyItemPairs) -> Iterator[Iterable[KeyItem]]:
 
 
 def _pair_size_bytes(pair: KeyItem) -> int:
-    return len(pair[0]) + len(pair[1].value)
+    key, item = pair
+    return len(key) + len(item.value)
 
 
 def _pairs_to_key_values(pairs: Iterable[KeyItem]) -> list[Fields]:

@@ -21,7 +21,7 @@ _MIN_TTL_S = 2
 # Memory per key reference in a list.
 _REFERENCE_BYTES = 8
 
-# Per keepalive stream.
+# The batch size of one keepalive stream.
 _MAX_CONCURRENT_RENEWALS = 200
 
 
@@ -60,8 +60,8 @@ async def keep_alive(call: EtcdCall) -> None:
         try:
             for lease in dict.fromkeys(leases):
                 renewals[lease] = asyncio.create_task(renew(lease))
-                # Yield to the event loop, because each renewal checks permissions for all of its lease's
-                # keys.
+                # For an authenticated user, each renewal checks permissions for all of its lease's keys, so
+                # yield to the event loop in between.
                 if call.database.session is not None:
                     await asyncio.sleep(0)
         finally:
@@ -75,14 +75,17 @@ async def keep_alive(call: EtcdCall) -> None:
 async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     await call.database.etcd.catch_up(call.deadline)
 
-    # As in etcd, a permission is required only to list the lease's keys.
+    # As in etcd, a permission is required only to list the lease's keys. ``call.context.database`` skips the
+    # permission checks of ``call.database``.
     lease = call.context.database.get_lease(request.ID)
     if lease is None:
+        # A TTL of -1 tells the client that the lease doesn't exist.
         return {"header": call.make_header(), "ID": request.ID, "TTL": -1}
     keys = list(call.database.iter_leased_keys(request.ID, FIRST_KEY)) if request.keys else []
     size_bytes = _REFERENCE_BYTES * len(keys) + sum(map(len, keys))
+    # Reserve memory for the response, and then count it as used.
     call.reservation.reserve(size_bytes)
-    call.charge_response_memory(1, size_bytes)
+    call.charge_response_memory(item_count=1, size_bytes=size_bytes)
     return {
         "header": call.make_header(),
         "ID": request.ID,
@@ -100,7 +103,7 @@ async def list_leases(call: EtcdCall, request: Message) -> Fields:
     await call.database.etcd.catch_up(call.deadline)
     call.reservation.reserve(ITEM_BYTES * call.context.database.statistics().leases)
     ids = await call.database.etcd.list_lease_ids()
-    call.charge_response_memory(len(ids), 0)
+    call.charge_response_memory(item_count=len(ids), size_bytes=0)
     return {
         "header": call.make_header(),
         "leases": await TimeSlicer().collect({"ID": lease} for lease in ids),

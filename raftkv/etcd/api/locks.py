@@ -3,6 +3,8 @@
 Each candidate creates the key ``NAME/LEASE``. These keys form a wait queue, ordered by creation revision, and
 the oldest key holds the lock or leads the election. The recipes in etcd's client libraries use the same keys,
 so mutual exclusion also holds between those recipes and these services.
+
+``call.database`` checks the caller's permissions. Cleanup uses ``call.context.database``, which doesn't.
 """
 
 from __future__ import annotations
@@ -49,13 +51,14 @@ _RETRY_S = 0.2
 
 @rpc_method("v3lockpb.Lock.Lock", "lock/lock", is_long_running=True)
 async def lock(call: EtcdCall, request: Message) -> Fields:
-    key, _ = await _acquire(call, request.name, request.lease, None)
+    key, _ = await _acquire(call, request.name, request.lease, value=None)
     return {"header": call.make_header(), "key": to_client_key(key)}
 
 
 @rpc_method("v3lockpb.Lock.Unlock", "lock/unlock")
 async def unlock(call: EtcdCall, request: Message) -> Fields:
-    deleted = await apply_write(call, EtcdTxn([], [EtcdDelete(*parse_key_range(request.key, b""))], []), 0)
+    delete = EtcdDelete(*parse_key_range(request.key, range_end=b""))
+    deleted = await apply_write(call, EtcdTxn(compares=[], then=[delete], otherwise=[]), adds_bytes=0)
     return {"header": call.make_header(deleted.revision)}
 
 
@@ -77,7 +80,7 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
     key, create_revision = _parse_leader_key(call, request)
     put = EtcdPut(key, request.value, lease=None)
     result = await apply_write(
-        call, _guard_by_create_revision(key, create_revision, put), len(key) + len(request.value)
+        call, _guard_by_create_revision(key, create_revision, put), adds_bytes=len(key) + len(request.value)
     )
     if not result.succeeded:
         raise GrpcError(StatusCode.UNKNOWN, "election: not leader")
@@ -88,7 +91,7 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
 async def resign(call: EtcdCall, request: Message) -> Fields:
     key, create_revision = _parse_leader_key(call, request)
     result = await apply_write(
-        call, _guard_by_create_revision(key, create_revision, _make_key_delete(key)), 0
+        call, _guard_by_create_revision(key, create_revision, _make_key_delete(key)), adds_bytes=0
     )
     return {"header": call.make_header(result.revision)}
 
@@ -99,18 +102,21 @@ async def get_leader(call: EtcdCall, request: Message) -> Fields:
     revision = call.database.revision
     if (leader := await _read_first_key(call, _make_candidates_query(call, request.name))) is None:
         raise GrpcError(StatusCode.UNKNOWN, "election: no leader")
-    call.reservation.reserve(len(leader[1].value))
-    return {"header": call.make_header(revision), "kv": make_key_value(*leader)}
+    key, item = leader
+    call.reservation.reserve(len(item.value))
+    return {"header": call.make_header(revision), "kv": make_key_value(key, item)}
 
 
 @rpc_method("v3electionpb.Election.Observe", "election/observe", is_read=True, is_long_running=True)
 async def observe(call: EtcdCall, request: Message) -> None:
     """Stream each new leader of an election, and each value that the leader proclaims.
 
-    An observer that falls behind the in-memory history skips ahead to the current leader.
+    An observer that falls behind the in-memory history skips ahead to the current leader. The stream ends if
+    the cluster starts to require credentials, or becomes sharded (``has_stale_admission``).
     """
     await call.database.service.read_barrier(call.deadline)
     query = _make_candidates_query(call, request.name)
+    # The (key, ``mod_revision``) of the leader that was sent last; None while there is no leader.
     leader = None
     while not call.has_stale_admission:
         with _open_watch(call, query.start, query.end) as watch, suppress(CompactedError, RevisionCompacted):
@@ -120,7 +126,9 @@ async def observe(call: EtcdCall, request: Message) -> None:
                 read_revision = 0
                 slicer = TimeSlicer()
                 for revision, key, _, _ in changes:
-                    if revision > read_revision and (leader is None or key == leader[0]):
+                    may_affect_leader = leader is None or key == leader[0]
+                    # Read the leader at most once per revision.
+                    if revision > read_revision and may_affect_leader:
                         read_revision = revision
                         leader = await _send_leader_if_changed(
                             call, replace(query, revision=revision), leader
@@ -132,27 +140,31 @@ async def observe(call: EtcdCall, request: Message) -> None:
 
 
 async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> KeyItem:
-    """Join the wait queue, and return once the caller's key is first. A retried call keeps its position.
+    """Join the wait queue, and return the caller's key and its item once that key is first.
 
-    ``value`` is the candidate's value in an election, or None for a lock.
+    If ``lease`` is 0, a new lease is granted. Otherwise, a retried call keeps its position. ``value`` is the
+    candidate's value in an election, or None for a lock.
 
     A failed call leaves the queue before it reports the error, because many clients don't retry.
     """
     query = _make_candidates_query(call, name)
 
-    # Check the read permission first: a user who isn't allowed to watch the queue must not join it.
+    # ``open_range`` checks the read permission: a user who isn't allowed to watch the queue must not join it.
     call.database.open_range(query.start, query.end)
-    has_lease = bool(lease)
-    lease = lease or (await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, 0, call.deadline)).lease
+    has_client_lease = bool(lease)
+    if not has_client_lease:
+        # ``lease=0`` requests a random id.
+        lease = (await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, lease=0, deadline=call.deadline)).lease
     key = parse_writable_key(call, b"%b/%x" % (name, lease))
     enqueue_task = asyncio.ensure_future(
-        apply_write(call, _make_enqueue_txn(key, lease, value), len(key) + len(value or b""))
+        apply_write(call, _make_enqueue_txn(key, lease, value), adds_bytes=len(key) + len(value or b""))
     )
     # The value may be large, so don't keep it in memory while waiting.
     del value
     try:
         await asyncio.shield(enqueue_task)
-        call.operation = _make_enqueue_txn(key, lease, None)
+        # Drop the value from the audit log's copy of the operation too.
+        call.operation = _make_enqueue_txn(key, lease, value=None)
         call.release_request_memory()
         return await _wait_until_first(call, query, key)
     except NoSuchLease as error:
@@ -160,20 +172,22 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
     except (asyncio.CancelledError, RaftkvError) as error:
         with suppress(RaftkvError):
             enqueue_result = await enqueue_task
-            if not has_lease:
+            if not has_client_lease:
+                # Revoking the lease deletes the key.
                 await call.context.database.execute(Revoke(lease), deadline=call.deadline)
-            elif (
-                holder := await _leave_wait_queue(call, query, key)
-            ) and call.context.request_metrics.is_draining:
-                # The lock was acquired during shutdown. Report success, because an error would hide from the
-                # client that it holds the lock.
-                call.database.open_range(query.start, query.end)
-                return key, holder
-            elif holder and isinstance(error, PermissionDenied) and not enqueue_result.succeeded:
-                # The user has lost the permission to unlock, so delete the key if this call created it. An
-                # older key stays, because an earlier call may have acquired the lock with it.
-                delete = _guard_by_create_revision(key, enqueue_result.revision, _make_key_delete(key))
-                await call.context.database.etcd.write(delete, call.deadline)
+            elif holder := await _leave_wait_queue(call, query, key):
+                # The key wasn't deleted, because it holds the lock by now.
+                if call.context.request_metrics.is_draining:
+                    # The node is shutting down. Recheck the permission and report success, because an error
+                    # would hide from the client that it holds the lock.
+                    call.database.open_range(query.start, query.end)
+                    return key, holder
+                has_written_key = not enqueue_result.succeeded
+                if isinstance(error, PermissionDenied) and has_written_key:
+                    # The user has lost the permission to unlock, so delete the key if this call created it.
+                    # An older key stays, because an earlier call may have acquired the lock with it.
+                    delete = _guard_by_create_revision(key, enqueue_result.revision, _make_key_delete(key))
+                    await call.context.database.etcd.write(delete, call.deadline)
         raise
 
 
@@ -184,7 +198,9 @@ def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
     """
     target, operand = (CompareTarget.EXISTS, 1) if value is None else (CompareTarget.VALUE, value)
     return EtcdTxn(
-        [Compare(key, target, CompareOperator.EQUAL, operand)], [], [EtcdPut(key, value or b"", lease)]
+        compares=[Compare(key, target, CompareOperator.EQUAL, operand)],
+        then=[],
+        otherwise=[EtcdPut(key, value or b"", lease)],
     )
 
 
@@ -195,6 +211,7 @@ async def _leave_wait_queue(call: EtcdCall, query: EtcdRange, key: bytes) -> Ite
     """
     database = call.context.database
     if (item := database.get_local(key)) is not None:
+        # This comparison holds if no key in the queue was created before ``key``.
         is_first = Compare(
             query.start,
             CompareTarget.CREATE_REVISION,
@@ -203,7 +220,7 @@ async def _leave_wait_queue(call: EtcdCall, query: EtcdRange, key: bytes) -> Ite
             query.end,
         )
         delete = _guard_by_create_revision(key, item.create_revision, _make_key_delete(key))
-        await database.etcd.write(EtcdTxn([is_first], [], [delete]), call.deadline)
+        await database.etcd.write(EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.deadline)
     remaining = database.get_local(key)
     return remaining if item and remaining and remaining.create_revision == item.create_revision else None
 
@@ -215,8 +232,8 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
     """
     database = call.database
 
-    def get_metadata(key: bytes) -> Item | None:
-        stored = database.get_local(key)
+    def get_metadata(candidate_key: bytes) -> Item | None:
+        stored = database.get_local(candidate_key)
         return None if stored is None else without_value(stored)
 
     while (candidate := get_metadata(key)) is not None:
@@ -228,13 +245,14 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
             if await _try_read_barrier(call) and get_metadata(key) == candidate:
                 return key, candidate
             continue
+        predecessor_key, predecessor_item = predecessor
         with (
-            _open_watch(call, predecessor[0], predecessor[0] + b"\0") as predecessor_watch,
+            _open_watch(call, predecessor_key, predecessor_key + b"\0") as predecessor_watch,
             _open_watch(call, key, key + b"\0") as candidate_watch,
         ):
             predecessor_watch.set_wake_callback(call.wake)
             candidate_watch.set_wake_callback(call.wake)
-            while get_metadata(predecessor[0]) == predecessor[1] and get_metadata(key) == candidate:
+            while get_metadata(predecessor_key) == predecessor_item and get_metadata(key) == candidate:
                 await call.wait()
                 predecessor_watch.skip_pending()
                 candidate_watch.skip_pending()
@@ -263,8 +281,9 @@ async def _send_leader_if_changed(
     """
     try:
         while (leader := await _read_first_key(call, query)) is not None:
-            current = (leader[0], leader[1].mod_revision)
-            size_bytes = len(leader[1].value)
+            key, item = leader
+            current = (key, item.mod_revision)
+            size_bytes = len(item.value)
             if current == last_sent:
                 return current
             if call.reservation.try_reserve(size_bytes):
@@ -273,7 +292,7 @@ async def _send_leader_if_changed(
                 await call.send({"header": call.make_header(query.revision), "kv": make_key_value(*leader)})
                 return current
             # Drop the value while waiting for memory, and read it again afterwards.
-            del leader
+            del leader, item
             await call.reservation.wait_and_reserve(size_bytes)
         return None
     finally:
@@ -305,7 +324,9 @@ def _parse_leader_key(call: EtcdCall, request: Message) -> tuple[bytes, int]:
 
 def _guard_by_create_revision(key: bytes, revision: int, operation: EtcdOperation) -> EtcdTxn:
     return EtcdTxn(
-        [Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, revision)], [operation], []
+        compares=[Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, revision)],
+        then=[operation],
+        otherwise=[],
     )
 
 

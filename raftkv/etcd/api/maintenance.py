@@ -25,7 +25,11 @@ ETCD_CLUSTER_VERSION = "3.6.0"
 # Values of ``AlarmRequest.action``.
 _ACTIVATE = 1
 _DEACTIVATE = 2
+# The value of ``AlarmRequest.alarm`` that lists the alarms of all types.
+_ANY_ALARM_TYPE = 0
+# The size of the data in one message of a snapshot stream.
 _BLOB_BYTES = 32 << 10
+# The quota that is reported if there is none.
 _NO_QUOTA_BYTES = (1 << 63) - 1
 
 
@@ -34,6 +38,7 @@ async def get_status(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     service = call.database.service
     status = database.node.status()
+    # Report at least one page of etcd's database format (bbolt), even for an empty store.
     size_bytes = max(bolt.PAGE_BYTES, database.statistics().size_bytes)
     errors = [] if service.leader else ["etcdserver: no leader"]
     errors += [
@@ -75,14 +80,17 @@ async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.read_barrier(call.deadline)
     if request.action in (_ACTIVATE, _DEACTIVATE):
         etcd.require_admin()
-        is_raised = request.action == _ACTIVATE
-        alarms = (
-            [requested] if request.alarm in ALARM_NAMES and (is_raised or requested in etcd.alarms) else []
-        )
-        if alarms:
-            await etcd.set_alarm(*requested, call.deadline, is_raised=is_raised)
+        should_activate = request.action == _ACTIVATE
+        alarms = []
+        if request.alarm in ALARM_NAMES and (should_activate or requested in etcd.alarms):
+            alarms = [requested]
+            await etcd.set_alarm(*requested, call.deadline, is_raised=should_activate)
     else:
-        alarms = [alarm for alarm in etcd.alarms if request.alarm in (0, alarm[1])]
+        alarms = [
+            (member, alarm_type)
+            for member, alarm_type in etcd.alarms
+            if request.alarm in (_ANY_ALARM_TYPE, alarm_type)
+        ]
     return {
         "header": call.make_header(),
         "alarms": [{"memberID": member, "alarm": alarm_type} for member, alarm_type in alarms],
@@ -92,7 +100,7 @@ async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
 async def check_alarms(call: EtcdCall, *, needs_space: bool) -> None:
     """Raise an error if an active alarm forbids a write. NOSPACE applies only if ``needs_space`` is set."""
     if call.database.etcd.alarms:
-        # The alarm may have been disarmed through another node.
+        # The alarm may have been deactivated through another node, so catch up with the leader first.
         await call.database.service.read_barrier(call.deadline)
     alarm_types = {alarm_type for _, alarm_type in call.database.etcd.alarms}
     if CORRUPT in alarm_types:
@@ -119,7 +127,7 @@ async def hash_store(call: EtcdCall, request: Message) -> Fields:
 
     etcd instead hashes its whole database file, so its result isn't comparable between members.
     """
-    return await _compute_kv_hash(call, 0) | {"compact_revision": 0, "hash_revision": 0}
+    return await _compute_kv_hash(call, revision=0) | {"compact_revision": 0, "hash_revision": 0}
 
 
 @rpc_method("etcdserverpb.Maintenance.HashKV", "maintenance/hashkv", is_read=True)
@@ -139,7 +147,10 @@ async def _open_mvcc_snapshot(call: EtcdCall) -> AsyncIterator[MvccSnapshot]:
 
 
 async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
-    """Compute the checksum that etcd 3.4 and 3.5 would return for the same history."""
+    """Compute the checksum that etcd 3.4 and 3.5 would return for the same history.
+
+    The checksum covers the history up to ``revision``, or all of it if ``revision`` is 0.
+    """
     async with _open_mvcc_snapshot(call) as snapshot:
         slicer = TimeSlicer()
         if 0 < revision <= snapshot.compact_revision:
@@ -161,6 +172,7 @@ async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
     return {
         "header": call.make_header(snapshot.revision),
         "hash": checksum,
+        # etcd reports -1 if nothing was compacted.
         "compact_revision": snapshot.compact_revision or -1,
         "hash_revision": revision,
     }
@@ -195,4 +207,5 @@ async def stream_snapshot(call: EtcdCall, request: Message) -> None:
                     {"remaining_bytes": remaining_bytes, "blob": blob, "version": ETCD_CLUSTER_VERSION}
                 )
                 await slicer.maybe_yield()
+        # A snapshot ends with the SHA-256 digest of its pages.
         await call.send({"blob": digest.digest(), "version": ETCD_CLUSTER_VERSION})

@@ -40,7 +40,9 @@ async def add_member(call: EtcdCall, request: Message) -> Fields:
     address = _parse_peer_address(request)
     if any(member["address"] == address for member in call.database.node.members()["members"]):
         raise failed_precondition_error("Peer URLs already exists")
-    response = await _change_membership(call, AddLearner(name, address, not request.isLearner, None))
+    # Every member starts as a learner. With ``promote``, it becomes a voter once it has caught up.
+    change = AddLearner(name, address, promote=not request.isLearner, replaces=None)
+    response = await _change_membership(call, change)
     added = next((member for member in response["members"] if member["name"] == name), None)
     return {"header": response["header"], "member": added, "members": response["members"]}
 
@@ -77,6 +79,7 @@ async def move_leader(call: EtcdCall, request: Message) -> Fields:
 
 def _build_member_list(call: EtcdCall) -> Fields:
     service = call.database.service
+    # Peer addresses have no scheme, so use the scheme of this node's client URL.
     scheme = (service.client_url(service.node_id) or "http").partition(":")[0]
     members = [
         {

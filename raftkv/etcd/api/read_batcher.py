@@ -1,13 +1,16 @@
 """Batching of linearizable ``Range`` calls.
 
-Calls that arrive in the same event loop iteration share one read barrier and one task. Profiling suggests
-that a separate task and barrier would take a fifth of each call's time (decision 71).
+A linearizable read first waits for a *read barrier*, which completes once this node has applied all writes
+that were committed before the barrier was requested.
+
+Calls that arrive in the same event loop iteration share one barrier and one task. Profiling suggests that a
+separate task and barrier would take a fifth of each call's time (docs/decisions/71-etcds-api.md).
 
 Invariants:
 
 - A batch is closed before its barrier is requested, so a call never relies on a barrier that predates it.
 - After the barrier, each call runs through all the usual checks. No earlier check result is reused.
-- A call is batched only if it would be neither rejected immediately nor served without a quorum.
+- A call that would be rejected immediately, or served without a quorum, is never batched.
 - Calls never block each other. If a call suspends, it keeps the shared task, and the remaining calls move to
   separate tasks.
 """
@@ -40,6 +43,7 @@ class ReadBatcher:
         self._run_call = run
         self._loop = asyncio.get_running_loop()
         self._open_batch: _ReadBatch = OrderedDict()
+        # The batches that accept no more calls, keyed by the barrier that they are waiting for.
         self._closed_batches: dict[asyncio.Future[None], _ReadBatch] = {}
 
     def add(self, call: EtcdCall) -> None:
@@ -92,10 +96,15 @@ class ReadBatcher:
         task = asyncio.current_task(self._loop)
         assert task is not None
         while batch and not task.cancelling():
-            await self._run_call(batch.popitem(last=False)[0])
+            call, _ = batch.popitem(last=False)
+            await self._run_call(call)
 
     def _remaining_capacity(self) -> int:
-        """Return how many more calls may be batched, or 0 if batching is currently not allowed."""
+        """Return how many more calls may be batched.
+
+        Return 0 if calls might be rejected: the node has no recent contact with a leader, credentials are
+        required, the store is sharded, or etcd's API isn't ready.
+        """
         database = self._context.database
         staleness_ms = self._context.service.staleness_ms()
         if staleness_ms is None or staleness_ms > _MAX_STALENESS_MS or not database.accounts.allows_anonymous:
@@ -111,7 +120,7 @@ class ReadBatcher:
 
 
 def _needs_barrier(call: EtcdCall) -> bool:
-    """Return whether the call's request has arrived, is valid, and is linearizable."""
+    """Return whether the call's request has arrived, and is small, uncompressed, valid and linearizable."""
     if call.failure is not None or call.is_compressed or call.connection.lacks_certificate:
         return False
     if not call.requests or len(call.requests[0]) > call.context.max_stream_message_bytes:

@@ -30,15 +30,30 @@ class StatusCode(IntEnum):
     UNAUTHENTICATED = 16
 
 
-_HTTP_STATUS_BY_CODE = {1: 408, 3: 400, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503, 16: 401}
+_HTTP_STATUS_BY_CODE = {
+    StatusCode.CANCELED: 408,
+    StatusCode.INVALID_ARGUMENT: 400,
+    StatusCode.NOT_FOUND: 404,
+    StatusCode.PERMISSION_DENIED: 403,
+    StatusCode.RESOURCE_EXHAUSTED: 429,
+    StatusCode.FAILED_PRECONDITION: 400,
+    StatusCode.OUT_OF_RANGE: 400,
+    StatusCode.UNIMPLEMENTED: 501,
+    StatusCode.UNAVAILABLE: 503,
+    StatusCode.UNAUTHENTICATED: 401,
+}
 
 
 class GrpcError(RaftkvError):
-    """The status of a failed call: a gRPC code and a message."""
+    """The status of a failed call: a gRPC code and a message.
+
+    The inherited ``status`` (HTTP) and ``code`` (raftkv's error code) are derived from ``grpc_code``.
+    """
 
     code = "etcd"
 
     def __init__(self, grpc_code: StatusCode, text: str, outcome: Outcome = Outcome.NOT_APPLIED) -> None:
+        # Escape lone surrogates, which UTF-8 can't encode.
         super().__init__(text.encode("utf-8", "backslashreplace").decode(), outcome=outcome)
         self.grpc_code = grpc_code
         self.status = _HTTP_STATUS_BY_CODE.get(grpc_code, 500)
@@ -93,6 +108,7 @@ _ETCD_ERRORS: dict[type[RaftkvError], tuple[StatusCode, str]] = {
     errors.TooManyRequests: _TOO_MANY_REQUESTS,
     errors.UserLimitExceeded: _TOO_MANY_REQUESTS,
 }
+# The fallback for errors that have no etcd equivalent.
 _CODE_BY_HTTP_STATUS = {
     400: StatusCode.INVALID_ARGUMENT,
     403: StatusCode.PERMISSION_DENIED,
@@ -110,5 +126,7 @@ def to_grpc_error(error: RaftkvError) -> GrpcError:
     if equivalent := _ETCD_ERRORS.get(type(error)):
         etcd_code, text = equivalent
         return GrpcError(etcd_code, f"etcdserver: {text}", error.outcome)
+    # ``CrossShard`` has HTTP status 400, but here it means that the store is sharded, not that an argument is
+    # invalid.
     code = None if isinstance(error, errors.CrossShard) else _CODE_BY_HTTP_STATUS.get(error.status)
     return GrpcError(code or StatusCode.FAILED_PRECONDITION, f"raftkv: {error.detail}", error.outcome)

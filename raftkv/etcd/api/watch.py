@@ -1,5 +1,10 @@
 """Handler for etcd's ``Watch`` service, which multiplexes many watches over one stream.
 
+Each ``Change`` of the store is sent as one etcd *event*. A change is (revision, key, old row, new row), where
+a *row* is a key's packed value and metadata, or None if the key doesn't exist. Recent changes are in memory.
+Older ones are read from the *archive*, the node's history on disk, which is *blocked* while reads from it
+time out.
+
 Invariants:
 
 - The node never closes a stream with status OK, because clients would treat that as final and not resume.
@@ -42,7 +47,12 @@ _NO_WATCH_ID = -1
 # Event types. The filters that exclude them (NOPUT and NODELETE) have the same values.
 _PUT = 0
 _DELETE = 1
-_MAX_REVISIONS = 1_000  # per message
+
+# Maximum number of revisions in one message, as in etcd.
+_MAX_REVISIONS = 1_000
+
+# In a response header, ``make_header`` replaces this with the store's current revision.
+_CURRENT_REVISION = 0
 
 # Once a message reaches this size, the next revision starts a new message.
 _MESSAGE_BYTES = 1 << 20
@@ -59,13 +69,13 @@ _MAX_REQUESTS = 1_000
 # Maximum number of additional ``pull_changes`` calls to fill one message.
 _MAX_PULLS = 16
 
-# Messages up to this size are sent even if the byte budget (``--max-buffer-bytes``) is exhausted.
+# Messages up to this size are sent even if the node's buffer memory (``--max-buffer-bytes``) is exhausted.
 _BUDGET_EXEMPT_BYTES = 16 << 10
 _MAX_COMPACTED_IDS = 100
 _POLL_S = 0.05
 
-# A watch normally waits indefinitely for a blocked archive. A client that sent ``hasleader`` prefers an error
-# to an outage, so its stream fails after this long.
+# A watch normally waits indefinitely for a blocked archive. A client that sent etcd's ``hasleader`` metadata
+# (``needs_leader``) prefers an error to an outage, so its stream fails after this long.
 _MAX_BLOCKED_S = 30.0
 _RETRY_S = 0.5
 
@@ -101,17 +111,20 @@ class _WatchSubscription:
     """One watch within a stream: its options and its delivery state."""
 
     id: int
+    # The source of the changes. Its ``position`` is the revision up to which they have been pulled.
     watch: Watch
+    # The event types to omit.
     filters: set[int]
     with_previous: bool
     with_progress: bool
     allows_fragments: bool
-    # ``client_compact_revision`` when the watch was created. As in etcd, events at this revision have no
-    # previous values.
+    # The revision of the last client-requested compaction when the watch was created. As in etcd, events at
+    # this revision have no previous values.
     compact_revision: int
-    # Unsent changes at the compacted revision. ``watch`` is positioned after them.
+    # For a watch that starts exactly at ``compact_revision``: that revision's changes, until they are sent.
+    # ``watch`` only returns later changes.
     initial_changes: Sequence[Change]
-    # Whether no event has been sent since the last heartbeat.
+    # Whether no event has been sent since the last heartbeat, the periodic tick for progress notifications.
     is_idle: bool = True
     # The event loop time since which the watch has been waiting for a blocked archive.
     blocked_since_s: float | None = None
@@ -131,6 +144,7 @@ class _WatchStream:
         # the watch too.
         self._compacted_ids = deque[int](maxlen=_MAX_COMPACTED_IDS)
         self._next_id = 0
+        # Yields to the event loop during long stretches of work.
         self._slicer = TimeSlicer()
 
     def close(self) -> None:
@@ -160,6 +174,7 @@ class _WatchStream:
         terminate the stream's other watches.
         """
         context = self._call.context
+        # ``is_leaderless`` means a long time without a leader. Even then, try if a leader is known by now.
         if not context.is_leaderless or context.service.leader is not None:
             with suppress(RaftkvError):
                 await self._call.database.service.read_barrier(self._call.deadline)
@@ -193,25 +208,28 @@ class _WatchStream:
 
         # A watch that was resumed from another node may be ahead of this node, and its client must not see
         # the revision go backwards.
-        is_behind = any(subscription.watch.position > revision for subscription in watches)
+        is_node_behind = any(subscription.watch.position > revision for subscription in watches)
         for subscription in watches:
             while subscription.id in self._watches and subscription.watch.position < revision:
                 await self._deliver_changes(subscription, until=revision)
                 if subscription.blocked_since_s is not None:
                     return
-        if not is_behind:
+        if not is_node_behind:
             await self._call.send({"header": self._call.make_header(revision), "watch_id": _NO_WATCH_ID})
 
     async def _create_watch(self, request: Message) -> None:
+        """Create a watch and confirm it to the client, or send a rejection."""
         call = self._call
         database = self._call.database
         key = request.key or b"\0"
+        # In etcd, an empty ``range_end`` selects a single key, and a NUL byte means no upper bound.
         if request.range_end not in (b"", b"\0") and request.range_end <= key:
             return await call.send(_make_rejection_response(call, "mvcc: watcher range is empty"))
         if request.watch_id and self._is_id_in_use(request.watch_id):
             return await call.send(
                 _make_rejection_response(call, "mvcc: duplicate watch ID provided on the WatchStream")
             )
+        # ``range_end`` may be one byte longer, so that it can lie just past the longest key.
         if max(len(key), len(request.range_end) - 1) > call.context.limits.max_key_bytes:
             return await call.send(
                 _make_rejection_response(call, "raftkv: the key is longer than --max-key-bytes")
@@ -222,6 +240,9 @@ class _WatchStream:
         compact_revision = database.etcd.client_compact_revision
         try:
             database.check_watch_limit(call.context.limits.max_watches)
+            # etcd's ``start_revision`` is inclusive, and 0 means "from now on". ``database.watch`` starts
+            # *after* a revision, or now if given None. etcd also lets a watch start exactly at the compacted
+            # revision, whose changes are stored separately.
             initial_changes = None
             if 0 < start_revision == compact_revision:
                 initial_changes = database.etcd.get_changes_at_compaction(*key_range)
@@ -239,14 +260,14 @@ class _WatchStream:
         watch_id = request.watch_id or self._allocate_watch_id()
         filters = {_PUT, _DELETE}.intersection(request.filters)
         subscription = _WatchSubscription(
-            watch_id,
-            database_watch,
-            filters,
-            request.prev_kv,
-            request.progress_notify,
-            request.fragment,
-            compact_revision,
-            initial_changes or (),
+            id=watch_id,
+            watch=database_watch,
+            filters=filters,
+            with_previous=request.prev_kv,
+            with_progress=request.progress_notify,
+            allows_fragments=request.fragment,
+            compact_revision=compact_revision,
+            initial_changes=initial_changes or (),
         )
         self._watches[subscription.id] = subscription
         database_watch.set_wake_callback(partial(self._wake_watch, subscription.id))
@@ -282,11 +303,16 @@ class _WatchStream:
             self._call.unsent_bytes = 0
 
     async def _pull_and_send_changes(self, subscription: _WatchSubscription, until: int) -> None:
+        """Send the next batch, or retry later if it is unavailable. Cancel a watch that can't continue."""
         call = self._call
         database_watch = subscription.watch
         await self._slicer.maybe_yield()
+        # Send nothing if the cluster has started to require credentials, or become sharded, during the call.
         while call.has_stale_admission:  # noqa: ASYNC110 - the server is about to abort the call
             await asyncio.sleep(_POLL_S)
+
+        # If the next changes aren't in memory, load them from the archive. This node may first have to fetch
+        # them from its peers (backfill).
         if database_watch.is_awaiting_backfill:
             await asyncio.sleep(_POLL_S)
             return self._wake_watch(subscription.id)
@@ -300,26 +326,27 @@ class _WatchStream:
         try:
             changes, has_more = database_watch.pull_changes(until)
 
-            # Keep a slow client's messages small, so that the stream holds little memory if it is paused
-            # again.
+            # Pull more to fill the message, unless the stream was ever paused for a slow client. Then its
+            # messages stay small, so that it holds little memory if it is paused again.
             for _ in range(0 if call.was_paused else _MAX_PULLS):
                 if has_more and len(changes) < _MAX_REVISIONS:
                     next_changes, has_more = database_watch.pull_changes(until)
                     changes += next_changes
         except CompactedError as error:
-            # Report the oldest revision from which the client can restart the watch.
+            # Report the oldest revision from which the client can restart the watch: the compacted revision
+            # (``error.oldest``) if its own changes are still available, otherwise the next one.
             is_in_memory = (
                 call.database.etcd.get_changes_at_compaction(database_watch.start, database_watch.end)
                 is not None
             )
-            oldest = (
+            restart_revision = (
                 error.oldest
                 if is_in_memory or database_watch.can_resume_from_archive(error.oldest)
                 else error.oldest + 1
             )
             self._compacted_ids.append(subscription.id)
             return await self._cancel_watch(
-                subscription, call.make_header() | {"revision": 0}, compact_revision=oldest
+                subscription, call.make_header() | {"revision": 0}, compact_revision=restart_revision
             )
         except (PermissionDenied, Unauthenticated) as error:
             return await self._cancel_watch(
@@ -330,6 +357,7 @@ class _WatchStream:
         changes = [*subscription.initial_changes, *changes]
         subscription.initial_changes = ()
         await self._send_changes(subscription, changes, min(until, database_watch.position))
+        # Send the periodic progress notification, if the watch is idle and up to date.
         if database_watch.consume_heartbeat():
             was_idle = subscription.is_idle
             subscription.is_idle = True
@@ -340,7 +368,8 @@ class _WatchStream:
     def _schedule_archive_retry(self, subscription: _WatchSubscription, error: TimedOut) -> None:
         """Schedule another archive read for this watch, without blocking the stream's other watches.
 
-        Raises ``GrpcError`` to terminate the stream if ``_MAX_BLOCKED_S`` applies and has elapsed.
+        Raises ``GrpcError`` to terminate the stream if it has ``needs_leader``, and the watch has been
+        blocked for ``_MAX_BLOCKED_S``.
         """
         loop = asyncio.get_running_loop()
         if subscription.blocked_since_s is None:
@@ -363,42 +392,49 @@ class _WatchStream:
         with_previous = subscription.with_previous
         context = call.context
 
-        # A sample suffices, because this many changes always exceed ``LARGE_BYTES``.
+        # Before sending a large batch, wait for CPU time and for memory. Only the first changes are measured:
+        # if there are more, the sample alone already exceeds all three thresholds below.
         sample = changes[: LARGE_BYTES // _EVENT_OVERHEAD_BYTES + 1]
-        total_bytes = sum(map(_estimate_event_bytes, sample))
-        call.unsent_bytes = total_bytes * len(changes) // max(1, len(sample))
-        if total_bytes > LARGE_BYTES:
+        sample_bytes = sum(map(_estimate_event_bytes, sample))
+        call.unsent_bytes = sample_bytes * len(changes) // max(1, len(sample))
+        if sample_bytes > LARGE_BYTES:
             await wait_for_time_slice()
         if (
-            total_bytes > SMALL_BYTES
+            sample_bytes > SMALL_BYTES
             and _event_cache_key(call, changes[0], with_previous) not in context.event_cache
         ):
-            await call.reservation.wait_and_reserve(min(total_bytes, PAGE_BYTES))
-        while total_bytes > _BUDGET_EXEMPT_BYTES and context.budget.is_exhausted:
+            await call.reservation.wait_and_reserve(min(sample_bytes, PAGE_BYTES))
+        while sample_bytes > _BUDGET_EXEMPT_BYTES and context.budget.is_exhausted:
             await asyncio.sleep(_POLL_S)
             await wait_for_time_slice()
-        max_bytes = context.limits.max_request_bytes if subscription.allows_fragments else float("inf")
+        # Group the events into messages.
+        max_fragment_bytes = (
+            context.limits.max_request_bytes if subscription.allows_fragments else float("inf")
+        )
         events: list[Change] = []
         last_revision = revision_count = size_bytes = 0
         for change in changes:
             if self._slicer.should_yield:
                 await self._slicer.maybe_yield()
-            revision, key, _, new = change
-            if (_DELETE if new is None else _PUT) in filters:
+            revision, key, _, new_row = change
+            if (_DELETE if new_row is None else _PUT) in filters:
                 continue
             event_bytes = _estimate_event_bytes(change, with_previous=with_previous)
             is_full = revision != last_revision and (
                 revision_count == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES
             )
-            if is_full or (events and size_bytes + event_bytes > max_bytes):
-                header_revision = last_revision if revision_count < _MAX_REVISIONS else 0
+            if is_full or (events and size_bytes + event_bytes > max_fragment_bytes):
+                header_revision = last_revision if revision_count < _MAX_REVISIONS else _CURRENT_REVISION
                 await self._send_events(
                     subscription, events, header_revision, is_fragment=revision == last_revision
                 )
                 events = []
                 revision_count = 0
                 size_bytes = 0
-            events.append(change if revision > subscription.compact_revision else (revision, key, None, new))
+            # As in etcd, omit the previous value at the compacted revision.
+            events.append(
+                change if revision > subscription.compact_revision else (revision, key, None, new_row)
+            )
             if revision != last_revision:
                 revision_count += 1
             last_revision = revision
@@ -409,16 +445,17 @@ class _WatchStream:
     async def _send_events(
         self, subscription: _WatchSubscription, events: list[Change], revision: int, *, is_fragment: bool
     ) -> None:
-        """Send one message, with ``revision`` in its header. 0 stands for the current revision.
+        """Send one message. ``revision`` goes into its header, and may be ``_CURRENT_REVISION``.
 
-        NB: npm's etcd3 client resumes after the header's revision. The header may therefore be ahead of the
-        sent events only where etcd's is too: in a message with 1,000 revisions.
+        NB: npm's etcd3 client resumes after the header's revision, so it misses events if the header is ahead
+        of them. That is only allowed where etcd does the same: in a message with ``_MAX_REVISIONS``
+        revisions.
         """
         subscription.is_idle = False
         call = self._call
         fields = {"header": call.make_header(revision), "watch_id": subscription.id, "fragment": is_fragment}
         with_previous = subscription.with_previous
-        call.count_response_memory(1, _REFERENCE_BYTES * len(events))
+        call.count_response_memory(item_count=1, size_bytes=_REFERENCE_BYTES * len(events))
         chunks = await self._slicer.collect(
             call.make_chunk(partial(_encode_events, call, tuple(batch), with_previous=with_previous))
             for batch in split_into_batches(
@@ -434,13 +471,15 @@ def _estimate_event_bytes(change: Change, *, with_previous: bool = True) -> int:
     """Return an upper bound on the size of a change's event."""
     _, key, old, new = change
     previous_bytes = len(old or b"") if with_previous else 0
+    # The key appears twice: with the new value, and with the previous one.
     return 2 * len(key) + previous_bytes + len(new or b"") + _EVENT_OVERHEAD_BYTES
 
 
 def _event_cache_key(call: EtcdCall, change: Change, with_previous: bool) -> Hashable:
     """Return the key for a change in the event cache, which all streams share."""
     revision, key, old, _ = change
-    return type(call.codec), revision, key, old is None or not with_previous
+    omits_previous = old is None or not with_previous
+    return type(call.codec), revision, key, omits_previous
 
 
 def _encode_events(call: EtcdCall, changes: Sequence[Change], *, with_previous: bool) -> bytes:
@@ -460,6 +499,7 @@ def _encode_event(call: EtcdCall, change: Change) -> bytes:
     revision, key, old, new = change
     event: Fields = {"type": _DELETE, "kv": {"key": to_client_key(key), "mod_revision": revision}}
     if new is not None:
+        # ``_PUT`` is the default type.
         event = {"kv": make_key_value(key, unpack_item(new))}
     event["prev_kv"] = None if old is None else make_key_value(key, unpack_item(old))
     return call.codec.encode_element(call.method.response_type, "events", event)

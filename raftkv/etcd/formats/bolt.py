@@ -18,6 +18,13 @@ _PAGE_HEADER = Struct("<QHHI")
 
 # Magic, version, page size, flags, root page, sequence, free list page, page count, transaction id.
 _META = Struct("<IIIIQQQQQ")
+_META_PAGE_SIZE_INDEX = 2
+_META_TRANSACTION_ID_INDEX = 8
+_CHECKSUM_BYTES = 8
+_PAGE_ID_BYTES = 8
+
+# Powers of two from 1 KiB to 128 KiB.
+_POSSIBLE_PAGE_SIZES = [1024 << shift for shift in range(8)]
 
 # Bucket flag, key offset (relative to the element), key size, value size.
 _LEAF_ELEMENT = Struct("<IIII")
@@ -32,36 +39,45 @@ _IS_BRANCH = 1
 _IS_LEAF = 2
 _IS_META = 4
 _IS_FREE_LIST = 16
+
 _MAGIC = 0xED0CDAED
 _VERSION = 2
 _MAX_DEPTH = 64
+_MIN_BRANCH_ELEMENTS = 2
 
 # The page size that ``BoltWriter`` uses.
 PAGE_BYTES = 4096
+# Page ids in a written file: the free list follows the two meta pages, and then come the trees.
 _FREE_LIST_PAGE = 2
 _FIRST_PAGE = 3
 
 
 class BoltReader:
-    """Reads a bbolt file from bytes or an ``mmap``. All methods raise ValueError if the file is corrupt."""
+    """Reads a bbolt file from bytes or an ``mmap``.
+
+    Methods raise ValueError if they detect corruption. In its message, "it" is the file, which the caller
+    names.
+    """
 
     def __init__(self, data: Any) -> None:
         self._data = data
         first_meta = self._read_meta_page(0)
         # The second meta page's offset is the page size, which must be guessed if the first is invalid.
-        page_sizes = [first_meta[2]] if first_meta else [1024 << shift for shift in range(8)]
+        page_sizes = [first_meta[_META_PAGE_SIZE_INDEX]] if first_meta else _POSSIBLE_PAGE_SIZES
         metas = list(filter(None, [first_meta, *map(self._read_meta_page, page_sizes)]))
         if not metas:
             raise ValueError("it isn't a snapshot of etcd")
         # The meta page with the highest transaction id is the current one.
-        _, _, self._page_bytes, _, root, _, _, page_count, _ = max(metas, key=lambda meta: meta[-1])
+        current_meta = max(metas, key=lambda meta: meta[_META_TRANSACTION_ID_INDEX])
+        _, _, self._page_bytes, _, root, _, _, page_count, _ = current_meta
         if page_count * self._page_bytes > len(data):
             raise ValueError("it is incomplete")
         self._buckets = dict(self._iter_leaf_pairs(self._iter_leaves(data, root * self._page_bytes, set())))
 
     def _read_meta_page(self, offset: int) -> tuple[int, ...] | None:
         """Return the ``_META`` fields of the page at ``offset``, or None if it isn't a valid meta page."""
-        raw = self._data[offset + _PAGE_HEADER.size : offset + _PAGE_HEADER.size + _META.size + 8]
+        start = offset + _PAGE_HEADER.size
+        raw = self._data[start : start + _META.size + _CHECKSUM_BYTES]
         if raw[_META.size :] != _fnv1a_checksum(raw[: _META.size]):
             return None
         meta = _META.unpack_from(raw)
@@ -80,18 +96,24 @@ class BoltReader:
     def _iter_bucket_leaves(self, bucket: bytes) -> Iterator[tuple[Any, range]]:
         if (value := self._buckets.get(bucket)) is None:
             return iter(())
-        if root := int.from_bytes(value[:8], "little"):
+        if root := int.from_bytes(value[:_PAGE_ID_BYTES], "little"):
             return self._iter_leaves(self._data, root * self._page_bytes, set())
+        # An inline bucket: its only page is part of the value.
         return self._iter_leaves(value, _BUCKET_HEADER.size, set())
 
     def _iter_leaves(
         self, data: Any, offset: int, seen: set[int], depth: int = 0
     ) -> Iterator[tuple[Any, range]]:
-        """Yield (buffer, element offsets) for each leaf of the subtree whose root page is at ``offset``."""
+        """Yield (buffer, element offsets) for each leaf of the subtree whose root page is at ``offset``.
+
+        ``data`` is the file, or the value of an inline bucket. ``seen`` collects page offsets, to detect
+        cycles.
+        """
         if offset in seen or depth > _MAX_DEPTH or offset + _PAGE_HEADER.size > len(data):
             raise ValueError("its pages don't form a tree")
         seen.add(offset)
         _, page_type, count, _ = _PAGE_HEADER.unpack_from(data, offset)
+        # Branch elements have the same size as leaf elements.
         elements = range(
             offset + _PAGE_HEADER.size,
             offset + _PAGE_HEADER.size + count * _LEAF_ELEMENT.size,
@@ -103,7 +125,8 @@ class BoltReader:
             yield data, elements
             return
         for element in elements:
-            child_offset = _BRANCH_ELEMENT.unpack_from(data, element)[2] * self._page_bytes
+            _, _, child_page = _BRANCH_ELEMENT.unpack_from(data, element)
+            child_offset = child_page * self._page_bytes
             yield from self._iter_leaves(self._data, child_offset, seen, depth + 1)
 
     def _iter_leaf_pairs(self, leaves: Iterable[tuple[Any, range]]) -> Iterator[KeyValuePair]:
@@ -141,42 +164,46 @@ class BoltWriter:
         self._root_page = yield from self._build_tree(roots, has_buckets=True)
 
     def iter_pages(self) -> Iterator[bytes]:
+        """Yield all pages of the file. ``lay_out_pages`` must have been exhausted before."""
         for page_id in (0, 1):
             meta = _META.pack(
                 _MAGIC,
                 _VERSION,
                 PAGE_BYTES,
-                0,
+                0,  # flags
                 self._root_page,
-                0,
+                0,  # sequence
                 _FREE_LIST_PAGE,
                 self._page_count,
-                page_id,
+                page_id,  # doubles as the transaction id
             )
-            yield _encode_page(page_id, _IS_META, 0, meta + _fnv1a_checksum(meta))
-        yield _encode_page(_FREE_LIST_PAGE, _IS_FREE_LIST, 0, b"")
+            yield _encode_page(page_id, _IS_META, count=0, content=meta + _fnv1a_checksum(meta))
+        yield _encode_page(_FREE_LIST_PAGE, _IS_FREE_LIST, count=0, content=b"")
         yield from self.lay_out_pages()
 
     def _build_tree(self, pairs: Iterable[KeyValuePair], *, has_buckets: bool) -> Generator[bytes, None, int]:
-        """Yield the pages of a tree from the leaves up, and return the id of its root page."""
+        """Yield the pages of a tree from the leaves up, and return the id of its root page.
+
+        ``has_buckets`` marks the file's root tree, whose values are bucket headers.
+        """
         page_type = _IS_LEAF
         while True:
+            # Each iteration builds one level. The level above gets a (first key, page id) pair for each page.
             children = []
             for page_pairs in _split_into_pages(pairs):
-                children.append(
-                    (page_pairs[0][0] if page_pairs else b"", self._page_count.to_bytes(8, "little"))
-                )
+                page_id = self._page_count
+                first_key = page_pairs[0][0] if page_pairs else b""
+                children.append((first_key, page_id.to_bytes(_PAGE_ID_BYTES, "little")))
                 page = _encode_page(
-                    self._page_count,
+                    page_id,
                     page_type,
                     len(page_pairs),
                     _encode_page_body(page_pairs, page_type, has_buckets=has_buckets),
                 )
-                root = self._page_count
                 self._page_count += len(page) // PAGE_BYTES
                 yield page
             if len(children) == 1:
-                return root
+                return page_id
             pairs = children
             page_type = _IS_BRANCH
 
@@ -192,9 +219,9 @@ def _split_into_pages(pairs: Iterable[KeyValuePair]) -> Iterator[list[KeyValuePa
     for pair in pairs:
         group.append(pair)
         size_bytes += _LEAF_ELEMENT.size + len(pair[0]) + len(pair[1])
-        if size_bytes > PAGE_BYTES and len(group) >= 4:
-            yield group[:-2]
-            group = group[-2:]
+        if size_bytes > PAGE_BYTES and len(group) >= 2 * _MIN_BRANCH_ELEMENTS:
+            yield group[:-_MIN_BRANCH_ELEMENTS]
+            group = group[-_MIN_BRANCH_ELEMENTS:]
             size_bytes = sum(_LEAF_ELEMENT.size + len(key) + len(value) for key, value in group)
     yield group
 
@@ -210,11 +237,13 @@ def _encode_page_body(pairs: list[KeyValuePair], page_type: int, *, has_buckets:
         else:
             elements.append(_BRANCH_ELEMENT.pack(offset, len(key), int.from_bytes(value, "little")))
             data.append(key)
+        # A key's offset is relative to its element, and the next element starts one element size later.
         offset += len(data[-1]) - _LEAF_ELEMENT.size
     return b"".join(elements + data)
 
 
 def _encode_page(page_id: int, page_type: int, count: int, content: bytes) -> bytes:
+    """Add the header for ``count`` elements to ``content``, and pad the result to whole pages."""
     overflow = (_PAGE_HEADER.size + len(content) - 1) // PAGE_BYTES
     return (_PAGE_HEADER.pack(page_id, page_type, count, overflow) + content).ljust(
         (overflow + 1) * PAGE_BYTES, b"\0"

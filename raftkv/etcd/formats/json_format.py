@@ -36,6 +36,8 @@ Converter = Callable[[Any], Any]
 
 # Maximum number of JSON values per request. Parsing more would delay other clients.
 _MAX_VALUES = 50_000
+# Maximum length of the client's input that an error message repeats.
+_MAX_QUOTED_CHARS = 100
 _GO_INT_RANGES = {
     "int64": range(-(1 << 63), 1 << 63),
     "uint64": range(1 << 64),
@@ -64,7 +66,7 @@ _raw_decode = json.JSONDecoder(parse_float=_FloatLiteral).raw_decode
 
 
 class JsonCodec:
-    """The ``MessageCodec`` for the JSON gateway."""
+    """The ``MessageCodec`` for the JSON gateway. ``messages.py`` documents the interface."""
 
     separator = b","
 
@@ -94,7 +96,9 @@ class JsonCodec:
     def encode_chunks(
         self, descriptor: Descriptor, fields: Fields, make_chunk: ChunkFactory
     ) -> Iterator[Chunk]:
+        """Encode a large message in chunks, so that the caller can yield to the event loop between them."""
         yield b"{"
+        # Zero values are omitted, but an empty nested message (a dict) is not.
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
         for field_index, (name, value) in enumerate(present):
             field = descriptor.fields_by_name[name]
@@ -105,6 +109,7 @@ class JsonCodec:
                 b"[" if field.is_repeated else b"",
             )
             if is_nested_response(field, value):
+                # The responses within a transaction may each be large, so they are chunked too.
                 for index, response in enumerate(value if field.is_repeated else [value]):
                     yield b"," if index else b""
                     yield from self.encode_chunks(field.message_type, response, make_chunk)
@@ -124,6 +129,8 @@ class JsonCodec:
     def encode_with_elements(
         self, descriptor: Descriptor, fields: Fields, name: str, elements: list[Chunk]
     ) -> list[Chunk]:
+        """Encode ``fields``, followed by the pre-encoded ``elements`` of the repeated field ``name``."""
+        # Replace the object's closing brace with the start of the list.
         head = b'%b,"%b":[' % (self.encode(descriptor, fields)[:-1], name.encode())
         separated = [chunk for element in elements for chunk in (self.separator, element)]
         return [head, *separated[1:], b"]}"]
@@ -132,6 +139,7 @@ class JsonCodec:
 class JsonStreamSplitter:
     """Splits a byte stream into top-level JSON objects, without validating them."""
 
+    # Matches a backslash escape, a quote or a brace.
     _DELIMITER_RE = re.compile(rb'\\.?|["{}]', re.DOTALL)
 
     def __init__(self) -> None:
@@ -141,6 +149,7 @@ class JsonStreamSplitter:
         self._is_in_string = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
+        """Add ``data`` to the buffer, and yield each object that it completes."""
         self.buffer += data
         while match := self._DELIMITER_RE.search(self.buffer, self._scan_offset):
             delimiter = match[0]
@@ -163,10 +172,12 @@ class JsonStreamSplitter:
 
 
 def _encode_repeated_part(write: Converter, repeated: LazyRepeatedField, part: Any) -> bytes:
+    """Encode one batch of a repeated field's elements, without the enclosing brackets."""
     return msgspec.json.encode(write(repeated.convert(part)))[1:-1]
 
 
 def _write_message(descriptor: Descriptor, fields: Fields) -> dict[str, Any]:
+    """Convert a message to JSON-ready values. Zero values are omitted, except for empty nested messages."""
     writers = _get_field_writers(descriptor)
     return {name: writers[name](value) for name, value in fields.items() if value or type(value) is dict}
 
@@ -216,10 +227,12 @@ def _parse_first_value(text: str) -> Any:
         if error.msg == "Expecting value":
             # For a misspelled literal, Python points at its start, but Go at the first wrong character.
             for word in ("null", "true", "false"):
-                matched = max(size for size in range(len(word)) if text.startswith(word[:size], error.pos))
-                if matched:
-                    position += matched
-                    context = f"in literal {word} (expecting {word[matched]!r})"
+                matched_length = max(
+                    size for size in range(len(word)) if text.startswith(word[:size], error.pos)
+                )
+                if matched_length:
+                    position += matched_length
+                    context = f"in literal {word} (expecting {word[matched_length]!r})"
         raise ValueError(
             f"invalid character {text[position]!r} {context}" if position < len(text) else "unexpected EOF"
         ) from None
@@ -264,20 +277,25 @@ def _make_field_reader(field: Descriptor) -> Converter:
 
 
 def _expect_type(expected_type: type, go_type: str, value: Any) -> Any:
+    """Return ``value`` if it has ``expected_type``. ``go_type`` names that type in the error message."""
     if type(value) is not expected_type:
         raise _type_mismatch_error(_JSON_TYPE_NAMES.get(type(value), "number"), go_type)
     return value
 
 
 def _type_mismatch_error(json_type: str, go_type: str) -> ValueError:
-    return ValueError(f"json: cannot unmarshal {json_type[:100]} into Go value of type {go_type}")
+    return ValueError(
+        f"json: cannot unmarshal {json_type[:_MAX_QUOTED_CHARS]} into Go value of type {go_type}"
+    )
 
 
 def _read_number(go_type: str, value: Any) -> int:
+    """Decode an integer, given as a JSON number or as a string. It must be in the range of ``go_type``."""
     if type(value) is str:
         if not (text := value.strip()):
             raise ValueError("unexpected end of JSON input")
         value = _parse_first_value(text)
+        # Reject any text after the number.
         if type(value) is int and text != str(value) and text != "-0":
             raise ValueError(f"invalid character {text[len(str(value))]!r} after top-level value")
         if type(value) is _FloatLiteral and text != value:
@@ -293,6 +311,7 @@ def _to_int_if_exact(literal: _FloatLiteral) -> int | _FloatLiteral:
     """Return ``literal`` as an int if it is a whole number of at most 20 digits, otherwise unchanged."""
     with suppress(InvalidOperation):
         number = Decimal(literal)
+        # ``adjusted`` is the exponent of the leading digit. No 64-bit integer has more than 20 digits.
         if not number or (0 <= number.adjusted() < 20 and number == int(number)):
             return int(number) if number else 0
     return literal
@@ -302,9 +321,9 @@ def _read_enum(descriptor: Descriptor, value: Any) -> int:
     if type(value) is not str:
         return _read_number("protoreflect.EnumNumber", value)
     if not value.isascii() or value not in list(descriptor.values_by_name):
-        raise ValueError(
-            f"unknown value {json.dumps(json.dumps(value[:100]))} for enum {descriptor.full_name}"
-        )
+        # Quoted twice, because Go quotes the raw JSON text, which has its own quotes.
+        quoted = json.dumps(json.dumps(value[:_MAX_QUOTED_CHARS]))
+        raise ValueError(f"unknown value {quoted} for enum {descriptor.full_name}")
     return int(descriptor.values_by_name[value].number)
 
 
@@ -317,6 +336,7 @@ def _read_bytes(value: Any) -> bytes:
     except ValueError:
         if type(value) is not str:
             raise
+    # The string isn't strict base64. Like Go, ignore line breaks.
     if "\n" in value or "\r" in value:
         return _read_bytes(value.replace("\n", "").replace("\r", ""))
     # Also accept the URL-safe alphabet and missing padding.
@@ -325,10 +345,13 @@ def _read_bytes(value: Any) -> bytes:
         return binascii.a2b_base64(
             standard if "=" in standard else standard + "=" * (-len(standard) % 4), strict_mode=True
         )
-    # The input is invalid. Find the position that Go would report.
+    # The input is invalid. Find the position that Go would report, which is normally the first character
+    # outside the alphabet.
     position = len(value) - len(value.lstrip(_BASE64_ALPHABET))
     if position == len(value):
+        # The last group of four characters is incomplete: report its start.
         position -= position % 4
     elif value[position] == "=" and position % 4 >= 2:
+        # Padding may start here: report the end of its group.
         position = min(len(value), position + 4 - position % 4)
     raise ValueError(f"illegal base64 data at input byte {position}")

@@ -28,8 +28,12 @@ Descriptor = Any
 Fields = dict[str, Any]
 """The fields of a message, ordered by field number. Fields that are None are omitted."""
 
+# A batch of a repeated field ends at either of these limits.
 _BATCH_ITEMS = 200
 _BATCH_BYTES = 256 << 10
+
+# Protobuf's wire type for nested messages. It occupies the low 3 bits of a field's tag.
+_LENGTH_DELIMITED = 2
 
 # NB: not the default pool, because a program that embeds a node may also use an etcd client library, which
 # registers the same message names.
@@ -47,7 +51,11 @@ def find_message_class(name: str) -> Any:
 
 
 def make_key_value(key: bytes, item: Item) -> Fields:
-    """Return the fields of a ``KeyValue``. ``key`` is in its stored form."""
+    """Return the fields of a ``KeyValue``.
+
+    ``key`` is in its stored form, in which a leading NUL byte is escaped. Only such keys need
+    ``to_client_key``.
+    """
     value, created, modified, version, _, lease = item
     return {
         "key": key if key[0] else to_client_key(key),
@@ -60,7 +68,7 @@ def make_key_value(key: bytes, item: Item) -> Fields:
 
 
 def make_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
-    """Convert many rows like ``make_key_value``.
+    """Like ``make_key_value``, but for many *rows*: the packed form of a key's value and metadata.
 
     Rows are unpacked directly, because creating an ``Item`` takes as long as encoding it.
     """
@@ -70,10 +78,10 @@ def make_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: 
             "create_revision": created,
             "mod_revision": modified,
             "version": version,
-            "value": None if keys_only else row[value_offset_from_header(size) :],
+            "value": None if keys_only else row[value_offset_from_header(length_field) :],
             "lease": unpack_lease_id(row) or None,
         }
-        for key, row, (created, modified, version, size) in zip(
+        for key, row, (created, modified, version, length_field) in zip(
             keys, rows, map(unpack_header, rows), strict=True
         )
     ]
@@ -102,7 +110,8 @@ ChunkFactory = Callable[[Callable[[], bytes]], Chunk]
 class LazyRepeatedField:
     """A large repeated field that is converted and encoded in batches.
 
-    ``convert`` turns one of the ``parts`` into a non-empty list of elements.
+    Each of the ``parts`` is the raw data of one batch. ``convert`` turns it into a non-empty list of
+    elements.
     """
 
     parts: Iterable[Any]
@@ -132,9 +141,10 @@ class MessageCodec(Protocol):
     def encode_chunks(
         self, descriptor: Descriptor, fields: Fields, make_chunk: ChunkFactory
     ) -> Iterator[Chunk]:
-        """Encode a large message in chunks. Each chunk takes about a millisecond, and may be empty.
+        """Encode a large message in chunks, so that the caller can yield to the event loop between them.
 
-        Repeated fields may be given as ``LazyRepeatedField``.
+        Each chunk takes about a millisecond, and may be empty. Repeated fields may be given as
+        ``LazyRepeatedField``.
         """
         ...
 
@@ -212,7 +222,8 @@ class ProtobufCodec:
                     if chunk:
                         nested_chunks.append(chunk)
                     yield b""
-                yield _encode_varint(field.number << 3 | 2) + _encode_varint(sum(map(len, nested_chunks)))
+                tag = field.number << 3 | _LENGTH_DELIMITED
+                yield _encode_varint(tag) + _encode_varint(sum(map(len, nested_chunks)))
                 yield from nested_chunks
 
     def _encode_repeated_part(

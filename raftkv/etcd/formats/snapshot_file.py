@@ -19,33 +19,49 @@ from raftkv.etcd.formats.messages import Message, find_message_class
 from raftkv.state_machine.store.row import pack_row, unpack_item
 
 KeyVersion = tuple[int, int, bytes, bytes | None]
-"""A version of a key: (revision, sub-revision, key, row). The row is None if the key was deleted."""
+"""A version of a key: (revision, sub-revision, key, row).
+
+The sub-revision orders the changes within a revision. The row is raftkv's packed form of the value and its
+metadata, or None if the key was deleted.
+"""
 
 KEY_BUCKET = b"key"
 # A key in the ``key`` bucket: revision, "_", sub-revision. Tombstones have an additional "t" suffix.
 _REVISION = Struct(">QcQ")
+_REVISION_NUMBER_BYTES = 8
 _DIGEST_BYTES = 32
+# Every bbolt page size is a multiple of this.
+_PAGE_ALIGNMENT_BYTES = 512
+# ``encode_key_bucket`` replaces its reused message for a larger row, and about once per this many versions.
+_LARGE_ROW_BYTES = 512
+_MESSAGE_REUSE_COUNT = 256
+# Keys in the ``meta`` bucket. Their values have the ``_REVISION`` format.
 _COMPACT_REVISION_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
-_OTHER_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
+# The buckets that are written without any entries.
+_EMPTY_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
 _KeyValue = find_message_class("mvccpb.KeyValue")
 _Lease = find_message_class("mvccpb.StoredLease")
 
 
 class EtcdSnapshot:
-    """Reads a snapshot from bytes or an ``mmap``. All methods raise ValueError if the file is corrupt."""
+    """Reads a snapshot from bytes or an ``mmap``.
+
+    Methods raise ValueError if they detect corruption. In its message, "it" is the file, which the caller
+    names.
+    """
 
     def __init__(self, data: Any) -> None:
         self._reader = bolt.BoltReader(data)
         if KEY_BUCKET not in self._reader:
             raise ValueError("it isn't a snapshot of etcd")
         # A file that consists only of whole pages was copied from a data directory, and has no checksum.
-        if len(data) % 512:
+        if len(data) % _PAGE_ALIGNMENT_BYTES:
             with memoryview(data) as view:
                 if sha256(view[:-_DIGEST_BYTES]).digest() != data[-_DIGEST_BYTES:]:
                     raise ValueError("its checksum is wrong: it is corrupt or incomplete")
         meta = dict(self._reader.iter_bucket(b"meta"))
         self.compact_revision = max(
-            int.from_bytes(meta.get(name, b"")[:8]) for name in _COMPACT_REVISION_KEYS
+            int.from_bytes(meta.get(name, b"")[:_REVISION_NUMBER_BYTES]) for name in _COMPACT_REVISION_KEYS
         )
         self.requires_credentials = dict(self._reader.iter_bucket(b"auth")).get(b"authEnabled") == b"\1"
         self.users = self._decode_bucket(b"authUsers", find_message_class("authpb.User"))
@@ -79,14 +95,15 @@ def _decode_message(message_class: Any, data: bytes) -> Message:
 
 
 def key_value_to_row(kv: Message, sub_revision: int) -> bytes:
-    """Convert a ``KeyValue`` message to a row of the store."""
+    """Convert a ``KeyValue`` message to a row of the store, without a content type."""
     return pack_row(kv.value, kv.create_revision, kv.mod_revision, kv.version, None, kv.lease, sub_revision)
 
 
 def encode_key_bucket(versions: Iterable[KeyVersion]) -> Iterator[bolt.KeyValuePair]:
     """Encode key versions as entries of the ``key`` bucket.
 
-    etcd's checksum is the CRC-32C of the bucket's name and these entries.
+    Besides snapshots, these entries are needed for etcd's ``HashKV``: the CRC-32C of the bucket's name and
+    entries.
     """
     # Reuse the message: setting its fields takes half as long as creating another.
     kv = _KeyValue()
@@ -95,7 +112,7 @@ def encode_key_bucket(versions: Iterable[KeyVersion]) -> Iterator[bolt.KeyValueP
         if row is None:
             yield revision_key + b"t", _KeyValue(key=key).SerializeToString()
             continue
-        if len(row) > 512 or not (revision + sub_revision) % 256:
+        if len(row) > _LARGE_ROW_BYTES or (revision + sub_revision) % _MESSAGE_REUSE_COUNT == 0:
             # Replace the message regularly, because it never frees the memory of its earlier values.
             kv = _KeyValue()
         kv.key = key
@@ -123,7 +140,8 @@ def make_snapshot_writer(
         for lease, ttl_s in leases[negative_count:] + leases[:negative_count]:
             yield pack(">q", lease), _Lease(ID=lease, TTL=ttl_s).SerializeToString()
 
-    buckets: dict[bytes, Any] = dict.fromkeys(_OTHER_BUCKETS, list)
+    # The writer needs a function for each bucket, because it iterates over the entries twice.
+    buckets: dict[bytes, Any] = dict.fromkeys(_EMPTY_BUCKETS, list)
     return bolt.BoltWriter(
         buckets
         | {KEY_BUCKET: lambda: encode_key_bucket(get_versions()), b"lease": encode_leases, b"meta": meta.copy}

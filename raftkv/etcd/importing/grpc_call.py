@@ -27,7 +27,7 @@ _PREFIX_BYTES = 5
 
 
 def call_grpc(url: str, tls: TlsContextLoader, path: str, request: bytes, token: str) -> Iterator[bytes]:
-    """Make a call, and yield the encoded responses as they arrive.
+    """Make a call, and yield the encoded responses as they arrive. ``token`` is etcd's auth token, or "".
 
     Raises ``EtcdSourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
     ``ValueError`` if the server doesn't speak gRPC.
@@ -39,6 +39,7 @@ def call_grpc(url: str, tls: TlsContextLoader, path: str, request: bytes, token:
     http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})
     http2.set_local_window_size(_WINDOW_BYTES)
     stream = http2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])
+    # Padding the length to five bytes leaves the compression flag at 0.
     http2.send_data(stream, len(request).to_bytes(_PREFIX_BYTES) + request, end_stream=True)
     with ExitStack() as stack:
         address = target.hostname, target.port or (443 if target.scheme == "https" else 80)
@@ -81,6 +82,7 @@ def _iter_responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
                 raise ValueError("it doesn't speak gRPC")
             if code := int(headers.get(b"grpc-status", 0)):
                 raise EtcdSourceError(f"etcd at {url}: {unquote(headers.get(b'grpc-message', b''))}", code)
+            # Status 0 means OK, provided that no partial message is left.
             if b"grpc-status" in headers and not pending:
                 return
         elif isinstance(event, ngh2.StreamClosed):

@@ -2,6 +2,9 @@
 
 Keys, history and leases are sent as a sequence of numbered commands, called *parts*. See
 ``state_machine/engine/etcd/importing.py`` for how the cluster applies them.
+
+Each change in etcd's history is a ``KeyVersion``: (revision, sub-revision, key, row). The *row* is the packed
+value and metadata, or None for a deletion.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ from raftkv.state_machine.commands.etcd import (
 from raftkv.state_machine.store.lease import MIN_TTL_MS
 from raftkv.state_machine.store.row import to_stored_key
 
-# Maximum number of changes or leases per part.
+# Maximum number of changes or leases per part. ``SHORT_WORK`` is the amount of work that a command can do
+# without noticeably delaying other clients.
 _MAX_PART_CHANGES = SHORT_WORK // 2
 
 # The higher limit for a part that contains only one revision.
@@ -58,6 +62,7 @@ _CHANGE_OVERHEAD_BYTES = 20
 
 # Polling interval for leases and compactions, which watches don't report.
 _CHECK_INTERVAL_S = 1.0
+# How long to wait for a queued revision, and before reconnecting the watch.
 _POLL_S = 0.1
 
 # The final catch-up fails if it makes no progress for this long.
@@ -68,7 +73,10 @@ _QUEUED_REVISIONS = 500
 ChangeQueue = queue.Queue[list[KeyVersion] | Exception]
 AdvanceProgress = Callable[[int], None]
 ShowProgress = Callable[[str, int | None], AbstractContextManager[AdvanceProgress]]
-"""Opens a progress display for a unit and an optional total. Its callback takes increments."""
+"""Opens a progress display, given a label such as "bytes downloaded" and the total, if known.
+
+The display yields a callback that advances it by an amount.
+"""
 
 
 @contextmanager
@@ -86,7 +94,8 @@ def open_snapshot(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
 
 def finish_pending_import(client: Client) -> int:
     """Finish an import that another process started, and return the store's revision."""
-    return client.imports.send(encode(EtcdImport(ANY_IMPORT, 1, FinishImport()))).revision
+    command = EtcdImport(id=ANY_IMPORT, number=1, part=FinishImport())
+    return client.imports.send(encode(command)).revision
 
 
 class EtcdImporter:
@@ -100,7 +109,8 @@ class EtcdImporter:
         # The etcd revision up to which all changes have been copied.
         self.revision = 1
         self.change_count = self.user_count = self.role_count = 0
-        self.leases: dict[int, int] = {}  # TTLs in seconds
+        self.leases: dict[int, int] = {}  # TTL in seconds, by lease id
+        # Whether this import has enabled authentication on the target cluster.
         self.requires_credentials = False
         # A message for each item that wasn't imported, with the reason.
         self.skipped: list[str] = []
@@ -109,6 +119,7 @@ class EtcdImporter:
         self._client = client
         self._progress = progress
         self._notify = notify
+        # A random positive number that distinguishes this import's parts from those of any other.
         self._import_id = 1 + secrets.randbits(62)
         self._part_number = 0
         self._compact_revision = 0
@@ -130,6 +141,8 @@ class EtcdImporter:
 
     def load_snapshot(self, snapshot: EtcdSnapshot, source: EtcdSource | None = None) -> None:
         """Import a snapshot. ``source`` is the etcd that it came from, or None if it came from a file."""
+        # The snapshot from which ``finish`` copies users and roles. They stay readable after its file is
+        # closed.
         self._accounts_snapshot = snapshot
         # Repeat until all data from any interrupted import has been removed.
         while self._send_part(BeginImport()):
@@ -139,6 +152,7 @@ class EtcdImporter:
         self._sync_leases(snapshot.leases)
         with self._progress("changes imported", snapshot.version_count) as advance:
             self._import_versions(snapshot.iter_versions(), advance)
+        # Tell the cluster that the initial copy is complete.
         self._send_part(FollowImport())
 
     def _warn_if_less_protected(self, snapshot: EtcdSnapshot, source: EtcdSource | None) -> None:
@@ -146,8 +160,11 @@ class EtcdImporter:
 
         This runs before any key is copied, so that the operator can still abort the import.
         """
-        tls_settings = () if source is None else (source.requires_certificates(), source.uses_tls)
-        etcd = SecuritySettings(snapshot.requires_credentials, *tls_settings)
+        etcd = SecuritySettings(
+            requires_credentials=snapshot.requires_credentials,
+            requires_certificates=None if source is None else source.requires_certificates(),
+            uses_tls=None if source is None else source.uses_tls,
+        )
         target = probe_security_settings(self._client)
         self.warnings = find_security_downgrades(etcd, target)
         for warning in self.warnings:
@@ -168,7 +185,7 @@ class EtcdImporter:
     # -- parts ---------------------------------------------------------------------------------------------
 
     def _send_part(self, part: ImportPart) -> bool:
-        """Send one part of the import, and return whether it must be sent again."""
+        """Send one part of the import. Return True if it has more work to do, and so must be sent again."""
         self._part_number += 1
         return self._client.imports.send(encode(EtcdImport(self._import_id, self._part_number, part))).more
 
@@ -179,7 +196,10 @@ class EtcdImporter:
             self.revision = max(self.revision, revision)
 
     def _sync_leases(self, leases: dict[int, int]) -> None:
-        """Send the leases that changed since the last call. ``MIN_TTL_MS`` marks a lease that is gone."""
+        """Send the leases that changed since the last call. ``leases`` maps ids to TTLs in seconds.
+
+        A lease that is gone is sent with ``MIN_TTL_MS``, which is less than the 1 s minimum of a live lease.
+        """
         changed = [(lease, MIN_TTL_MS) for lease in self.leases if lease not in leases]
         changed += [
             (lease, max(1, ttl) * 1000) for lease, ttl in leases.items() if self.leases.get(lease) != ttl
@@ -193,7 +213,8 @@ class EtcdImporter:
     ) -> None:
         for part in _split_into_parts(versions):
             self._send_part(ImportChanges(part))
-            self.revision = max(self.revision, part[-1][0])
+            last_revision, _, _ = part[-1]
+            self.revision = max(self.revision, last_revision)
             self.change_count += len(part)
             advance(len(part))
 
@@ -202,11 +223,13 @@ class EtcdImporter:
     def follow_changes(self, source: EtcdSource, cutover: threading.Event) -> None:
         """Copy etcd's changes continuously until ``cutover`` is set, and then catch up one last time."""
         changes = ChangeQueue(_QUEUED_REVISIONS)
+        # The message about the latest poll of etcd, or "" if it succeeded. It is reported only when it
+        # changes.
         failure = ""
         threading.Thread(target=_watch_source, args=(source, self.revision, changes), daemon=True).start()
         while not cutover.is_set():
-            until_s = time.monotonic() + _CHECK_INTERVAL_S
-            while time.monotonic() < until_s and not cutover.is_set():
+            next_check_at_s = time.monotonic() + _CHECK_INTERVAL_S
+            while time.monotonic() < next_check_at_s and not cutover.is_set():
                 self._import_queued_changes(changes)
             previous_failure = failure
             try:
@@ -225,16 +248,17 @@ class EtcdImporter:
             ) from None
 
     def _catch_up(self, source: EtcdSource, changes: ChangeQueue) -> None:
+        """Copy everything up to etcd's current revision, as the last step before the cutover."""
         if source.has_accounts() or self._accounts_snapshot.users or self._accounts_snapshot.roles:
             # The users and roles may have changed since the first snapshot.
             with self.download_snapshot(source) as snapshot:
                 self._accounts_snapshot = snapshot
         target_revision = source.fetch_revision()
-        last_progress_s = time.monotonic()
+        last_progress_at_s = time.monotonic()
         while self.revision < target_revision:
             if self._import_queued_changes(changes):
-                last_progress_s = time.monotonic()
-            elif time.monotonic() > last_progress_s + _CATCH_UP_TIMEOUT_S:
+                last_progress_at_s = time.monotonic()
+            elif time.monotonic() > last_progress_at_s + _CATCH_UP_TIMEOUT_S:
                 raise EtcdSourceError("etcd doesn't send its latest changes")
         self._sync_compaction_and_leases(source)
         if source.fetch_revision() > self.revision:
@@ -294,12 +318,17 @@ class EtcdImporter:
                         f"role {role} of {name}", "user/grant", "GrantedRole", user=name, role=role
                     )
         if snapshot.requires_credentials:
+            # "Nothing" is the name of the empty protobuf message.
             self.requires_credentials = self._apply_account_change(
-                "the requirement to authenticate", "enable", "Nothing"
+                "the requirement to authenticate", path="enable", message_name="Nothing"
             )
 
     def _apply_account_change(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
-        """Send an auth request, and return whether it succeeded. Rejections are added to ``skipped``."""
+        """Call etcd's Auth API on the target cluster, and return whether the call succeeded.
+
+        ``path`` is relative to ``/v3/auth/``. The request is the protobuf message ``message_name`` with these
+        ``fields``. A failure is added to ``skipped``, labeled with ``description``.
+        """
         body = JsonCodec().encode(find_message_class(f"etcdserverpb.{message_name}").DESCRIPTOR, fields)
         try:
             self._client.imports.change_account(path, body, may_exist=self._accounts_may_exist)
@@ -310,7 +339,10 @@ class EtcdImporter:
 
 
 def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int, bytes, bytes | None]]]:
-    """Group key versions into import parts. A revision is split only if it doesn't fit into one part."""
+    """Group key versions into import parts, each a list of (revision, key, row).
+
+    A revision is split only if it doesn't fit into one part.
+    """
     part: list[tuple[int, bytes, bytes | None]] = []
 
     # ``complete_count`` and ``complete_bytes`` measure the prefix of ``part`` that has complete revisions.
@@ -319,9 +351,11 @@ def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int
         if not key:
             raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
         if part and part[-1][0] != revision:
+            # A new revision starts, so all earlier ones are complete.
             complete_count = len(part)
             complete_bytes = size_bytes
         change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
+        # If this change doesn't fit, emit the complete revisions. If it still doesn't, split its revision.
         while part and (
             len(part) >= (_MAX_PART_CHANGES if complete_count else _MAX_SINGLE_REVISION_CHANGES)
             or size_bytes + change_bytes > _MAX_PART_BYTES
@@ -349,7 +383,7 @@ def _watch_source(source: EtcdSource, after_revision: int, changes: ChangeQueue)
             with suppress(EtcdSourceError):
                 for versions in source.watch_changes(after_revision):
                     changes.put(versions)
-                    after_revision = versions[0][0]
+                    after_revision, _, _, _ = versions[0]
             time.sleep(_POLL_S)
     except Exception as error:
         changes.put(error)

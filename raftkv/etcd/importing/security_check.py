@@ -43,8 +43,11 @@ def find_security_downgrades(etcd: SecuritySettings, target: SecuritySettings) -
             "etcd requires client certificates, but raftkv serves clients without one. Start all its nodes "
             "with --client-cert-auth"
         )
-    is_open = not (etcd.requires_credentials or target.requires_credentials or target.requires_certificates)
-    if etcd.requires_certificates is None and is_open:
+    # The import copies etcd's requirement for credentials, so that also protects the target.
+    will_be_unprotected = not (
+        etcd.requires_credentials or target.requires_credentials or target.requires_certificates
+    )
+    if etcd.requires_certificates is None and will_be_unprotected:
         warnings.append(
             "raftkv serves every client that can connect. If etcd required client certificates, which a "
             "snapshot doesn't say, start all nodes with --client-cert-auth"

@@ -25,15 +25,18 @@ class EtcdSource:
     """Reads from a running etcd. Failed calls raise ``EtcdSourceError``. Pass ``user=""`` for no login."""
 
     def __init__(self, urls: Sequence[str], tls: TlsSettings, user: str, password: str) -> None:
+        # Calls go to the first URL. The list is rotated after a failure.
         self._urls = list(urls)
         self._tls_settings = tls
         self._tls = TlsContextLoader(tls)
         self._credentials = {"name": user, "password": password} if user else None
         self._token = ""
+        # 0 until a response has included the id.
         self._cluster_id = 0
 
     def fetch_revision(self, at: int = 0) -> int:
         """Return etcd's current revision. If ``at`` is given, fail unless that revision is readable."""
+        # The key is arbitrary: only the response header is needed.
         return int(self._call_unary("KV.Range", key=b"\0", revision=at).header.revision)
 
     def find_compact_revision(self, low: int, high: int) -> int:
@@ -50,12 +53,13 @@ class EtcdSource:
         return low if is_readable(low) else low + bisect_left(range(low, high), True, key=is_readable)
 
     def fetch_lease_ttls(self, cached: dict[int, int]) -> dict[int, int]:
-        """Return each lease's TTL in seconds. TTLs in ``cached``, an earlier result, aren't fetched again."""
+        """Return the TTLs in seconds, by lease id. Those in ``cached``, an earlier result, are reused."""
         ttls = {
             lease.ID: cached.get(lease.ID)
             or self._call_unary("Lease.LeaseTimeToLive", ID=lease.ID).grantedTTL
             for lease in self._call_unary("Lease.LeaseLeases").leases
         }
+        # A TTL of 0 means that the lease has ended since it was listed.
         return {lease: ttl for lease, ttl in ttls.items() if ttl}
 
     @property
@@ -67,9 +71,11 @@ class EtcdSource:
         if not (self.uses_tls and self._tls_settings.cert):
             return False
         try:
-            EtcdSource(self._urls[:1], TlsSettings(self._tls_settings.ca), "", "").fetch_revision()
+            tls_without_certificate = TlsSettings(self._tls_settings.ca)
+            EtcdSource(self._urls[:1], tls_without_certificate, user="", password="").fetch_revision()
         except EtcdSourceError as error:
-            # Without a certificate, etcd aborts the TLS handshake (code 0), while raftkv rejects the call.
+            # Without a certificate, etcd aborts the TLS handshake (code 0: no response). If the source is
+            # itself a raftkv cluster, it rejects the call instead.
             return error.code in (0, _UNAUTHENTICATED)
         return False
 
@@ -82,7 +88,7 @@ class EtcdSource:
         return self._call_streaming("Maintenance.Snapshot", {})
 
     def watch_changes(self, after_revision: int) -> Iterator[list[KeyVersion]]:
-        """Yield the changes after ``after_revision``, one list per revision.
+        """Yield the changes of all keys after ``after_revision``, one list per revision.
 
         Raises ``ImportFailed`` if etcd has already compacted some of them.
         """
@@ -110,6 +116,7 @@ class EtcdSource:
 
     def _call_unary(self, method: str, **request: Any) -> Message:
         """Make a unary call. After a failure, move on to the next member and authenticate again."""
+        # Try each member, and then the first one again, whose only problem may have been an expired token.
         for tries_left in range(len(self._urls), -1, -1):
             try:
                 if self._credentials and not self._token:
@@ -124,6 +131,7 @@ class EtcdSource:
         raise AssertionError("the last try raises")
 
     def _call_streaming(self, name: str, request: Fields) -> Iterator[Message]:
+        """Call a method such as ``KV.Range`` once on the current member, and yield its responses."""
         method = POOL.FindMethodByName(f"etcdserverpb.{name}")
         url = self._urls[0]
         path = f"/etcdserverpb.{name.replace('.', '/')}"
@@ -134,6 +142,7 @@ class EtcdSource:
                 self._check_cluster_id(url, message.header.cluster_id)
                 yield message
         except EtcdSourceError as error:
+            # Add a hint to authentication errors, such as "user name is empty".
             if "user name" not in str(error) and "permission denied" not in str(error):
                 raise
             hint = "Use --etcd-user or --etcd-cert, for a user with the role root"
@@ -145,6 +154,7 @@ class EtcdSource:
             raise EtcdSourceError(f"{url} doesn't respond like etcd over gRPC. {hint}") from None
 
     def _check_cluster_id(self, url: str, cluster_id: int) -> None:
+        """Remember the first cluster id, and reject any other. 0 means that the response has no id."""
         self._cluster_id = self._cluster_id or cluster_id
         if cluster_id not in (0, self._cluster_id):
             raise EtcdSourceError(f"{url} belongs to another cluster than the one that is being imported")
