@@ -115,6 +115,7 @@ def parse_join_urls(texts: Sequence[str]) -> tuple[str, ...]:
 def parse_allowlist(texts: Sequence[str]) -> tuple[str, ...]:
     """Parse comma-separated lists of hosts or origins, normalized to the form that browsers send."""
     parts = [part.lower().rstrip("/") for part in _split_on_commas(texts)]
+    # Remove default ports, which browsers omit, and then duplicates.
     return tuple(
         dict.fromkeys(re.sub(r"^(http://.*):80$|^(https://.*):443$", r"\1\2", part) for part in parts)
     )

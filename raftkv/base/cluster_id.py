@@ -3,6 +3,8 @@
 A client pins the id of the first cluster that responds. It sends the id with every request, so that nodes of
 other clusters reject the request (``api/http/origin_check.py``). After a restore or recovery, the client
 switches to the successor cluster.
+
+A sharded store consists of several clusters, called *groups*, each of which serves some of the shards.
 """
 
 from __future__ import annotations
@@ -39,11 +41,13 @@ NODE_TOKEN_HEADER = "Raftkv-Node-Token"  # noqa: S105 - a header name, not a sec
 CERT_NAME_HEADER = "Raftkv-Certified"
 # Identifies a blocking request across all its attempts.
 REQUEST_ID_HEADER = "Raftkv-Request-Id"
-# In one group's part of a batch: describes the whole batch that the idempotency key belongs to.
+# In a request with one group's part of a batch: identifies the whole batch, to which the idempotency key
+# belongs.
 BATCH_HEADER = "Raftkv-Batch"
 # In responses: indicates that the group doesn't serve the shard.
 MOVED_HEADER = "raftkv-moved"
-# In one group's part of a listing: ``GroupShardState.serving``, in hex.
+# In a response with one group's part of a listing: one byte per shard, in hex, that is 1 if the group serves
+# the shard.
 SERVED_SHARDS_HEADER = "Raftkv-Shards"
 
 
@@ -77,5 +81,6 @@ class ClusterIdTracker:
             self.id = cluster_id
             for listener in self.switch_listeners.copy():
                 listener()
-        # This also holds if a concurrent request has already made the switch.
+        # Retry if the client is now pinned to the rejecting cluster, even if a concurrent request made the
+        # switch.
         return cluster_id == self.id != requested_id

@@ -24,6 +24,7 @@ def to_seconds(duration: object) -> float:
     seconds = float("nan")
     match duration:
         case bool():
+            # A bool is an int, but not a duration.
             pass
         case timedelta():
             seconds = duration.total_seconds()
@@ -31,7 +32,8 @@ def to_seconds(duration: object) -> float:
             # Don't convert yet: an int may be too large for a float.
             seconds = duration
         case str() if parsed := _DURATION_RE.fullmatch(duration.strip()):
-            seconds = float(parsed[1]) * _UNIT_S[parsed[2]]
+            number, unit = parsed.groups()
+            seconds = float(number) * _UNIT_S[unit]
     if seconds < 0:
         raise ValueError(f"{duration!r} is not a duration: it can't be negative")
     # The negated comparison also rejects NaN, and with it all unsupported types.

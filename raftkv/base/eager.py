@@ -27,11 +27,15 @@ class _StartedCoroutine(Coroutine[Any, Any, None]):
     """Wraps a coroutine whose first step has already run, and replays that step's result to the task."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], awaited: asyncio.Future[Any] | None) -> None:
-        """Wrap ``coroutine``, which is suspended on ``awaited``. None means the next loop iteration."""
+        """Wrap ``coroutine``, which is suspended on the future ``awaited``.
+
+        ``awaited`` is None if the coroutine merely yielded to the event loop, as ``asyncio.sleep(0)`` does.
+        """
         self._coroutine = coroutine
         self._awaited = awaited
 
     def send(self, value: None) -> Any:
+        # The task's first step receives the pending future to wait for. Later steps resume the coroutine.
         awaited = self._awaited
         self._awaited = None
         return self._coroutine.send(value) if awaited is None else awaited

@@ -52,6 +52,7 @@ class LogDeduplicator:
     def __init__(self) -> None:
         # Reentrant, because a finalizer may log while its thread holds the lock.
         self._lock = threading.RLock()
+        # Keyed by (message, values of the non-numeric fields).
         self._variants: dict[tuple[LogMessage, tuple[str, ...]], _SuppressionState] = {}
         self._variant_counts = Counter[LogMessage]()
 

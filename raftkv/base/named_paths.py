@@ -27,7 +27,8 @@ _UNRESERVED_CHARS = "[A-Za-z0-9_.~-]*"
 _SEGMENT = rf"{_UNRESERVED_CHARS}(?:%(?:3A|40){_UNRESERVED_CHARS})*(?<=[^./])"
 _PROXY_SAFE_SEGMENT = re.compile(_SEGMENT)
 
-# Matches a path, with or without a query, that doesn't need the named form.
+# Matches a path, with or without a query, that doesn't need the named form: either all its segments are
+# proxy-safe, or it is outside ``API_PREFIX``.
 is_proxy_safe = re.compile(rf"(?:/{_SEGMENT})+(?:\?|\Z)|(?!{API_PREFIX})").match
 
 
@@ -39,7 +40,7 @@ def _split_path(path: str) -> list[str]:
 
 
 def move_names_to_query(target: str) -> str:
-    """Return the named form of ``target``, a path that isn't proxy-safe with an optional query."""
+    """Return the named form of ``target``: a path that isn't proxy-safe, optionally followed by a query."""
     path, _, query = target.partition("?")
     segments = []
     parameters = []

@@ -19,6 +19,7 @@ SOCKET_OFFER_HEADER = "Raftkv-Socket"
 
 _PREFIX = "raftkv-"
 _PACKED_HEADER_LOWER = PACKED_HEADER.lower()
+# Omitted from packed responses, which are never cached.
 _CACHE_HEADERS = frozenset({"cache-control", "etag", "vary"})
 
 
@@ -47,7 +48,7 @@ def pack_headers(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[
 
 
 def unpack_headers(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of ``headers`` with the packed header expanded. All names are in lower case."""
+    """Return a copy of ``headers``, whose names must be in lower case, with the packed header expanded."""
     unpacked = dict(headers)
     for pair in unpacked.pop(_PACKED_HEADER_LOWER, "").split():
         name, _, value = pair.partition("=")

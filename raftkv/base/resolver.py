@@ -70,6 +70,7 @@ class _CacheEntry:
         self._port = port
         self._family = family
         self._lookup: asyncio.Future[list[Any]] | None = None
+        # The event loop time from which the latest lookup counts as slow.
         self._slow_at_s = inf
         self._addresses: list[Any] = []
         self._expires_at_s = -inf
@@ -79,6 +80,10 @@ class _CacheEntry:
         return self._lookup is None and now_s >= self._expires_at_s
 
     async def resolve(self, timeout_s: float | None) -> list[Any]:
+        """Return fresh addresses, or the cached ones if the lookup is slow.
+
+        ``timeout_s`` only applies if nothing is cached.
+        """
         now_s = asyncio.get_running_loop().time()
         lookup = self._lookup or self._start_lookup()
         if self._addresses and now_s < self._expires_at_s:
@@ -112,6 +117,7 @@ class _CacheEntry:
             self._has_warned = False
 
 
+# Each event loop's entries, keyed by (host, port, address family).
 _caches = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[str, int, int], _CacheEntry]]()
 
 
@@ -175,4 +181,5 @@ async def prefetch(url: str) -> bool:
 
 
 def _format_ip_with_zone(ip: str, _port: int, _flow: int = 0, zone: int = 0) -> str:
+    """Format the IP address of an unpacked IPv4 or IPv6 socket address."""
     return f"{ip}%{zone}" if zone else ip

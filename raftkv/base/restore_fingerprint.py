@@ -11,7 +11,11 @@ import hashlib
 def compute_restore_fingerprint(
     source: str, point_in_time: str = "", name: str = "", group: str = "", bump_revision: int | None = None
 ) -> str:
-    """Return the 8 hex digits that start the id of a cluster restored with these options."""
+    """Return the 8 hex digits that start the id of a cluster restored with these options.
+
+    The arguments are the values of ``--restore-from``, ``--restore-at``, ``--restore-name``,
+    ``--restore-group`` and ``--restore-bump-revision``.
+    """
     # NB: the result must be stable across releases. Otherwise, clusters that still have these options set
     # would be restored again.
     options = (source.rstrip("/"), point_in_time or "latest", name, group, str(bump_revision))

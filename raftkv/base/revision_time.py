@@ -1,13 +1,15 @@
-"""Conversion between Unix time and revisions.
+"""Conversion between Unix time and revisions, the numbers that count a store's changes.
 
-A restored cluster's first revision is a timestamp. Nodes encode it, and clients decode it.
+A cluster that is restored from a backup must not reuse revisions, so its first revision is a timestamp, which
+grows faster than any cluster can write. Nodes encode the timestamp, and clients decode it.
 """
 
 from __future__ import annotations
 
 _EPOCH_S = 1_767_225_600  # 2026-01-01 UTC
 
-# This timestamp predates the first release, so smaller revisions come from ``--bump-revision``.
+# As a timestamp, this is in April 2026, before the first release. A smaller first revision therefore isn't a
+# timestamp: the operator chose it with ``--bump-revision``.
 _MIN_TIMESTAMP_REVISION = 10**13
 
 

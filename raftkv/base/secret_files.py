@@ -32,6 +32,7 @@ class ReloadableSecret(ABC, Generic[T]):
         """Load the files, or raise ``ValueError``. ``description`` names them in log messages."""
         self._description = description
         self._paths = paths
+        # The files' contents when ``current`` was loaded, and at the latest poll.
         self._loaded_contents = self._polled_contents = self._read_files()
         # The last logged error, so that retries don't log it again.
         self._last_error = ""
@@ -47,7 +48,7 @@ class ReloadableSecret(ABC, Generic[T]):
         """Make ``loaded`` the ``current`` secret, and log the change."""
 
     def _should_defer_activation(self, loaded: T) -> bool:
-        """Return whether it is too early to use ``loaded``."""
+        """Return whether it is too early to use ``loaded``. If so, the next poll loads the files again."""
         return False
 
     def request_reload(self) -> None:
@@ -66,12 +67,13 @@ class ReloadableSecret(ABC, Generic[T]):
         """Reload the files on request, or if they have changed and been stable since the previous call."""
         is_forced = self._reload_requested.is_set()
         self._reload_requested.clear()
-        previous, self._polled_contents = self._polled_contents, await asyncio.to_thread(self._read_files)
-        if self._polled_contents != previous or is_forced:
+        previous_contents = self._polled_contents
+        self._polled_contents = await asyncio.to_thread(self._read_files)
+        is_still_changing = self._polled_contents != previous_contents
+        if is_still_changing or is_forced:
             self._last_error = ""
-        if not is_forced and (
-            self._polled_contents == self._loaded_contents or self._polled_contents != previous
-        ):
+        is_already_loaded = self._polled_contents == self._loaded_contents
+        if not is_forced and (is_already_loaded or is_still_changing):
             return
         try:
             loaded = await asyncio.to_thread(self._load)
@@ -93,6 +95,7 @@ class ReloadableSecret(ABC, Generic[T]):
 
 
 def _try_read_file(path: Path) -> bytes | None:
+    """Return the file's contents, or None if it is unreadable or a pipe."""
     try:
         return None if path.is_fifo() else path.read_bytes()
     except OSError:

@@ -1,4 +1,4 @@
-"""Content types that preserve the type that a setting had in its source file.
+"""Content types that preserve the data type that a setting had in its source file, such as a YAML file.
 
 ``raftkv sync`` stores them with the values, and ``raftkv.settings`` reads them. A key with any other content
 type, or none, is untyped, and is interpreted by the settings field that reads it.
@@ -52,5 +52,7 @@ class StoredSetting(NamedTuple):
 
 def _parse_yaml_timestamp(text: str) -> datetime:
     """Parse a YAML timestamp, which allows single digits and more spaces than ISO 8601."""
+    # Collapse whitespace, and pad single digits with a zero, except in the fraction of a second.
     padded = re.sub(r"(?<![\d.])\d(?!\d)", r"0\g<0>", " ".join(text.split()))
+    # Remove a space before the time zone, and a decimal point without digits.
     return datetime.fromisoformat(re.sub(r" (?=[-+Z])|\.(?!\d)", "", padded))

@@ -26,7 +26,8 @@ STATUS_USE_REST = 0
 STATUS_CANCELLED = 499
 """The status of a call that was cancelled while waiting."""
 
-# Restricted to values that HTTP carries unchanged, because a call may be forwarded to another group.
+# Printable ASCII without leading or trailing spaces. HTTP carries such values unchanged, which matters
+# because a sharded store may forward a call over HTTP.
 _HeaderValue = Annotated[str, Meta(pattern=r"\A(?! )[ -~]*(?<! )\Z", max_length=16 << 10)]
 
 
@@ -45,8 +46,10 @@ class CallRequest(Struct, array_like=True, gc=False):
     The call uses the credentials of the request that opened the socket.
     """
 
+    # Chosen by the client, to match the response to the call.
     number: int
     method: Literal["GET", "PUT", "POST", "DELETE"]
+    # Printable ASCII, except for spaces and "#".
     target: Annotated[str, Meta(pattern=r'\A/[!-"$-~]*\Z', max_length=32 << 10)]
     headers: dict[Literal["Accept", "Content-Type", "Idempotency-Key"], _HeaderValue]
     body: bytes

@@ -63,6 +63,7 @@ class BackgroundLineWriter(io.RawIOBase):
         # Number of lines dropped from the front of the buffer.
         self._dropped_lines = 0
         self._is_writing = False
+        # Whether ``flush_at_exit`` has run, after which writes bypass the thread.
         self._is_finished = False
 
         # Whether waiting for the reader at exit has timed out.
@@ -111,7 +112,8 @@ class BackgroundLineWriter(io.RawIOBase):
         """Write from the calling thread. After one timeout, all further output is discarded."""
         with suppress(OSError):
             while data and not self._has_timed_out:
-                if select.select([], [self._fd], [], _EXIT_WAIT_S)[1]:
+                _, writable_fds, _ = select.select([], [self._fd], [], _EXIT_WAIT_S)
+                if writable_fds:
                     # A writable pipe accepts ``PIPE_BUF`` bytes without blocking.
                     data = data[os.write(self._fd, data[: select.PIPE_BUF]) :]
                 else:

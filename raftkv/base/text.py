@@ -29,6 +29,7 @@ def format_over_limit(size_bytes: int, limit_bytes: int) -> str:
 def format_duration(duration_ms: float) -> str:
     """Return a rounded duration such as "250ms", "1.5s", "90s" or "7d", in the form that commands accept."""
     for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000)):
+        # Between one and two units, prefer the next smaller unit: "90s" instead of "1.5m".
         if duration_ms >= 2 * unit_ms or duration_ms == unit_ms:
             return f"{round(duration_ms / unit_ms, 1):g}{unit}"
     return f"{duration_ms:.0f}ms" if 0 < duration_ms < 1000 else f"{round(duration_ms / 1000, 1):g}s"

@@ -11,7 +11,8 @@ from datetime import UTC, datetime, time, timedelta, tzinfo
 
 from raftkv.base.durations import DURATION_PATTERN, to_seconds
 
-# The prefix of a point in time that a node has pinned. See ``database/history/point_in_time.py``.
+# The prefix of a *pinned* point in time: an opaque string that a node returns, so that later requests can
+# refer to exactly the same point. See ``database/history/point_in_time.py``.
 PINNED_PREFIX = "m-"
 _AGE = re.compile(DURATION_PATTERN)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
@@ -26,9 +27,12 @@ def parse_age(text: str) -> timedelta | None:
 
     Raises ``ValueError`` if the age is too large.
     """
-    if (age := _AGE.fullmatch(text.strip())) is None or age[2] is None:
+    if (match := _AGE.fullmatch(text.strip())) is None:
         return None
-    return timedelta(seconds=to_seconds(age[0]))
+    _, unit = match.groups()
+    if unit is None:
+        return None
+    return timedelta(seconds=to_seconds(match.group()))
 
 
 def parse_time_or_age(text: str, zone: tzinfo | None = None) -> datetime:
@@ -38,8 +42,8 @@ def parse_time_or_age(text: str, zone: tzinfo | None = None) -> datetime:
     relative to the local clock. Raises ``ValueError`` for invalid input, including a bare number, which could
     be a revision.
 
-    A time of day, such as ``09:20``, refers to today. It is accepted only if ``zone`` is None, because a node
-    doesn't know the client's current date.
+    A time of day, such as ``09:20``, refers to today. It is rejected if ``zone`` is given: a node passes
+    ``zone`` when it parses a client's request, and it doesn't know that client's current date.
     """
     text = text.strip()
     try:

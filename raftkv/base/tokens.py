@@ -22,6 +22,7 @@ def read_tokens(path: str | Path) -> tuple[str, ...]:
         reason = getattr(error, "strerror", None) or "it isn't text"
         raise ValueError(f"cannot read the token in {path}: {reason}") from None
     tokens = tuple(filter(None, map(str.strip, text.splitlines())))
+    # An empty file is checked as one empty token, so that it is rejected.
     for token in tokens or ("",):
         check_token(token, f"the token in {path}")
     return tokens
