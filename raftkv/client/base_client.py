@@ -35,18 +35,26 @@ class BaseClient:
         """
         self._lifecycle.stop()
 
+    # The next four members are package-internal. Leases, locks and similar objects call them on their client.
     @property
     def _known_cluster(self) -> ClusterIdTracker:
+        """The tracker of the cluster id, which changes after a restore or a recovery."""
         return self._executor.cluster
 
     def _new_retry_state(self, description: str) -> RetryState:
         return self._executor.new_retry_state(description)
 
     def _get_lease_group(self, lease: int) -> str:
-        """Identify the group that owns the lease, as far as this client knows, by its first endpoint."""
-        return self._executor.discovery.endpoints_for(Request("GET", f"/v1/leases/{lease}")).all[0]
+        """Return an identifier of the Raft group that owns the lease, as far as this client knows.
+
+        Only a sharded store has several groups. The identifier is the URL of the group's first node.
+        """
+        # This request is never sent. It is only used to look up its route.
+        lease_request = Request("GET", f"/v1/leases/{lease}")
+        return self._executor.discovery.endpoints_for(lease_request).all[0]
 
     def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that keeps a lease or lock release from delaying a shutdown for long."""
         return self._lifecycle.release_timeout.apply_timeout()
 
     @property
@@ -126,6 +134,7 @@ class BaseClient:
         Raises:
             ValueError: An endpoint isn't a URL.
         """
+        # ``__reduce__`` returns this client's constructor, with all of its settings bound.
         create_client, _ = self.__reduce__()
         client = create_client(endpoints=endpoints)
         # Share the credentials object, because it remembers the earlier tokens from a rotated token file.

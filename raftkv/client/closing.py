@@ -12,6 +12,8 @@ from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.recipes.lifecycle import ClientLifecycle
 from raftkv.client.runtime.interface import Task, wait_for_task
 
+# If the user leaves an ``async for`` with ``break``, its activity keeps running until the event loop has
+# finalized the abandoned generator. Closing allows this many event loop iterations for that.
 _FINALIZER_PASSES = 3
 
 
@@ -25,7 +27,11 @@ class ClientCloser:
         self.is_closed = False
 
     async def wait_if_closing(self) -> None:
-        """Wait for any close that is still in progress, for example after its caller was cancelled."""
+        """Wait for any close that is still in progress, for example after its caller was cancelled.
+
+        Returns immediately if the close runs in another event loop or process, or if the caller is an
+        activity, because the close is waiting for that activity.
+        """
         runtime = self._executor.runtime
         close_task = self._close_task
         if (
@@ -57,21 +63,24 @@ class ClientCloser:
             await self._stop_loops()
         finally:
             if self._lifecycle.is_within_activity:
-                self._close_task = runtime.spawn(self._close(None))
+                self._close_task = runtime.spawn(self._close(calling_task=None))
             else:
                 await runtime.shield(self._close(runtime.current_task()))
 
     async def _stop_loops(self) -> None:
+        """Tell all activities to stop, without waiting for them to finish. Safe to call repeatedly."""
         self._lifecycle.stop()
 
         if self._lifecycle.is_running:
-            # If the user left an ``async for`` with ``break``, the event loop needs a few iterations to
-            # finalize the abandoned generator.
             for _ in range(_FINALIZER_PASSES):
                 await self._executor.runtime.sleep(0)
 
     async def _close(self, calling_task: object) -> None:
-        """Wait for the activities not run by ``calling_task`` and for all cleanups, then disconnect."""
+        """Wait for the activities and for all cleanups, then disconnect.
+
+        This runs in its own task. ``calling_task`` is the task that waits for it, or None. That task's
+        activities aren't waited for, because they can't finish in the meantime.
+        """
         self._close_task = cast("Task[None]", self._executor.runtime.current_task())
         try:
             await self._stop_loops()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.deprecations import make_alias_getattr
 from raftkv.errors import LeaseLost, Outcome, RaftkvError, TooManyRequests, WrongCluster
 
+# The fields that any error response may have. All others go into the exception's ``extra``.
 _STANDARD_FIELDS = frozenset(
     {"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"}
 )
@@ -23,8 +24,8 @@ UNKNOWN_OUTCOME_MESSAGE = "The write may have happened, or may still happen"
 INVALID_REQUEST_STATUSES = frozenset({400, 413, 414, 431})
 """HTTP statuses for a malformed or oversized request."""
 
-# By definition (RFC 9110 and 6585), these statuses mean that the request was rejected without being
-# forwarded.
+# By definition (RFC 9110 and 6585), a proxy that responds with one of these statuses hasn't forwarded the
+# request to a node.
 _NOT_FORWARDED_STATUSES = INVALID_REQUEST_STATUSES | {401, 407, 408, 429}
 
 
@@ -92,7 +93,10 @@ class ResultsNotKept(RaftkvError):
 
 
 def parse_problem_details(document: Mapping[str, Any], status: int, sender: str) -> RaftkvError:
-    """Convert a problem details document (RFC 9457), which may be incomplete, to an exception."""
+    """Convert a problem details document (RFC 9457), which may be incomplete, to an exception.
+
+    ``status`` is the response's HTTP status. ``sender`` names the node if the document has no message.
+    """
     code = str(document.get("code", ""))
     error_class = _error_classes_by_code().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
@@ -111,8 +115,9 @@ def parse_problem_details(document: Mapping[str, Any], status: int, sender: str)
         extra={name: value for name, value in document.items() if name not in _STANDARD_FIELDS},
     )
     if error_class is RaftkvError:
+        # The code is unknown or missing, so no subclass provides these attributes.
         error.status = status
-        error.code = code or "bad_answer"
+        error.code = code or InvalidResponse.code
     return error
 
 
@@ -169,14 +174,15 @@ def _error_classes_by_code() -> dict[str, type[RaftkvError]]:
 
 
 def is_outage(error: RaftkvError) -> bool:
-    """Return whether the same request may succeed later.
+    """Return whether the cluster is unavailable or overloaded, so that the same request may succeed later.
 
-    That is the case if the cluster is unavailable or overloaded, or if the response wasn't from a raftkv
-    node.
+    A response that isn't from a raftkv node also counts as an outage.
     """
+    # The comparison selects 429 and 5xx, including ``Unreachable``, whose status is 500.
     return error.status >= TooManyRequests.status or isinstance(error, InvalidResponse)
 
 
-# Hidden from type checkers, which would otherwise accept any name in this module.
+# Resolves deprecated class names. Hidden from type checkers, which would otherwise accept any name in this
+# module.
 if not TYPE_CHECKING:
     __getattr__ = make_alias_getattr(__name__)

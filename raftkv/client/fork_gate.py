@@ -36,7 +36,10 @@ class ForkGate:
 
     @contextmanager
     def block_forks(self) -> Iterator[None]:
-        """Mark this thread as busy, so that forks wait for the block, except in ``call_allowing_forks``."""
+        """Mark this thread as busy during the ``with`` body, so that forks wait for it.
+
+        The body should make its blocking waits through ``call_allowing_forks``.
+        """
         thread_id = threading.get_native_id()
         self._mark_busy(thread_id)
         try:
@@ -72,8 +75,8 @@ class ForkGate:
 
     def end_fork(self) -> None:
         """Let the parent process's threads resume."""
-        # The counter is already 0 if another thread imported the client during the fork, because
-        # ``begin_fork`` didn't run.
+        # The counter is already 0 if the fork hooks were installed during this fork, by another thread that
+        # imported the client, because ``begin_fork`` then didn't run.
         self._active_forks.try_decrement()
 
     def reset(self) -> None:

@@ -8,11 +8,12 @@ handled in these steps:
 3. In the child, ``reset_if_forked`` calls ``after_fork`` on each registered ``ForkListener``. The listeners
    discard the parent's threads and state, and pass shared sockets to ``detach_inherited_sockets``. Later
    calls open new connections.
-4. ``reset_if_forked`` then runs the ``call_after_fork`` callbacks, one of which restarts the views.
+4. ``reset_if_forked`` then runs the ``call_after_fork`` callbacks. One of them restarts the views (the live
+   local copies of keys that ``client.view`` creates).
 
 A C program such as uWSGI can fork without running Python's fork hooks, so every use of a client or view also
-starts with ``reset_if_forked``. That check can't detect a process cloned from a memory snapshot, which keeps
-its process id: see ``http/idempotency.py``.
+starts with ``reset_if_forked``. That check can't detect a process cloned from a VM's memory snapshot, which
+keeps its process id. Modules such as ``http/idempotency.py`` use ``SNAPSHOT_PAUSE_S`` for that case.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ def detach_inherited_sockets(fds: Iterable[int]) -> None:
     peer.close()
     with disconnected:
         for fd in fds:
-            if fd >= 0:
+            if fd >= 0:  # a closed socket's descriptor is -1
                 os.dup2(disconnected.fileno(), fd, inheritable=False)
 
 

@@ -34,9 +34,13 @@ from raftkv.errors import (
     WrongCluster,
 )
 
-# Initial and maximum backoff. Rejections back off for longer, because a person has to fix their cause.
+# Initial and maximum backoff. A rejection, which is any error that isn't transient, backs off for longer,
+# because a person has to fix its cause.
 _TRANSIENT_BACKOFF_S = (0.2, 2.0)
 _REJECTION_BACKOFF_S = (0.5, 5.0)
+
+# Caps the exponent of the backoff, which would otherwise overflow a float.
+_MAX_DOUBLINGS = 64
 
 
 class RetryState:
@@ -47,8 +51,9 @@ class RetryState:
     Attributes:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
-        retries_at_startup: Whether transient errors are also retried during startup.
-        deadline: The time after which no further attempt is made.
+        retries_at_startup: Whether transient errors are also retried during startup. The operation may set
+            it.
+        deadline: The ``now()`` time after which ``backoff_or_raise`` always raises. The operation may set it.
     """
 
     def __init__(
@@ -120,15 +125,19 @@ def is_transient(error: RaftkvError) -> bool:
     For example, a proxy's 502 is transient, but its 403 or 404 counts as a rejection.
     """
     recoverable_types = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
+    # The comparison selects 429 (overloaded) and 5xx (unavailable). Connection errors have status 500.
     return isinstance(error, recoverable_types) or error.status >= TooManyRequests.status
 
 
 def is_permanent(error: RaftkvError) -> bool:
-    """Return whether retrying is futile: an invalid request, an expired wait or a replaced cluster."""
+    """Return whether retrying is futile: an invalid request, a timed-out lock wait or a replaced cluster.
+
+    This isn't the opposite of ``is_transient``: errors that an operator can fix are neither.
+    """
     return isinstance(error, BadRequest | CrossShard | FutureRevision | LockHeld | WrongCluster)
 
 
 def compute_backoff_s(failures: int, initial_s: float = 1.0, max_s: float = 60.0) -> float:
     """Return the delay after consecutive failures: exponential backoff with up to 25% jitter."""
     jitter = random.uniform(0.75, 1.0)  # noqa: S311
-    return min(max_s, initial_s * 2.0 ** min(failures - 1, 64)) * jitter
+    return min(max_s, initial_s * 2.0 ** min(failures - 1, _MAX_DOUBLINGS)) * jitter

@@ -24,7 +24,10 @@ class AsyncSnapshotDownload:
     """
 
     def __init__(self, download: StreamingDownload) -> None:
-        self.endpoint, self._response, self._buffer = download
+        self.endpoint = download.endpoint
+        self._response = download.response
+        # Bytes that were received, but not yet returned by ``read``.
+        self._buffer = download.first_chunk
         headers = self._response.headers
         self.cluster_id = headers.get(CLUSTER_HEADER.lower(), "")
         self.group = headers.get(SNAPSHOT_GROUP_HEADER.lower())

@@ -1,4 +1,7 @@
-"""Client API behind ``raftkv import``. The request formats are unstable, so use that command instead."""
+"""Client API behind ``raftkv import``. The request formats are unstable, so use that command instead.
+
+The command copies data from etcd by sending a sequence of numbered requests, called parts.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ class ImportProgress(Result):
 
     Attributes:
         revision: The revision of the store afterwards.
-        more: Whether the part isn't complete yet, and must be sent again.
+        more: Whether the node did only some of the part's work. To continue, send the part again with the
+            next number.
     """
 
     revision: int
@@ -81,11 +85,14 @@ class AsyncImportApi(ApiNamespace):
                 Request("POST", f"/v3/auth/{method}", body=body, accepts_timeout=False), timeout
             )
         except RaftkvError as error:
+            # Error responses in etcd's format have a "message" field. Connection errors don't.
             message = str(error.extra.get("message", error.detail))
 
             # With an unknown outcome, an earlier attempt of this call may have created the user or role.
             if (may_exist or error.outcome is Outcome.UNKNOWN) and message.endswith("already exists"):
                 return
-            is_rejected = "message" in error.extra and error.status != NoQuorum.status
+            is_etcd_error = "message" in error.extra
+            is_unavailable = error.status == NoQuorum.status
+            is_rejected = is_etcd_error and not is_unavailable
             error_type = BadRequest if is_rejected else Unreachable
             raise error_type(message, outcome=error.outcome) from error

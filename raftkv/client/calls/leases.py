@@ -30,15 +30,21 @@ from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
 T = TypeVar("T")
 
 _RENEWALS_PER_TTL = 3
+# A renewal is retried after this delay if its error was transient.
 _MIN_RETRY_DELAY_S = 0.05
+# A rejected renewal is retried less often, because a person has to fix the cause.
+_REJECTION_RETRIES_PER_TTL = 10
+# The loss reason after a "cluster switch": the client has adopted the new cluster id that a restore or a
+# recovery created.
 _CLUSTER_SWITCHED = "the cluster was restored from a backup or recovered"
 
 
 class LeaseClient(Protocol):
-    """The client interface that ``AsyncKeptLease`` depends on."""
+    """The part of ``AsyncClient`` that ``AsyncKeptLease`` uses. Private members are package-internal."""
 
     @property
-    def _known_cluster(self) -> ClusterIdTracker: ...
+    def _known_cluster(self) -> ClusterIdTracker:
+        """The tracker of the current cluster id, which is "" until the first response."""
 
     async def grant(
         self, ttl: Duration, *, key: Key | None = None, timeout: Duration | None = None
@@ -48,20 +54,25 @@ class LeaseClient(Protocol):
 
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult: ...
 
-    def _limit_release_time(self) -> AbstractAsyncContextManager[None]: ...
+    def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that applies a short timeout once the client is shutting down."""
 
     def _new_retry_state(self, description: str) -> RetryState: ...
 
-    def _get_lease_group(self, lease: int) -> str: ...
+    def _get_lease_group(self, lease: int) -> str:
+        """Identify the Raft group that owns the lease. Only a sharded store has several groups."""
 
 
 class AsyncKeptLease(BackgroundService):
     """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
-    The lease is lost when the cluster reports it gone, or one TTL after the last confirmed renewal was
-    *sent*. That is never later than its expiry in the cluster, however slow the network is. System suspend
-    counts toward the TTL. The lease is also lost as soon as the client switches to a restored or recovered
-    cluster.
+    By default, the lease is lost when the cluster reports it gone, or one TTL after the last confirmed
+    renewal was *sent*. That is never later than its expiry in the cluster, however slow the network is.
+    System suspend counts toward the TTL. The lease is also lost as soon as the client switches to a restored
+    or recovered cluster.
+
+    With ``survives_outages``, failed renewals are retried indefinitely, and never cause a loss. The lease may
+    then expire in the cluster before this client notices, so don't use it for mutual exclusion.
 
     A call into C code that holds the GIL blocks renewals, so the TTL must be longer than any such call.
     """
@@ -71,6 +82,7 @@ class AsyncKeptLease(BackgroundService):
         runtime: Runtime,
         client: LeaseClient,
         ttl: Duration,
+        # A key that will be attached to the lease. In a sharded store, it selects the lease's group.
         key: Key | None = None,
         *,
         survives_outages: bool = False,
@@ -88,6 +100,7 @@ class AsyncKeptLease(BackgroundService):
         self._cluster_id = ""
         # The send time of the grant or of the last confirmed renewal.
         self._renewed_at: Instant | None = None
+        # Whether the lease was stopped or marked as lost. ``_changed`` is notified when this becomes true.
         self._has_ended = False
         self._changed = Notifier(self._runtime)
         self._loss_reason = ""
@@ -95,7 +108,8 @@ class AsyncKeptLease(BackgroundService):
         self._last_rejection: RaftkvError | None = None
         # The fencing tokens passed to ``track_lock``.
         self._tracked_tokens: frozenset[int] = frozenset()
-        # Called with each renewal response, except for a renewal already in flight when the callback is set.
+        # A hook that service registrations set. It is called with each renewal response, except for a renewal
+        # that was already in flight when the hook was set.
         self._on_renewal: Callable[[LeaseInfo], Awaitable[None]] | None = None
 
     @property
@@ -112,14 +126,21 @@ class AsyncKeptLease(BackgroundService):
 
     @property
     def valid_until(self) -> float:
-        """The ``time.monotonic()`` until which the lease is guaranteed valid; ``-inf`` if it is lost."""
+        """The ``time.monotonic()`` at which ``lost`` becomes true, unless the lease is renewed first.
+
+        This is normally ``renewed_until``, or ``inf`` with ``survives_outages``. It is ``-inf`` before the
+        grant, and once the lease is stopped or known to be lost.
+        """
         if self._lease is None or self._has_ended or self._has_switched_cluster:
             return float("-inf")
         return float("inf") if self._survives_outages else self.renewed_until
 
     @property
     def renewed_until(self) -> float:
-        """The ``time.monotonic()`` at which the last confirmed renewal expires, even if the lease is lost."""
+        """The ``time.monotonic()`` at which the last confirmed renewal expires, or 0 before the grant.
+
+        Unlike ``valid_until``, this isn't affected by a loss or by ``survives_outages``.
+        """
         return 0.0 if self._renewed_at is None else self._renewed_at.monotonic_s + self.ttl_s
 
     @property
@@ -191,20 +212,20 @@ class AsyncKeptLease(BackgroundService):
         # lease.
         cluster = self._client._known_cluster
         while True:
-            cluster_id = cluster.id
+            id_before_grant = cluster.id  # "" if the grant is the client's first request
             lease, sent_at = await self._grant(timeout)
-            if cluster_id in ("", cluster.id):
+            if id_before_grant in ("", cluster.id):
                 break
         self._lease = lease
-        self._cluster_id = cluster_id or cluster.id
+        self._cluster_id = id_before_grant or cluster.id
 
         # A slow grant uses up much of the TTL, so renew immediately. This happens if one node hung and
         # another granted the lease later.
         if sent_at.age_s > self.ttl_s / 2:
-            now = Instant()
+            renewal_sent_at = Instant()
             with suppress(RaftkvError):
                 await self._client.keep_alive(self._lease, timeout=timeout or self.ttl_s)
-                sent_at = now
+                sent_at = renewal_sent_at
         self._renewed_at = sent_at
         self._start_renewals(self._lease)
 
@@ -216,10 +237,11 @@ class AsyncKeptLease(BackgroundService):
         return lease_info.lease, sent_at
 
     async def _revoke(self, lease: int, timeout: Duration) -> None:
+        """Send the revocation. ``LockLease`` overrides this and ``_grant``, to obtain leases in advance."""
         await self._client.revoke(lease, timeout=timeout)
 
     async def stop(self, *, timeout: Duration | None = None) -> None:
-        """Stop renewing the lease and revoke it. If no node responds, it expires after its TTL.
+        """Call ``end``, but ignore a failed revocation, after which the lease expires with its TTL.
 
         Args:
             timeout: The time limit in seconds. None means the TTL.
@@ -228,7 +250,7 @@ class AsyncKeptLease(BackgroundService):
             await self.end(self.ttl_s if timeout is None else timeout)
 
     async def end(self, timeout: Duration) -> None:
-        """Stop renewing the lease and revoke it. Unlike ``stop``, raise on failure.
+        """Stop renewing the lease and revoke it. For a best-effort variant that ignores errors, use ``stop``.
 
         Args:
             timeout: The time limit in seconds, capped at three seconds during graceful shutdown.
@@ -278,7 +300,7 @@ class AsyncKeptLease(BackgroundService):
             listeners.pop(check_cluster_switch, None)
             retry_state.clear()
 
-        listeners[check_cluster_switch] = None
+        listeners[check_cluster_switch] = None  # the dict serves as an ordered set
         task.add_done_callback(clean_up)
         check_cluster_switch()
 
@@ -291,60 +313,71 @@ class AsyncKeptLease(BackgroundService):
         if delay_s is None:
             # The interval starts when the last renewal was sent, not when its response arrived. Otherwise the
             # latencies of two renewals would add up.
-            delay_s = self.renewed_until - self.ttl_s + self.ttl_s / _RENEWALS_PER_TTL - now
+            last_sent_at = self.renewed_until - self.ttl_s
+            delay_s = last_sent_at + self.ttl_s / _RENEWALS_PER_TTL - now
         remaining_s = self.valid_until - now
 
-        # A renewal queues only behind renewals for the same group with a similar TTL (the same power of two),
-        # because those fail over from an unresponsive node equally fast.
-        pool_key = self._client._get_lease_group(self.id), int(self.ttl_s).bit_length()
-        return StepDelay(max(0.0, min(delay_s, remaining_s)), remaining_s, pool_key)
+        # The runtime may queue this renewal behind others with the same ``pool_key``, until ``max_delay_s``.
+        # Renewals share a pool only if they go to the same group and have a similar TTL, because they then
+        # fail over from an unresponsive node equally fast.
+        group = self._client._get_lease_group(self.id)
+        ttl_bucket = int(self.ttl_s).bit_length()  # one bucket per power of two
+        return StepDelay(
+            delay_s=max(0.0, min(delay_s, remaining_s)), max_delay_s=remaining_s, pool_key=(group, ttl_bucket)
+        )
 
     async def _renew(self, lease: int, retry_state: RetryState) -> StepDelay | None:
         """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
         loss_reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._get_abandon_reason()
-        if not loss_reason:
-            sent_at = Instant()
+        if loss_reason:
+            self._mark_lost(loss_reason)
+            return None
+        sent_at = Instant()
 
-            # Capture these before sending, because the response may lack a lock or service entry that is
-            # created while the renewal is in flight.
-            tracked_tokens = self._tracked_tokens
-            on_renewal = self._on_renewal
-            try:
-                renewal = await self._renew_once(lease)
-            except NoSuchLease:
-                loss_reason = "the lease has expired or was revoked, or an earlier backup was restored"
-            except RaftkvError as error:
-                if not self.lost:
-                    return self._handle_renewal_error(error, retry_state)
-                cause = self._last_rejection or error
-                loss_reason = f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}"
-            except RuntimeError as error:
-                # The client was closed.
-                loss_reason = f"the lease can't be renewed: {error}"
+        # The response lists the fencing tokens of the lease's locks and service registrations, but may lack
+        # any that are added while the renewal is in flight. So decide before sending what to check it for.
+        tracked_tokens = self._tracked_tokens
+        on_renewal = self._on_renewal
+        try:
+            renewal = await self._renew_once(lease)
+        except NoSuchLease:
+            loss_reason = "the lease has expired or was revoked, or an earlier backup was restored"
+        except RaftkvError as error:
+            if not self.lost:
+                return self._handle_renewal_error(error, retry_state)
+            cause = self._last_rejection or error
+            loss_reason = f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}"
+        except RuntimeError as error:
+            # The client was closed.
+            loss_reason = f"the lease can't be renewed: {error}"
+        else:
+            if self._has_switched_cluster:
+                loss_reason = _CLUSTER_SWITCHED
+            elif renewal.fencing_tokens is not None and tracked_tokens.difference(renewal.fencing_tokens):
+                # The lease no longer holds a lock or leadership that was passed to ``track_lock``.
+                loss_reason = "its entry was removed by a forced release or resignation"
             else:
-                if self._has_switched_cluster:
-                    loss_reason = _CLUSTER_SWITCHED
-                elif renewal.fencing_tokens is not None and tracked_tokens.difference(renewal.fencing_tokens):
-                    loss_reason = "its entry was removed by a forced release or resignation"
-                else:
-                    retry_state.record_success()
-                    self._renewed_at, self._last_rejection = sent_at, None
-                    if on_renewal is not None:
-                        await on_renewal(renewal)
-                    return self._next_renewal_delay()
+                retry_state.record_success()
+                self._renewed_at = sent_at
+                self._last_rejection = None
+                if on_renewal is not None:
+                    await on_renewal(renewal)
+                return self._next_renewal_delay()
         self._mark_lost(loss_reason)
         return None
 
     def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepDelay:
-        self._last_rejection = None if is_transient(error) else error
-        if self._last_rejection is None:
+        """Record the error unless it is transient, and return the delay before the retry."""
+        if is_transient(error):
+            self._last_rejection = None
             return self._next_renewal_delay(_MIN_RETRY_DELAY_S)
 
-        # Back off for longer after a rejection, because a person has to fix its cause.
+        self._last_rejection = error
         retry_state.record_failure(error)
-        return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / 10))
+        return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / _REJECTION_RETRIES_PER_TTL))
 
     async def _renew_once(self, lease: int) -> LeaseInfo:
+        """Send a keepalive. It times out at ``renewed_until``, or after a TTL with ``survives_outages``."""
         remaining_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
         if remaining_s > 0:
             # The outer timeout only matters after a system suspend. It is slightly longer, so that the call
@@ -369,6 +402,7 @@ class AsyncKeptLease(BackgroundService):
 
 async def run_unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
     """Run ``call`` in this task and return its result, or abort it and return None if ``lease`` is lost."""
+    # The timeout has no deadline, and only serves as a cancel scope: it is triggered when the lease ends.
     with suppress(TimeoutError):
         async with lease._runtime.timeout(None) as timeout:
             with lease._changed.subscribe(lambda: expire_now(timeout)):

@@ -87,7 +87,9 @@ class AsyncNodes(ApiNamespace):
             The configured endpoints, followed by the members' advertised client URLs if a node responds.
             If any endpoint uses TLS, members without TLS are omitted to protect the credentials.
         """
+        # A temporary pool merges the two lists, and drops duplicates and insecure members.
         pool = EndpointPool(self._executor.endpoints.configured)
+        # If the request fails or the response is malformed, only the configured endpoints are returned.
         with suppress(RaftkvError, ValueError, KeyError, TypeError):
             request = Request("GET", "/v1/cluster", accepts_timeout=False)
             members = (await self._executor.call_json(request, timeout))["members"]
@@ -110,7 +112,7 @@ class AsyncNodes(ApiNamespace):
     async def _probe(self, endpoint: str, path: str, timeout: Duration | None) -> Probe:
         timeout_s = self._executor.timeout_s if timeout is None else positive_timeout_s(timeout)
 
-        # A probe needs a fresh connection, and non-repeatable requests always get one.
+        # A probe needs a fresh connection. A request that is marked as unsafe to repeat always gets one.
         request = Request("GET", path, repeatable=False)
         try:
             response = await self._executor.sender.send_once(request, parse_endpoint(endpoint), timeout_s)
@@ -118,7 +120,7 @@ class AsyncNodes(ApiNamespace):
             return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsHandshakeFailed))
         if 400 <= response.status < 500:
             error = parse_error(response)
-            return Probe(endpoint, None, error.detail, error)
+            return Probe(endpoint, report=None, reason=error.detail, rejection=error)
         report = parse_json_object(response.body)
         if response.status == 200:
             return Probe(endpoint, report, "not a raftkv node" if report is None else "")

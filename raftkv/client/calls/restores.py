@@ -27,7 +27,7 @@ def describe_restore(revision: int, now_s: float) -> RestoreInfo:
     """Describe the restore whose first revision is ``revision``. ``now_s`` is the cluster's Unix time."""
     # A restored cluster's first revision normally encodes its start time. A time far in the future means that
     # the revision isn't a timestamp.
-    restored_s = time_from_revision(revision)
-    if restored_s is None or restored_s > now_s + _MAX_CLOCK_SKEW_S:
+    restored_at_s = time_from_revision(revision)
+    if restored_at_s is None or restored_at_s > now_s + _MAX_CLOCK_SKEW_S:
         return RestoreInfo(revision, None)
-    return RestoreInfo(revision, datetime.fromtimestamp(min(restored_s, now_s), UTC))
+    return RestoreInfo(revision, datetime.fromtimestamp(min(restored_at_s, now_s), UTC))

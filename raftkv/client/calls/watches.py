@@ -1,8 +1,12 @@
 """Client-side watches: streams of changes to a key, prefix or range.
 
-Changes are delivered in order and exactly once, even if nodes fail. They pass through a chain of generators:
-``stream_events`` yields groups of server-sent events, ``_decode_groups`` parses each group into the changes
-of one revision, and ``_iter_events`` flattens the groups into single changes.
+Changes are delivered in order and exactly once, even if nodes fail. They pass through a chain of generators,
+in which a *group* holds the events of one revision:
+
+1. ``stream_events`` yields groups of server-sent events.
+2. ``_decode_groups`` parses each group into changes (``Event``). A progress report becomes an empty group.
+3. ``_iter_groups`` puts back the first group, if ``start`` has consumed it.
+4. ``_iter_events`` flattens the groups into single changes. ``together`` skips this step.
 """
 
 from __future__ import annotations
@@ -56,8 +60,11 @@ class AsyncWatch:
         self._runtime = executor.runtime
         self._iterate = iterate
         start_query = build_query(**{"from": from_revision})
+        # Whether the starting point is fixed, by ``from_revision`` or by the first group received.
         self._has_start_revision = from_revision is not None
-        description = f"the watch of {decode_key(encode_key(query[0][1]))!r}"
+        # The first query parameter is the watched key, prefix or range bound.
+        _, watched_key = query[0]
+        description = f"the watch of {decode_key(encode_key(watched_key))!r}"
         self._open_stream = partial(
             stream_events, executor, description, "/v1/watch", query, start=start_query, **options
         )
@@ -74,6 +81,7 @@ class AsyncWatch:
         self._groups = self._iter_groups()
         self._changes = self._iter_events()
 
+        # The source of ``together``.
         self._delivered_groups = self._track_delivery(self._groups)
 
         # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost.
@@ -94,6 +102,7 @@ class AsyncWatch:
     async def _open(self, timeout: Duration | None) -> None:
         """Open the stream, and wait until a node has accepted the watch."""
         if timeout is not None:
+            # Generators are lazy, so the stream that this replaces hasn't connected yet.
             self._received = self._decode_groups(self._open_stream(timeout=timeout))
         self._prefetched.append(await anext(self._received))
 

@@ -31,10 +31,14 @@ class AvailabilityTracker:
 
     def __init__(self) -> None:
         self.state = ConnectionState.UNKNOWN
+        # The state last reported to the listeners.
         self._notified_state = ConnectionState.UNKNOWN
         self.response_count = 0
         self.listeners: list[Callable[[ConnectionState], object]] = []
+        # The latest error of each long-running operation, such as a watch, that is currently failing. The
+        # operations add and remove their own entries.
         self.background_errors: dict[RetryState, RaftkvError] = {}
+        # Why the cluster is unavailable, for the log.
         self._reason = ""
         # Whether the credentials were ever accepted, and whether they have stopped working since.
         self._was_accepted = False
@@ -48,6 +52,7 @@ class AvailabilityTracker:
         self._notify_lock = threading.Lock()
 
     def record_response(self) -> None:
+        """Record that the cluster responded, even if with an error."""
         self.response_count += 1
         self._set_state(ConnectionState.CONNECTED)
 
@@ -84,6 +89,7 @@ class AvailabilityTracker:
             self._set_state(ConnectionState.DISCONNECTED)
 
     def _set_state(self, state: ConnectionState) -> None:
+        # Keep a reference to the lock, because ``after_fork`` may replace it before it is released.
         self.state, lock = state, self._notify_lock
         # If the lock is taken, its holder sees the new state on its next iteration and reports it.
         while self._notified_state != self.state and lock.acquire(blocking=False):

@@ -23,7 +23,8 @@ class Credentials:
     """The source of the ``Authorization`` header for a client's requests.
 
     By default, the token comes from ``RAFTKV_TOKEN`` or from the file named by ``RAFTKV_TOKEN_FILE``, if
-    either is set. The file may be replaced at runtime.
+    either is set. The file may be replaced at runtime. During a rotation it can list several tokens: the
+    first is sent, and the others are fallbacks.
     """
 
     def __init__(
@@ -43,11 +44,13 @@ class Credentials:
             raise ValueError(
                 "HTTP can't send a password for a name with a colon: use a token or a certificate"
             )
+        # The original arguments, for pickling the client.
         self.init_kwargs: dict[str, Any] = {"token": token, "user": user, "password": password}
         # Returns the current tokens. None if the credentials are static.
         self._token_source: Callable[[], Sequence[str]] | None = None
         self._tokens: Sequence[str] = ()
         self._previous_tokens: Sequence[str] = ()
+        # The header for static credentials. Empty if there are none.
         self._headers: Mapping[str, str] = {}
         if token is None and user is None:
             token_file = os.environ.get(TOKEN_FILE_VARIABLE, "")
@@ -91,7 +94,7 @@ class _TokenFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # Identifies the version of the file that was last read.
+        # Identifies the version of the file that was last read. Empty if unknown.
         self._signature: FileSignature = ()
         self._tokens: Sequence[str] = ()
 

@@ -40,14 +40,16 @@ def parse_endpoint(text: str) -> str:
         raise ValueError(f"{text!r} is not an endpoint: use http://host:port")
     if _HOST_PATTERN.fullmatch(host) is None:
         raise ValueError(f"{text!r} is not an endpoint: {host!r} is not a valid host name")
-    if parts.path.endswith(("/v1", "/ui")):
-        raise ValueError(f"{text!r} is not an endpoint: leave out {parts.path[-3:]}")
+    for suffix in ("/v1", "/ui"):
+        if parts.path.endswith(suffix):
+            raise ValueError(f"{text!r} is not an endpoint: leave out {suffix}")
     return f"{parts.scheme}://{parts.netloc}" + quote(parts.path, safe="/%:@+,;=")
 
 
 @lru_cache(maxsize=256)
 def split_endpoint(endpoint: str) -> tuple[str, str]:
     """Split an endpoint into its origin and its reverse proxy path prefix, which may be empty."""
+    # The origin ends before the third slash: "http://host:port/prefix".
     origin = "/".join(endpoint.split("/")[:3])
     return origin, endpoint[len(origin) :].rstrip("/")
 
@@ -107,7 +109,7 @@ class EndpointPool:
         """Return whether the endpoints appear to be wrong, or the cluster hasn't been started.
 
         This is the case if no node has ever responded, and every endpoint either failed with ``BadEndpoint``
-        or is in ``non_node_endpoints``.
+        (such as a refused connection) or is in ``non_node_endpoints``, where some other server responded.
         """
         failures = self._failures.copy()
         bad_endpoints = [

@@ -4,7 +4,7 @@
 through a ``Runtime``, and sends through a ``Transport``. A *call* consists of one or more *attempts*, each a
 request to one node. It passes through these layers:
 
-1. This module checks for a fork, waits for ``admission``, and allocates the idempotency key.
+1. This module resets state after a fork, applies the ``admission`` limit, and allocates the idempotency key.
 2. ``retries`` chooses the node and the start time of each attempt. ``attempts`` runs attempts concurrently,
    and ``failures`` decides whether an error ends the call.
 3. ``sender`` makes a single attempt, and updates the client's view of the cluster from the response.
@@ -70,6 +70,11 @@ class RequestExecutor:
         tls: TlsSettings,
         credentials: Credentials,
     ) -> None:
+        """Create an executor.
+
+        ``learn`` enables the discovery of cluster members, ``idempotent`` the generation of idempotency keys
+        for writes, and ``websocket`` the use of WebSockets.
+        """
         self.runtime = runtime
         self.endpoints = endpoints
         self.timeout_s = positive_timeout_s(timeout)
@@ -121,15 +126,18 @@ class RequestExecutor:
         reset_if_forked()
         timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
         limiter = self._admission.get_limiter(request)
+        # Identifies this call to the limiter.
         ticket = object()
         try:
             if limiter.try_acquire(ticket):
                 return await self._send(request, timeout_s)
+            # The call has to queue. Only such calls adjust the limit, by reporting their latency.
             request, timeout_s = await limiter.acquire(ticket, request, timeout_s)
             started_at = self.runtime.time()
             try:
                 response = await self._send(request, timeout_s)
             except RaftkvError as error:
+                # An infinite latency stands for no response.
                 limiter.adjust_limit(inf if is_unavailable(error) else self.runtime.time() - started_at)
                 raise
             limiter.adjust_limit(self.runtime.time() - started_at)
@@ -141,7 +149,9 @@ class RequestExecutor:
         if request.is_write and request.idempotency_key is None:
             if self._key_generator is not None:
                 return self._send_with_idempotency_key(request, timeout_s, self._key_generator)
+            # Without an idempotency key, sending the write twice could apply it twice.
             request = request._replace(repeatable=False)
+        # Only a generated idempotency key limits the retry period, so it is infinite here.
         return send_with_retries(self.sender, request, timeout_s, inf)
 
     async def _send_with_idempotency_key(
@@ -158,8 +168,9 @@ class RequestExecutor:
                         key_generator.max_retry_s,
                     )
             except IdempotencyKeyReleased as error:
-                # A clone of this process used the same client id (see ``idempotency``). The next key has a
-                # new id and won't be deduplicated, so retry only if the write definitely wasn't applied.
+                # A clone of this process, restored from the same memory snapshot, used the same client id in
+                # its keys (see ``idempotency``). The next key has a new id and won't be deduplicated, so
+                # retry only if the write definitely wasn't applied.
                 timeout_s = deadline - self.runtime.time()
                 if error.outcome != Outcome.NOT_APPLIED:
                     raise Unreachable(
@@ -191,8 +202,9 @@ class RequestExecutor:
     ) -> T:
         """Call ``send`` for each attempt, and return the first successful result.
 
-        A request with an unknown outcome is retried only within ``retry_s`` of the first attempt. ``discard``
-        cleans up results that arrive too late, and may be called twice for the same result.
+        ``send`` returns a ``RaftkvError`` instead of raising it. A write that may have been applied is
+        retried only within ``retry_s`` of the first attempt. ``discard`` cleans up results that arrive too
+        late, and may be called twice for the same result.
         """
         call = RetryingCall(self.sender, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard)
         result = await call.run()

@@ -1,11 +1,13 @@
 """Error classification for retries: whether a call fails, and with which error and outcome.
 
-An error's *outcome* says whether the write was applied. This module does no I/O.
+A *call* consists of *attempts*, each a request to one node. An error's *outcome* says whether the write was
+applied. This module does no I/O.
 
 - An error that every node would return (400, 404, 409, 412 ...) is raised immediately.
-- A response from a server other than a raftkv node is a failure of that endpoint, regardless of its status.
-- The outcome is ``unknown`` if any node may have received the write, unless the error holds for all attempts,
-  as does a result recorded under the idempotency key.
+- A response from a server other than a raftkv node (``InvalidResponse``) is a failure of that endpoint,
+  regardless of its status.
+- The outcome is ``unknown`` if any node may have received the write, unless the error proves that no attempt
+  succeeded. An error that is stored under the idempotency key does, because every attempt gets it.
 - An error with the outcome ``applied`` is raised immediately, regardless of what other attempts reported.
 """
 
@@ -33,18 +35,24 @@ from raftkv.errors import (
     WrongCluster,
 )
 
-# A call fails early after this many rounds if its endpoints are wrong, or no server accepts its request.
+# A call fails early after this many rounds through all endpoints, if the endpoints are wrong or no server
+# accepts its request.
 _MAX_REJECTED_ROUNDS = 4
 
 # Statuses after which a retry may succeed, either on another node or later.
 _RETRYABLE_STATUSES = frozenset({WRONG_CLUSTER_STATUS, 408, 429, 502, 503, 504})
 
-# Errors with these statuses are results of the state machine.
+# Errors with these statuses normally come from executing the write, such as a failed condition.
 _RESULT_STATUSES = frozenset({404, 409, 410, 412, 422})
 
 # These errors have a retryable status, but every node would return them.
 _CLUSTER_WIDE_ERRORS = (TooManyIdempotencyKeys, TooManyLeases, TooManyLogins, NoSuccessor)
 _UNAVAILABLE_ERRORS = (Unreachable, NoQuorum, TimedOut, ShuttingDown, WrongCluster)
+
+# How informative an error is, by its source. Higher is better.
+_RANK_NO_RESPONSE = 0
+_RANK_OTHER_SERVER = 1
+_RANK_THIS_CLUSTER = 2
 
 
 class FailureTracker:
@@ -89,7 +97,7 @@ class FailureTracker:
     ) -> None:
         """Record an error from ``endpoint``, or raise the call's final error if no retry can succeed."""
         if isinstance(error, InvalidResponse):
-            if error.status < RaftkvError.status and error.status not in _RETRYABLE_STATUSES:
+            if error.status < 500 and error.status not in _RETRYABLE_STATUSES:
                 self._non_node_statuses[endpoint] = error.status
         elif is_from_other_cluster(error):
             self._other_clusters.add(endpoint)
@@ -101,7 +109,8 @@ class FailureTracker:
             if self.may_be_applied(running) and not _holds_for_all_attempts(error, self._request):
                 error.outcome = Outcome.UNKNOWN
             raise error
-        min_rank = 1 if self._best_response_error is None else _rank_error(self._best_response_error)
+        best_error = self._best_response_error
+        min_rank = _RANK_OTHER_SERVER if best_error is None else _rank_error(best_error)
         if _rank_error(error) >= min_rank:
             self._best_response_error = error
 
@@ -112,6 +121,7 @@ class FailureTracker:
             self._reasons = endpoints.failure_summary
 
     def may_be_applied(self, running: int) -> bool:
+        """Return whether a failed or still running attempt may have applied the write."""
         return self._unknown_outcome_error is not None or (self._request.method != "GET" and running > 0)
 
     @property
@@ -126,6 +136,7 @@ class FailureTracker:
         rejected_everywhere = all(
             self._non_node_statuses.get(endpoint) in INVALID_REQUEST_STATUSES for endpoint in endpoints.all
         )
+        # A call that is meant to wait (``wait_s``), such as a long poll, keeps trying despite rejections.
         if rejected_everywhere and not self._request.wait_s:
             return True
         return endpoints.is_misconfigured(self._non_node_statuses)
@@ -161,10 +172,9 @@ def _is_cluster_wide(error: RaftkvError) -> bool:
 
 
 def _rank_error(error: RaftkvError) -> int:
-    """Rank an error by usefulness: 2 from this cluster, 1 from another server, 0 for no response."""
     if isinstance(error, Unreachable):
-        return 0
-    return 1 if isinstance(error, InvalidResponse | WrongCluster) else 2
+        return _RANK_NO_RESPONSE
+    return _RANK_OTHER_SERVER if isinstance(error, InvalidResponse | WrongCluster) else _RANK_THIS_CLUSTER
 
 
 def _holds_for_all_attempts(error: RaftkvError, request: Request) -> bool:
@@ -176,7 +186,9 @@ def _holds_for_all_attempts(error: RaftkvError, request: Request) -> bool:
     """
     if request.idempotency_key is None:
         return isinstance(error, LockHeld | NoSuchLease)
+    # The two excluded errors have such a status, but can occur without the write being executed.
     is_result = error.status in _RESULT_STATUSES and not isinstance(error, NotFound | IdempotencyKeyReleased)
     if isinstance(error, TooManyLeases):
+        # With this field, the error comes from one node's check before the write was proposed.
         return "reserved_leases" not in error.extra
     return is_result or isinstance(error, WorkBudgetExceeded)

@@ -7,7 +7,8 @@ store numbered keys separately from other idempotency keys (see
 
 Processes cloned from a memory snapshot share a client id without knowing it. To keep their sequence numbers
 apart, each write skips a random gap, unless another write is pending. Nodes then reject the writes of the
-clone that is behind, which continues with a new id (decision 121).
+clone that is behind, which continues with a new id (docs/decisions, no. 121). A clone can't detect the
+snapshot, so any idle period of at least ``SNAPSHOT_PAUSE_S`` is treated as one.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ class IdempotencyKeyGenerator:
         # The sequence numbers of writes that may still be retried, as an ordered set in ascending order.
         self._pending_numbers: dict[int, None] = {}
         self._clone_suspected_at_s = -inf
+        # Also initializes the remaining attributes.
         self.after_fork()
         register_fork_listener(self)
 
@@ -86,6 +88,7 @@ class IdempotencyKeyGenerator:
         """Return a context manager that yields the key for one write. Never send the key after the block."""
         with self._lock:
             now_s = self._now_s()
+            # The wall clock may jump backwards.
             idle_s = abs(now_s - self._last_used_s)
             self._last_used_s = now_s
             if not self._pending_numbers:
@@ -101,8 +104,10 @@ class IdempotencyKeyGenerator:
                 self._clone_suspected_at_s = now_s
                 needs_new_id = True
             else:
-                # The sequence window can fill up if one write hangs while thousands overtake it.
-                needs_new_id = self._next_number - next(iter(self._pending_numbers)) >= MAX_SEQ_WINDOW
+                # Nodes limit the distance from the oldest pending number to the newest. The limit can be
+                # reached if one write hangs while thousands overtake it.
+                oldest_pending = next(iter(self._pending_numbers))
+                needs_new_id = self._next_number - oldest_pending >= MAX_SEQ_WINDOW
 
             # After a long idle period, a new id is cheap for the nodes, and saves clones a rejected write.
             if needs_new_id or idle_s >= MAX_RETRY_S or self._next_number > MAX_SEQ:
@@ -144,7 +149,8 @@ class _PendingKey:
         return self._key
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
-        # This process never releases the key of a pending write, so that error means that a clone did.
+        # ``IdempotencyKeyReleased`` means that the nodes consider this write acknowledged. This process never
+        # acknowledges a pending write, so a clone must have done so.
         self._generator.release_key(
             self._client_id, self._number, is_shared=exc_type is IdempotencyKeyReleased
         )

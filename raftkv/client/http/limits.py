@@ -1,13 +1,15 @@
-"""Fixed limits on a client's concurrent requests, which bound its connections and threads (decision 126).
+"""Fixed limits on a client's concurrent requests, which bound its connections and threads.
 
 - Limits are per endpoint, so that a hung node doesn't block requests to other nodes.
-- They are also per node group, because a healthy node may be forwarding requests to a group that is down.
+- They are also per group (one cluster of a sharded store), because a healthy node may be forwarding requests
+  to a group that is down.
 - They are also per request kind, so that a request never queues behind requests of another kind.
 - A stream or download counts only until its response starts, although it keeps its connection afterwards.
 - Of the calls that wait for a lock or a change, only the oldest use long polls, which wait on the node. The
   others send periodic *short polls*, to which the node responds immediately.
 
-Threads share the limits without a lock, because a signal handler may make a call at any time.
+Threads share the limits without a lock, because a signal handler may make a call at any time. For the
+rationale, see docs/decisions, no. 126.
 """
 
 from __future__ import annotations
@@ -19,12 +21,16 @@ from raftkv.client.forks import register_fork_listener
 from raftkv.client.requests import Request
 from raftkv.client.runtime.interface import Runtime
 
+# - urgent: renews a lease.
+# - release: releases a lease, lock or job.
+# - poll: a long or short poll.
+# - slow: waits for all members to apply a write, or for the node to reach a revision.
 RequestKind = Literal["ordinary", "urgent", "release", "poll", "slow"]
 
 # The maximum number of concurrent long polls per client.
 MAX_LONG_POLLS = 64
 
-# The maximum limit of an ``admission.AdaptiveLimiter`` whose calls each need their own connection.
+# The upper bound for the adaptive limit in ``admission``, for calls that each need their own connection.
 MAX_CALLS = 64
 
 # Per-endpoint limits. The "poll" limit leaves spare capacity for short polls.
@@ -36,7 +42,8 @@ MAX_REQUESTS: dict[RequestKind, int] = {
     "slow": 16,
 }
 
-# The limit per node group and request kind in a blocking client, which needs extra threads to hedge.
+# How many calls per group and request kind a blocking client may hedge (also send to a second node) at a
+# time. Each needs extra threads.
 MAX_HEDGED_CALLS = 16
 
 # The interval between a call's short polls. It is extended if the total rate would exceed the maximum.
@@ -90,6 +97,7 @@ class Permit:
 
     @property
     def is_admitted(self) -> bool:
+        """Whether the permit is in the queue, and close enough to the front for its holder to proceed."""
         semaphore = self._semaphore
         return self in semaphore.permits[: semaphore.size]
 
@@ -119,7 +127,10 @@ class LongPollPermit(Permit):
     __slots__ = ("_is_short_poll",)
 
     def limit_wait(self, request: Request) -> Request:
-        """Return the request, converted from a long poll to a short poll if the permit isn't admitted."""
+        """Return the request, converted from a long poll to a short poll if the permit isn't admitted.
+
+        The choice is recorded for ``wait_for_next_poll``, so call this method first.
+        """
         self._is_short_poll = request.is_long_poll and not self.is_admitted
         if not self._is_short_poll:
             return request
@@ -149,7 +160,8 @@ class ConcurrencyLimits:
         return Permit(self._get_semaphore((endpoint, self._get_group(request), kind), MAX_REQUESTS[kind]))
 
     def new_hedge_permit(self, request: Request) -> Permit:
-        # Calls with a wait get a separate limit, because they may hold threads for hours during an outage.
+        # Calls that are meant to wait, as for a lock, get a separate limit, because they may hold threads for
+        # hours during an outage.
         key = "hedges", self._get_group(request), classify_request(request), request.wait_s > 0
         return Permit(self._get_semaphore(key, MAX_HEDGED_CALLS))
 

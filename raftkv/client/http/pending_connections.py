@@ -1,4 +1,4 @@
-"""Limiting and reuse of connection attempts, for the aiohttp and urllib3 transports (decision 126).
+"""Limiting and reuse of connection attempts, for both HTTP transports (docs/decisions, no. 126).
 
 A TLS handshake is far more expensive for a node than a request. If every caller started its own handshake and
 aborted it on timeout, a slow node would spend all its time on handshakes that were already abandoned.
@@ -55,11 +55,13 @@ class PendingConnections(Generic[T]):
                 raise ConnectionAbortedError(_CLOSED_MESSAGE)
             attempt = self._adopt_abandoned_attempt() or self._start_attempt(connect)
             if attempt is None:
+                # No task could be started, so connect in the caller's task.
                 return await connect()
             try:
                 await wait_for_task(self._runtime, attempt)
             except BaseException:
                 self._abandoned.append(attempt)
+                # Retrieve any exception, so that asyncio doesn't log it.
                 attempt.add_done_callback(_has_connected)
                 raise
             if attempt.cancelled():

@@ -94,6 +94,7 @@ def _is_local(host: str) -> bool:
 
 def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
     """Return whether a ``NO_PROXY`` entry matches the host and port."""
+    # The entry has a port: "host:80" or "[::1]:80". A bare IPv6 address has several colons.
     if entry.count(":") == 1 or "]:" in entry:
         entry, _, entry_port = entry.rpartition(":")
         if entry_port != str(port):
@@ -103,6 +104,7 @@ def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
     try:
         address = ip_address(host)
     except ValueError:
+        # A host name matches the entry's domain and its subdomains.
         return f".{host}".endswith(f".{entry.removeprefix('*').strip('.')}")
     try:
         return address in ip_network(entry.strip("[]"), strict=False)

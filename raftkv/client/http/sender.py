@@ -46,8 +46,8 @@ _CLUSTER_HEADER = CLUSTER_HEADER.lower()
 _FORWARDED_HEADER = FORWARDED_HEADER.lower()
 _MEMBERS_HEADER = MEMBERS_HEADER.lower()
 
-# A node can serve this request without a quorum. ``/livez`` isn't used, because a proxy that forwards only
-# the API might reject it.
+# Checks that a node is running, and needs no quorum. ``/livez`` isn't used, because a proxy that forwards
+# only the API might reject it.
 _PROBE_REQUEST = Request("GET", "/v1/cluster")
 
 
@@ -117,7 +117,8 @@ class RequestSender:
                 return await self.finish_websocket_attempt(switched.call, started_at, attempt)
         except (RequestNotSent, NoResponse) as failure:
             return _to_client_error(failure, request, endpoint)
-        # If the request carried no cluster id, the node couldn't check it, so the client does.
+        # If the request carried no cluster id, the node couldn't check it, so the client does. The first id
+        # that the client sees is pinned, and all later ones must match it.
         if (
             not expected_cluster_id
             and response.status < 500
@@ -130,12 +131,14 @@ class RequestSender:
         if not self.process_response(request, response):
             return parse_error(response)
         self.discovery.ensure_started()
+        # The response may offer a WebSocket for later requests.
         self.sockets.on_rest_response(request, response)
         return response
 
     def _try_switch_to_websocket(self, request: Request, endpoint: str) -> None:
         """If a WebSocket has become ready, send the request on it and raise ``_SwitchedToWebSocket``."""
         if self.sockets.can_send(request) and (
+            # No timeout parameters are passed, because the request already contains them.
             call := self.sockets.send(request, (), endpoint, self.credentials, self.cluster.id)
         ):
             raise _SwitchedToWebSocket(call)
@@ -145,8 +148,8 @@ class RequestSender:
     ) -> BufferedResponse | RaftkvError:
         """Wait for a WebSocket call, and return the successful response or the error.
 
-        The attempt's time limit counts from ``sent_at``. If the call requires a fallback, the request is sent
-        over REST in the remaining time.
+        The attempt's time limit counts from ``sent_at``. If the WebSocket can't carry the call, the request
+        is sent over REST in the remaining time.
         """
         request = attempt.request
         endpoint = attempt.endpoint
@@ -174,6 +177,7 @@ class RequestSender:
         if self.process_response(request, result):
             return result
         if isinstance(error := parse_error(result), NoQuorum | TimedOut):
+            # Stop using this node's WebSockets, so that a load balancer can pick a healthier node.
             self.sockets.retire_and_back_off(endpoint)
         return error
 
@@ -182,6 +186,7 @@ class RequestSender:
         endpoint, status, headers, _ = response
         self.endpoints.record_response(endpoint)
         if _FORWARDED_HEADER in headers:
+            # The node forwarded the request to another cluster of a sharded store.
             self.discovery.on_request_forwarded()
         if status < 300 or status == 304 or (status == 404 and request.not_found_ok):
             self.discovery.on_members_checksum(endpoint, headers.get(_MEMBERS_HEADER))
@@ -191,8 +196,10 @@ class RequestSender:
     async def _probe_endpoint(self, attempt: RequestAttempt) -> RaftkvError | None:
         """Check that a node responds at the attempt's endpoint, and return an error if not.
 
-        A non-repeatable request that reached a hung node, or a server that isn't a node, would fail with an
-        unknown outcome. The probe is skipped if the endpoint is already confirmed or is the only one.
+        This protects requests that aren't safe to send twice. If one reached a hung node, or a server that
+        isn't a node, the client couldn't tell whether it was applied. The probe's duration is deducted from
+        the attempt's time limit. It is skipped if a node responded to the endpoint's last request, or if
+        there is no other endpoint.
         """
         endpoint = attempt.endpoint
         started_at = self.runtime.time()
@@ -226,8 +233,11 @@ class RequestSender:
 
     def _prepare_request(self, request: Request, endpoint: str) -> Request:
         """Check that the endpoint is allowed, and return the request with the client's headers added."""
+        # An allowlist exists only in tests, to keep them away from real clusters.
         if allowed_endpoints.current is not None:
             allowed_endpoints.check_allowed(endpoint)
+        # The preference asks the node to pack its response headers into one, which ``unpack_headers``
+        # expands.
         headers = {**self.credentials.get_headers(), **request.headers, PREFER_HEADER: PACKED_PREFERENCE}
         if request.idempotency_key is not None:
             headers[IDEMPOTENCY_KEY_HEADER] = request.idempotency_key

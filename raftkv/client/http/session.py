@@ -17,7 +17,7 @@ from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
 from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
-from raftkv.client.http.credentials import HEADER as CREDENTIALS
+from raftkv.client.http.credentials import HEADER as AUTHORIZATION_HEADER
 from raftkv.client.http.endpoints import split_endpoint
 from raftkv.client.http.limits import ConcurrencyLimits
 from raftkv.client.http.tls import TlsContextProvider
@@ -84,7 +84,8 @@ class HttpSession:
         self._get_tls_context = tls
         # The most recent TLS context with which a node responded.
         self._last_accepted_context: ssl.SSLContext | None = None
-        self._rejected_until: dict[str, float] = {}  # by endpoint
+        # For each endpoint that rejected the new certificate, the time at which to try it again.
+        self._rejected_until: dict[str, float] = {}
         self._is_closed = False
 
     async def fetch(
@@ -92,8 +93,9 @@ class HttpSession:
     ) -> tuple[int, Mapping[str, str], bytes]:
         """Send a request, and return the response's status, headers and body.
 
-        ``attempt`` supplies the connect timeout, and its hedging is postponed whenever a chunk arrives.
-        Raises ``RequestNotSent`` or ``NoResponse``.
+        ``attempt`` is given if the request is part of a retrying call. It supplies the connect timeout, and
+        is notified of each chunk, so that the call doesn't also try another node (hedge) while data is
+        arriving. Raises ``RequestNotSent`` or ``NoResponse``.
         """
 
         async def read_response(response: StreamingResponse) -> tuple[int, Mapping[str, str], bytes]:
@@ -148,17 +150,19 @@ class HttpSession:
     ) -> T:
         """Send a request and return the result of ``handle_response``, all within ``timeout_s``.
 
-        If the request has to wait for a permit, ``after_wait`` is called before sending, and may raise.
+        The connection must be established within ``connect_s``. If the request has to wait for a permit,
+        ``after_wait`` is called before sending, and may raise to prevent that.
         """
         _check_headers(request.headers)
-        endpoint, prefix = split_endpoint(endpoint)
+        endpoint, path_prefix = split_endpoint(endpoint)
         permit_context = (
             nullcontext() if self._limits is None else self._limits.new_request_permit(request, endpoint)
         )
         if not is_proxy_safe(request.path):
+            # A proxy might rewrite a key or name in this path, so send it as a query parameter instead.
             request = request._replace(path=move_names_to_query(request.path))
-        if prefix:
-            request = request._replace(path=prefix + request.path)
+        if path_prefix:
+            request = request._replace(path=path_prefix + request.path)
         self._check_open()
         runtime = self._runtime
         progress = SendProgress()
@@ -166,6 +170,7 @@ class HttpSession:
 
         def expire_if_not_connected() -> None:
             if not progress.is_connected:
+                # ``timeout`` is the overall timeout, which is entered below.
                 expire_now(timeout)
 
         try:
@@ -216,7 +221,7 @@ class HttpSession:
         tls = self._get_tls_context()
         fallback = self._last_accepted_context
         if fallback is tls or (
-            fallback is not None and not _get_trusted_cas(fallback) <= _get_trusted_cas(tls)
+            fallback is not None and not _get_trusted_cas(fallback).issubset(_get_trusted_cas(tls))
         ):
             fallback = None
         if fallback is None or self._runtime.time() >= self._rejected_until.get(endpoint, -inf):
@@ -271,7 +276,7 @@ def _check_headers(headers: Mapping[str, str]) -> None:
     """Reject headers with control characters before the HTTP library does, whose error leaks credentials."""
     for name, value in headers.items():
         if not value.isprintable():
-            value_suffix = "" if name == CREDENTIALS else f": {value!r}"
+            value_suffix = "" if name == AUTHORIZATION_HEADER else f": {value!r}"
             raise BadRequest(f"the header {name} must not contain control characters{value_suffix}")
 
 

@@ -109,6 +109,7 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = CA_HINT
         if "mismatch" in error.verify_message:
+            # The host name is wrong, so trusting another CA wouldn't help.
             advice = ""
         elif error.verify_code in _CERT_DATE_ERROR_CODES:
             advice = ". Check the dates of the certificate and its CAs, and this machine's clock"

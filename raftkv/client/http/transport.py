@@ -40,7 +40,7 @@ _CERT_REJECTED_ALERTS = frozenset(
     }
 )
 
-# Only peer ports send this alert.
+# Only a node's port for other nodes sends this alert. Its client port doesn't.
 _CERT_REQUIRED_ALERT = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 _DOT_SEGMENT = re.compile(r"(?<=/)\.\.?(?=/|$)")
 
@@ -103,6 +103,7 @@ class StreamingResponse(NamedTuple):
 class SendProgress:
     """The progress of a request. The transport sets both fields before it sends the first byte."""
 
+    # Whether the request has a connection, and so may have reached the node.
     is_connected = False
     # Whether the connection has carried a request before.
     is_reused = False
@@ -116,8 +117,8 @@ class Transport(Protocol):
     ) -> StreamingResponse:
         """Send a request, and return the response as soon as its headers arrive.
 
-        Only ``repeatable`` requests reuse an idle connection, because a node may close it at any time. Raises
-        ``RequestNotSent`` or ``NoResponse``.
+        Only requests that are safe to send twice (``repeatable``) reuse an idle connection, because a node
+        may close it at any time. Raises ``RequestNotSent`` or ``NoResponse``.
         """
 
     async def close(self) -> None:
@@ -158,7 +159,8 @@ def translate_connect_error(error: BaseException) -> RequestNotSent:
     # If a host has several addresses, their errors may be joined into one message.
     refused_count = str(cause).count(f"[Errno {errno.ECONNREFUSED}]")
     error_count = str(cause).count("[Errno")
-    if isinstance(cause, ConnectionRefusedError) or 0 < refused_count == error_count:
+    all_addresses_refused = refused_count > 0 and refused_count == error_count
+    if isinstance(cause, ConnectionRefusedError) or all_addresses_refused:
         return BadEndpoint("connection refused")
     return RequestNotSent((getattr(cause, "strerror", None) or str(cause) or type(cause).__name__).lower())
 

@@ -39,9 +39,10 @@ _MAX_RECORDED_BREAKS = 16
 class _BarrierState:
     """The barrier's shared state, as stored in its ``state`` key."""
 
+    # The number of parties that must arrive in each round.
     parties: int
     round: int = 1
-    # The leases of the parties that have arrived in any round, and haven't left.
+    # The lease ids of the *members*: the parties that have arrived in any round, and haven't left.
     members: tuple[int, ...] = ()
     # The number of parties that have arrived in this round.
     arrived: int = 0
@@ -65,8 +66,10 @@ class _BarrierState:
 
         A round that is too old to be covered by ``breaks`` counts as broken.
         """
-        if len(self.breaks) == _MAX_RECORDED_BREAKS and round_number < self.breaks[0][0]:
-            return "this party was away for so long that the others have gone on without it"
+        if len(self.breaks) == _MAX_RECORDED_BREAKS:
+            oldest_recorded_round, _ = self.breaks[0]
+            if round_number < oldest_recorded_round:
+                return "this party was away for so long that the others have gone on without it"
         return dict(self.breaks).get(round_number, "")
 
     @staticmethod
@@ -112,7 +115,9 @@ class AsyncBarrier:
         self._state_key = f"{self._prefix}state"
         # The party has a lease only while it is a member.
         self._kept_lease: AsyncKeptLease | None = None
-        self._in_block = self._is_waiting = False
+        # Whether the party is inside its ``async with`` block, and so stays a member between rounds.
+        self._in_block = False
+        self._is_waiting = False
 
     async def wait(self, timeout: Duration | None = None) -> int:
         """Wait until all parties have arrived. This can be called again, even after an error.
@@ -171,6 +176,7 @@ class AsyncBarrier:
         round_number, state = await self._register_arrival()
         try:
             async with self._runtime.timeout(timeout_s):
+                # The last party to arrive has already ended the round, and needn't wait.
                 if state.round <= round_number:
                     state = await self._wait_for_round_end(round_number)
         except TimeoutError:
@@ -187,7 +193,7 @@ class AsyncBarrier:
         """Record this party's arrival, and return its round number and the resulting state."""
         was_member = self._kept_lease is not None
         if self._kept_lease is None:
-            self._kept_lease = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, self._state_key)
+            self._kept_lease = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, key=self._state_key)
             await self._kept_lease.start()
         lease = self._kept_lease.id
         while True:
@@ -237,6 +243,7 @@ class AsyncBarrier:
         await self._release_lease()
 
     async def _release_lease(self) -> None:
+        """Revoke the lease, which deletes the party's key. If it is still a member, it counts as dead."""
         lease, self._kept_lease = self._kept_lease, None
         if lease is not None:
             await lease.stop()
@@ -256,7 +263,7 @@ class AsyncBarrier:
         state_item = items.pop(self._state_key, None)
         live_leases = frozenset(item.lease or 0 for item in items.values())
         if state_item is None:
-            return _BarrierSnapshot(_BarrierState(self.parties), 0, live_leases)
+            return _BarrierSnapshot(_BarrierState(self.parties), revision=0, live_leases=live_leases)
         return _BarrierSnapshot(_BarrierState.parse(state_item.value), state_item.mod_revision, live_leases)
 
     async def _compare_and_set_state(
@@ -265,7 +272,7 @@ class AsyncBarrier:
         """Write ``state``, or return False if another party has changed it since ``expected`` was read."""
         put = Put(self._state_key, json.dumps(asdict(state)), "application/json")
         result = await self._calls.commit(
-            Txn((ModRevision(self._state_key) == expected.revision,), (put, *extra_operations))
+            Txn(when=(ModRevision(self._state_key) == expected.revision,), then=(put, *extra_operations))
         )
         return result.succeeded
 

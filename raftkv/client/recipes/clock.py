@@ -1,8 +1,7 @@
 """``ClusterClock`` provides a wall-clock time on which all client processes agree.
 
-This time is the median of the members' clocks, which also timestamps the history (``archive/clock.py``).
-Recipes never store or compare their host's time, because one host with a wrong clock would mislead all
-others.
+This time is the median of the cluster members' clocks (``archive/clock.py``). Recipes such as schedules never
+store or compare their host's time, because one host with a wrong clock would mislead all others.
 """
 
 from __future__ import annotations
@@ -64,7 +63,8 @@ class ClusterClock:
         return self._runtime.time() + self._created_at.suspended_s
 
     async def _refresh_offset(self, timeout: Duration | None) -> None:
-        # The default is for simulated nodes, which report no time because all simulated hosts share a clock.
+        # Simulated nodes omit the field, because all simulated hosts share a clock. A real node reports None
+        # until it knows the time.
         wall_ms = (await self._fetch_status(timeout=timeout)).get("wall_ms", time.time() * 1000)
         if wall_ms is None:
             raise NoQuorum("the node doesn't know the time yet: it hasn't heard from a majority. Try again")

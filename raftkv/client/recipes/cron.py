@@ -47,6 +47,7 @@ class CronExpression:
         except (ZoneInfoNotFoundError, ValueError, OSError):
             raise ValueError(f"{timezone!r} is not a time zone: give one like 'Europe/Berlin'") from None
         try:
+            # Constructed only to validate the expression.
             CronSim(self.expression, self.to_local_time(0))
         except CronSimError as error:
             raise ValueError(
@@ -61,15 +62,17 @@ class CronExpression:
 
     def next_due_after(self, instant: float) -> float:
         """Return the first due instant after ``instant``. Raises ``ValueError`` if there is none."""
-        second = floor(instant)
-        local_time = self.to_local_time(second).replace(tzinfo=None)
-        due = self._find_first_due(local_time, second)
+        whole_instant = floor(instant)
+        local_time = self.to_local_time(whole_instant).replace(tzinfo=None)
+        due = self._find_first_due(local_time, whole_instant)
         _, last_occurrence = self._resolve_local_time(local_time)
-        if last_occurrence > second:
+        if last_occurrence > whole_instant:
             # The clocks are about to go back, so earlier local times will occur again.
-            transition = self._find_dst_transition(second, last_occurrence)
+            transition = self._find_dst_transition(whole_instant, last_occurrence)
             if due >= transition:
                 repeat_start = self.to_local_time(transition).replace(tzinfo=None)
+                # Search again from the start of the repeated period. The bounds are exclusive, so subtract a
+                # second.
                 return self._find_first_due(repeat_start - timedelta(seconds=1), transition - 1)
         return due
 
@@ -117,6 +120,7 @@ class CronExpression:
         """Return the first second after the DST transition that lies between two instants."""
         offset = self.to_local_time(after).utcoffset()
         seconds = range(before, after + 1)
+        # Binary search for the first second that has the new UTC offset.
         index = bisect_left(
             seconds, True, key=lambda second: self.to_local_time(second).utcoffset() == offset
         )

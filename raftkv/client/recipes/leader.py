@@ -28,7 +28,9 @@ from raftkv.errors import RaftkvError
 
 LeaderWork = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | None]]
 
+# The minimum delay between two campaigns, and the initial backoff after the user's function has failed.
 _RETRY_DELAY_S = 1.0
+_INITIAL_FAILURE_BACKOFF_S = 2 * _RETRY_DELAY_S
 
 # A function that has run for this long resets the failure count, and with it the backoff.
 _HEALTHY_AFTER_S = 60.0
@@ -42,9 +44,11 @@ async def run_campaign(
 ) -> NoReturn:
     """Repeatedly campaign, run ``work`` as the leader, and resign.
 
-    ``work`` returns the error of the user's function, if any, and must call ``record_success`` on its
-    ``RetryState`` once it has started. Raises ``ActivityStopped``, or a cluster error that the retry policy
-    doesn't retry.
+    ``work`` returns the error of the user's function, if any. It must call ``record_success`` on its
+    ``RetryState`` once it has started, because until then only transient errors are retried.
+
+    Raises ``ActivityStopped`` when a graceful shutdown stops ``activity``, or a cluster error that the retry
+    policy doesn't retry.
     """
     with leadership._executor.new_retry_state(str(leadership)) as retry_state:
         retry_state.retries_at_startup = True
@@ -52,7 +56,8 @@ async def run_campaign(
         try:
             await _run_campaign_loop(runtime, activity, leadership, work, retry_state)
         except RaftkvError as error:
-            # Log the error, because an asyncio task's exception goes unnoticed until the task is awaited.
+            # The async client (no threads) also logs the error, because an asyncio task's exception goes
+            # unnoticed until the task is awaited.
             if not runtime.has_threads:
                 logger.error("The campaign for %s has ended: %s", leadership, error)
             raise
@@ -69,6 +74,7 @@ async def _run_campaign_loop(
     while True:
         try:
             async with AsyncExitStack() as exit_stack:
+                # Entering ``leadership`` waits until this process is elected. Leaving the block resigns.
                 await activity.wait_unless_stopped(partial(exit_stack.enter_async_context, leadership))
                 logger.info(
                     "This process has %s, with fencing token %d", leadership, leadership.fencing_token
@@ -82,10 +88,11 @@ async def _run_campaign_loop(
                     raise failure
                 if failure is not None:
                     failures += 1
-                    delay_s = compute_backoff_s(failures, 2 * _RETRY_DELAY_S)
+                    delay_s = compute_backoff_s(failures, initial_s=_INITIAL_FAILURE_BACKOFF_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
             if activity.is_stopping:
+                # The sleep below raises ``ActivityStopped``.
                 delay_s = 0.0
             else:
                 delay_s = max(_RETRY_DELAY_S, retry_state.backoff_or_raise(error))
@@ -102,12 +109,16 @@ async def run_as_leader(
 ) -> None:
     """Call ``function`` whenever this process is the leader, until a graceful shutdown.
 
-    The function receives the leadership, and an event that is set when the function should return.
+    The function receives the leadership, and an event that is set when the function should return. It is
+    *overdue* once it has run for ``time_limit``, or for ``grace`` after a shutdown began. An overdue
+    coroutine is cancelled, but a blocking function can only be signaled through the event.
     """
     runtime = lifecycle.runtime
     time_limit_s = parse_time_limit(time_limit)
 
-    async def work(leadership: AsyncLeadership, retry_state: RetryState) -> BaseException | None:
+    async def work(
+        activity: StoppableActivity, leadership: AsyncLeadership, retry_state: RetryState
+    ) -> BaseException | None:
         retry_state.record_success()
         stop_event = threading.Event() if runtime.has_threads else runtime.create_event()
 
@@ -131,7 +142,7 @@ async def run_as_leader(
             runtime.cancel(signal_task)
 
     with lifecycle.track_activity(grace) as activity:
-        await run_campaign(runtime, activity, leadership, work)
+        await run_campaign(runtime, activity, leadership, partial(work, activity))
 
 
 def check_not_coroutine(result: object) -> None:
@@ -151,9 +162,10 @@ def accepts_arguments(function: Callable[..., object], count: int) -> bool:
 
 
 def check_callback_signature(function: Callable[..., object], *parameters: str, is_blocking: bool) -> None:
-    """Raise ``TypeError`` unless ``function`` can be called with ``parameters``.
+    """Raise ``TypeError`` unless ``function`` accepts one positional argument per name in ``parameters``.
 
-    Without this check, a mistake would only surface when this process takes over, possibly months later.
+    ``is_blocking`` means that the function is for the blocking ``Client``, so it must not be async. Without
+    this check, a mistake would only surface when this process becomes the leader, possibly months later.
     """
     expected = f"{'' if is_blocking else 'async '}def work({', '.join(parameters)})"
     if is_blocking and inspect.iscoroutinefunction(function):

@@ -1,19 +1,20 @@
 """Graceful shutdown and time limits for a client's long-running activities.
 
-An *activity*, such as a worker, a schedule or a campaign, is a ``StoppableActivity`` that is registered with
-the client's ``ClientLifecycle``. It alternates between two states:
+An *activity*, such as a queue worker, a schedule or an election campaign, is a ``StoppableActivity`` that is
+registered with the client's ``ClientLifecycle``. It alternates between two states:
 
 - Waiting for work, in ``wait_unless_stopped``. A graceful shutdown ends the wait immediately.
 - Running the user's function, in ``run_user_function``. A graceful shutdown gives it a grace period to
   finish.
 
-Work is *overdue* once it has exceeded its time limit or the grace period.
+Work is *overdue* once it has exceeded its time limit or the grace period. This code also serves the blocking
+client (``runtime.has_threads``), whose tasks run in threads.
 
 Invariants:
 
 - ``stop`` never blocks, locks or logs, so any thread or signal handler may call it.
-- SIGTERM stops only *main loops*, such as workers. If it also ended a loop over a watch, a program waiting
-  there would continue as if the awaited change had happened.
+- SIGTERM stops only *main loops*: activities that a program runs until it exits, such as workers. If it also
+  ended a loop over a watch, a program waiting there would continue as if the awaited change had happened.
 - A client closes its connections only after its activities have finished, so that they can release their
   resources.
 - A failure of the user's function never ends an activity.
@@ -75,13 +76,16 @@ class ClientLifecycle:
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
+        # Whether the main loops must stop. Set by both SIGTERM and ``stop``.
         self.is_stopping = False
-        # Whether the program called ``stop``. SIGTERM sets only ``is_stopping``.
+        # Whether all other activities must stop too. Set only by ``stop``.
         self._is_stopping_all = False
         # Maps each activity to whether it is a main loop.
         self._activities: dict[StoppableActivity, bool] = {}
         self._activity_ended = Notifier(runtime)
+        # For each task, how many activities it has started after a stop.
         self._late_starts = Counter[object]()
+        # During shutdown, limits how long cleanup requests, such as lease revocations, may take.
         self.release_timeout = ReleaseTimeoutPolicy(runtime)
         register_fork_listener(self)
 
@@ -129,7 +133,7 @@ class ClientLifecycle:
             )
 
     async def repeat_until_stopped(self, step: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
-        """Yield the results of calling ``step`` repeatedly, for a user's loop that has nothing to release.
+        """Yield the results of ``step`` until it raises ``StopAsyncIteration``, for a loop without cleanup.
 
         ``stop`` ends the loop, but SIGTERM doesn't. A loop inside an activity's user function is part of the
         work in progress, so it continues even after ``stop``.
@@ -138,8 +142,9 @@ class ClientLifecycle:
             self.runtime.current_task() in activity.worker_tasks for activity in self._activities.copy()
         )
         with suppress(StopAsyncIteration):
-            while in_user_function:
-                yield await step()
+            if in_user_function:
+                while True:
+                    yield await step()
             with self.track_activity(is_main_loop=False) as activity:
                 while True:
                     yield await activity.wait_unless_stopped(step)
@@ -212,6 +217,8 @@ class _MonitoredBlock:
         self.on_overdue = on_overdue
         self.time_limit_s = inf if time_limit_s is None else time_limit_s
         self.deadline = now + self.time_limit_s
+        # Empty, or the single reason why the block is overdue. It is a list so that ``monitor_deadline`` can
+        # yield it before the reason is known.
         self.overdue_reasons: list[ActivityStopped | TimeLimitExceeded] = []
 
         # Whether the monitor task has finished handling this block.
@@ -229,18 +236,20 @@ class StoppableActivity:
     def __init__(self, runtime: Runtime, release_timeout: ReleaseTimeoutPolicy, grace_s: float) -> None:
         self.grace_s = grace_s
         self.is_stopping = False
+        # Notified of every state change that a task of this activity may be waiting for.
         self.changed = Notifier(runtime)
         # The tasks that are currently running the user's function.
         self.worker_tasks: set[object] = set()
         self._owner_task = runtime.current_task()
         self._runtime = runtime
         self._release_timeout = release_timeout
+        # The end of the grace period; ``inf`` until a stop, or if the period is unlimited.
         self._grace_deadline = inf
         self._schedule_grace_period = runtime.make_threadsafe(self._start_grace_period)
         self._has_ended = False
 
-        # A single task monitors all blocks. It sleeps until ``_next_check_at``, even if the block finishes
-        # earlier.
+        # A single task monitors all ``monitor_deadline`` blocks. It sleeps until ``_next_check_at``, even if
+        # the current block finishes earlier.
         self._monitor_task: Task[None] | None = None
         self._latest_block: _MonitoredBlock | None = None
         self._next_check_at = inf
@@ -265,20 +274,21 @@ class StoppableActivity:
         self.changed.notify()
 
     def shutdown_timeout(self) -> AbstractAsyncContextManager[None]:
-        """Return a context that limits, during shutdown, a request that records the state of the work.
+        """Return a timeout that applies only during shutdown, for requests such as a job's acknowledgement.
 
         After a stop, the request gets the rest of the grace period (if finite), but at least
         ``RELEASE_TIMEOUT_S``. When that time is up, the block raises ``Unreachable``.
         """
         return self._release_timeout.apply_timeout(
-            lambda: self._grace_deadline if self._grace_deadline < inf else -inf
+            not_before=lambda: self._grace_deadline if self._grace_deadline < inf else -inf
         )
 
     async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
         timeout = None
         try:
-            # A timeout without a deadline serves as a cancel scope, which a stop expires.
+            # A timeout without a deadline serves as a cancel scope: on a stop, ``expire_now`` cancels the
+            # block.
             async with self._runtime.timeout(None) as timeout:
                 with self.changed.subscribe(lambda: expire_now(timeout) if self.is_stopping else None):
                     if not self.is_stopping:
@@ -369,6 +379,7 @@ class StoppableActivity:
             self.changed.notify()
 
     def _get_deadline(self, block: _MonitoredBlock | None) -> float:
+        """Return when ``block`` becomes overdue, or ``inf`` if there is nothing to monitor."""
         return inf if block is None or block.is_handled else min(block.deadline, self._grace_deadline)
 
     async def _run_monitor(self) -> None:
@@ -410,6 +421,7 @@ class StoppableActivity:
     def _make_overdue_error(
         self, deadline: float, time_limit_s: float | None
     ) -> ActivityStopped | TimeLimitExceeded:
+        """Return the error for whichever comes first: the end of the grace period, or ``deadline``."""
         if self._grace_deadline < deadline:
             return ActivityStopped(f"the grace period of {self.grace_s:g} s has ended")
         return TimeLimitExceeded(f"the time limit of {time_limit_s:g} s is exceeded")
@@ -429,7 +441,8 @@ def is_function_failure(error: BaseException) -> bool:
     if isinstance(error, SystemExit):
         return threading.current_thread() is not threading.main_thread()
 
-    # The blocking client imports neither asyncio nor gevent, but the user's function may.
+    # The blocking client imports neither asyncio nor gevent, but the user's function may. If a module isn't
+    # loaded, the empty tuple matches nothing.
     cancelled_type = getattr(sys.modules.get("asyncio"), "CancelledError", ())
     timeout_type = getattr(sys.modules.get("gevent"), "Timeout", ())
     return isinstance(error, (Exception, cancelled_type, timeout_type))

@@ -10,7 +10,7 @@ from raftkv.client.results import Item
 
 
 class LiveMapping(Mapping[str, Item]):
-    """The base class of the blocking and async views."""
+    """The base class of the blocking and async views, which are live local copies of a range of keys."""
 
     @property
     @abstractmethod

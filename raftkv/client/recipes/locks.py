@@ -1,6 +1,8 @@
 """Distributed locks, semaphores and leader elections.
 
-Each holder or waiter has a lock entry, attached to a lease that is renewed in the background.
+Each holder or waiter has a *lock entry*: a key in the lock's queue, attached to a lease that is renewed in
+the background. To save a request, an acquisition may use a *spare lease*, which was granted in advance when
+the lock was last released (``spare_leases.py``).
 
 Pitfall: a process that was paused may believe that it still holds a lock that has expired. To guard against
 this, pass the ``fencing_token`` to the protected resource, and have the resource reject tokens below the
@@ -32,8 +34,9 @@ from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError
 
 
 class BaseLock:
-    """The base class of locks and leaderships, whose REST API is at ``_path``. For one task at a time."""
+    """The base class of locks and leaderships. Only one task at a time may use an instance."""
 
+    # Set by subclasses: the path of the REST resource, and the words that precede the name in messages.
     _path: str
     _description: str
 
@@ -49,23 +52,30 @@ class BaseLock:
         value: Data | None = None,
         sharing: Mapping[str, object] | None = None,
     ) -> None:
-        """Create an unacquired lock. ``sharing`` holds the request fields that allow concurrent holders."""
+        """Create an unacquired lock.
+
+        ``wait`` limits how long ``acquire`` waits, and ``value`` is stored in the lock entry. ``sharing``
+        holds the request fields that allow concurrent holders, such as ``{"shared": True}``.
+        """
         self.name = name
         self._sharing_fields = sharing or {}
         self._executor = executor
         self._calls = calls
-        # Using a spare lease alters the entry's value, so it isn't possible with a user-supplied value.
+        # With a spare lease, the entry's value gets a random suffix, so a user-supplied value rules one out.
         self._spare_leases = spare_leases if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
         self._value = None if value is None else encode_value(value)
+        # The lease is set from the start of an acquisition, but the token only once it has succeeded.
         self._kept_lease: AsyncKeptLease | None = None
         self._fencing_token: int | None = None
-        # Set by ``run_campaign``, so that all acquisitions of one campaign share a retry state.
+        # Set by ``leader.run_campaign``, so that all acquisitions of one election campaign share a retry
+        # state.
         self._campaign_retry_state: RetryState | None = None
         self._entry_key = b""
         # Why the lock was last lost, or "" if it wasn't.
         self._loss_reason = ""
+        # A timeout without a deadline around the user's ``async with`` block. Expiring it cancels the block.
         self._cancel_scope: AbstractAsyncContextManager[Timeout] | None = None
 
     @property
@@ -204,12 +214,12 @@ class BaseLock:
             try:
                 return await self._acquire_with_lease(retry_state, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
-                # The spare lease was revoked, is used by another client, or belongs to no shard, so fall back
-                # to a new lease. A late error, however, isn't caused by the spare lease, because the request
-                # was accepted and has been waiting.
+                # The spare lease is unusable: it was revoked, is used by another client, or belongs to no
+                # shard. Fall back to a new lease. An unusable lease is rejected promptly, however, so a late
+                # error has another cause, and is raised.
                 if self._executor.runtime.time() - started_at > REUSE_WINDOW_S:
                     raise
-        return await self._acquire_with_lease(retry_state, None, wait_s, timeout)
+        return await self._acquire_with_lease(retry_state, spare=None, wait_s=wait_s, timeout=timeout)
 
     async def _acquire_with_lease(
         self,
@@ -218,16 +228,18 @@ class BaseLock:
         wait_s: float | None,
         timeout: Duration | None,
     ) -> int:
+        """Queue for the lock with ``spare``, or with a new lease if it is None. Return the fencing token."""
         lease = self._kept_lease = LockLease(
             self._executor, self._calls, self._spare_leases, self.name, self._ttl, spare=spare
         )
         try:
             await lease.start(timeout=timeout)
+            # Now that there is a lease, retry transient errors instead of raising them.
             retry_state.retries_at_startup = True
             value = describe_process() if self._value is None else self._value
             if spare is not None:
-                # Processes cloned from a memory snapshot share their spare leases. The random suffix
-                # identifies which process created the entry.
+                # Processes cloned from a memory snapshot, for example of a VM, share their spare leases. The
+                # random suffix identifies which process created the entry.
                 value += f" ({secrets.token_hex(6)})".encode()
             path = build_path(self._path, self.name)
             fields = {**encode_field("value", value), **self._sharing_fields}
@@ -243,6 +255,7 @@ class BaseLock:
                 lease.is_held_by_clone = True
                 raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
             self._entry_key, self._fencing_token = decode_field(granted, "key"), int(granted["fencing_token"])
+            # Let renewals detect if someone else releases the lock.
             lease.track_lock(self._fencing_token)
         except BaseException:
             self._kept_lease = None
@@ -264,7 +277,8 @@ class BaseLock:
     async def __aenter__(self) -> Self:
         await self.acquire()
         runtime = self._executor.runtime
-        # Only an async block is cancelled when the lock is lost. Blocking code can't be interrupted.
+        # Only the async client (no threads) cancels the block when the lock is lost. Blocking code can't be
+        # interrupted.
         if not runtime.has_threads:
             cancel_scope = self._cancel_scope = runtime.timeout(None)
             timeout = await cancel_scope.__aenter__()

@@ -1,4 +1,4 @@
-"""The key layout of the partitions recipe, and ``PartitionTable``, which interprets these keys.
+"""The key layout of ``partitions.py``, which divides numbered work partitions among worker processes.
 
 | key | value |
 |---|---|
@@ -41,6 +41,7 @@ class PartitionTable:
     @property
     def worker_range(self) -> tuple[str, str]:
         """The start and end of the workers' key range."""
+        # "0" is the character after "/", so the range covers exactly the keys under "workers/".
         return f"{self.prefix}workers/", f"{self.prefix}workers0"
 
     @property
@@ -51,7 +52,7 @@ class PartitionTable:
 
     @property
     def assigned(self) -> list[str]:
-        """The intended owner of each partition."""
+        """The worker id of each partition's intended owner, indexed by partition number."""
         item = self._items.get(self.key)
         return [] if item is None else list(map(str, item.json()))
 
@@ -99,6 +100,7 @@ class PartitionTable:
         count = len(self.assigned)
         if not count:
             raise LookupError(f"there is no table at {self.key}: no worker has ever joined")
+        # Partitions use the same hash function as the store's shards.
         return shard_of_key(encode_key(key), count)
 
     def owner_of(self, key: Key) -> Holder | None:

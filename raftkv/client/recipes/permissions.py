@@ -1,4 +1,4 @@
-"""Rewrites ``PermissionDenied`` errors to name all the permissions that a recipe needs.
+"""Rewrites ``PermissionDenied`` errors to name all the permissions that a recipe, such as a barrier, needs.
 
 A node can only report the permission that a single request lacks.
 """

@@ -39,7 +39,10 @@ def build_register_request(service: Key, document: Mapping[str, Any]) -> Request
 
 
 class AsyncInstanceEntry:
-    """A running instance's entry in a service. A missing entry is restored once its id is free.
+    """A running instance's entry in a service's list of instances.
+
+    An entry goes *missing* if someone removes it, or replaces it by registering the same id. It is then
+    registered again, but only once no other instance has that id.
 
     This object outlives the instance's leases, so that a replaced instance doesn't overwrite its replacement
     when it gets a new lease.
@@ -55,7 +58,7 @@ class AsyncInstanceEntry:
     ) -> None:
         """Register ``instance`` (id, address and meta), and check its entry at each renewal of ``lease``.
 
-        The lease must be started, and have no other entries.
+        The lease must be started, and must not be used for any other instance or lock.
         """
         document = {**instance, "lease": lease.id}
         if self.is_missing:
@@ -64,6 +67,7 @@ class AsyncInstanceEntry:
             await self._executor.call(build_register_request(self._service, document), timeout)
         description = f"the instance {instance['id']!r} of {self._service!r}"
         retry_state = self._executor.new_retry_state(description)
+        # When the lease's renewal task ends, stop reporting this entry's last error.
         assert lease._task is not None
         lease._task.add_done_callback(lambda _: retry_state.clear())
         lease._on_renewal = partial(self._restore_if_missing, document, retry_state)
@@ -73,7 +77,8 @@ class AsyncInstanceEntry:
     ) -> None:
         """Register the instance again if ``renewal`` shows that its entry is gone.
 
-        A renewal lists one fencing token per entry of the lease, or None if the node doesn't report them.
+        ``renewal.fencing_tokens`` has one token per entry that is attached to the lease, so it is empty if
+        this entry is gone. It is None if the node doesn't report the tokens.
         """
         if renewal.fencing_tokens is None:
             return
@@ -88,8 +93,8 @@ class AsyncInstanceEntry:
             )
             self.is_missing = True
         try:
-            # The short timeout leaves time for the next renewal, which tries again.
-            await self._register_if_absent(document, renewal.ttl_s / 3)
+            # Limit the request to a third of the TTL, to leave time for the next renewal, which tries again.
+            await self._register_if_absent(document, timeout=renewal.ttl_s / 3)
         except RaftkvError as error:
             retry_state.record_failure(error)
         except RuntimeError:
@@ -175,7 +180,8 @@ class AsyncRegistration(BackgroundService):
             await lease.stop(timeout=timeout)
 
     async def _register(self, timeout: Duration | None = None) -> None:
-        lease = AsyncKeptLease(self._runtime, self._calls, self._ttl, self.service)
+        lease = AsyncKeptLease(self._runtime, self._calls, self._ttl, key=self.service)
+        # Start the lease, and revoke it if the registration fails.
         async with start_with_rollback(lease, timeout):
             instance = {"id": self.id, "address": self.address, "meta": self.meta}
             await self._entry.register(lease, instance, timeout)
@@ -191,5 +197,6 @@ class AsyncRegistration(BackgroundService):
                         await self._kept_lease.stop()
                         await self._register()
                     except RaftkvError as error:
-                        await self._runtime.sleep(retry_state.record_failure(error))
+                        backoff_s = retry_state.record_failure(error)
+                        await self._runtime.sleep(backoff_s)
                 retry_state.record_success()

@@ -1,4 +1,7 @@
-"""A view's on-disk cache, which lets the view start while the cluster is unavailable."""
+"""The on-disk cache of a view, which is a client's local copy of the keys under a prefix.
+
+The cache lets the view start while the cluster is unavailable.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,9 @@ class ViewCache:
 
     def __init__(self, path: str | os.PathLike[str], prefix: Key) -> None:
         self._path = Path(path).absolute()
+        # Normalize a text or bytes prefix to text, so that it can be stored as JSON.
         self._prefix = decode_key(encode_key(prefix))
+        # Whether the last write failed. Consecutive failures are logged only once.
         self._is_failing = False
 
     def read(self) -> ViewState | None:

@@ -1,10 +1,10 @@
-"""The asyncio runtime of ``AsyncClient``.
+"""The asyncio runtime of ``AsyncClient``: its clock, timeouts and background tasks.
 
 It uses whichever event loop is running, so a client can be reused across consecutive ``asyncio.run`` calls.
 
 asyncio cancels a task once, so the task's ``finally`` blocks can still send requests. anyio, which Starlette
 and FastAPI use, cancels it again at every ``await``. Each cleanup, such as releasing a lock, therefore runs
-in a separate task (decision 88).
+in a separate task (``docs/decisions/88-stopping.md``).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CLEANUP_TIMEOUT_S = 5.0
 
 
 class EventLoopRuntime:
-    """An ``interface.Runtime`` that uses the running event loop."""
+    """An ``interface.Runtime`` that uses the running event loop. That protocol documents the methods."""
 
     has_threads = False
 
@@ -55,11 +55,12 @@ class EventLoopRuntime:
         return asyncio.create_task(work)
 
     def spawn_periodic(self, step: PeriodicStep, initial_delay: StepDelay) -> asyncio.Task[None]:
-        return self.spawn(self._run_periodic_loop(step, initial_delay, Instant()))
+        return self.spawn(self._run_periodic_loop(step, initial_delay, spawned_at=Instant()))
 
     async def _run_periodic_loop(
         self, step: PeriodicStep, initial_delay: StepDelay, spawned_at: Instant
     ) -> None:
+        """Call ``step`` repeatedly. It returns the delay before its next call, or None to finish."""
         # Subtract the elapsed time, because the event loop may have been blocked before this task first ran.
         await suspend_aware_sleep(self, max(0.0, initial_delay.delay_s - spawned_at.age_s))
         while (delay := await step()) is not None:
@@ -79,6 +80,7 @@ class EventLoopRuntime:
         return schedule_callback
 
     def can_handle_signals(self) -> bool:
+        # Only the simulator's event loop has this attribute.
         is_simulated = hasattr(asyncio.get_running_loop(), "client_transport")
         return not is_simulated and threading.current_thread() is threading.main_thread()
 
@@ -89,6 +91,7 @@ class EventLoopRuntime:
         return _as_asyncio_task(task).get_loop() is asyncio.get_running_loop()
 
     def cancel(self, task: Task[object]) -> bool:
+        """Cancel ``task``. Return False if that is impossible, because its event loop is closed."""
         if _as_asyncio_task(task).get_loop().is_closed():
             return False
         _as_asyncio_task(task).cancel()
@@ -100,9 +103,11 @@ class EventLoopRuntime:
             await asyncio.gather(_as_asyncio_task(task), return_exceptions=True)
 
     async def run_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
+        # The two methods differ only in the thread-based runtime.
         await self.shield(work)
 
     async def shield(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work`` as a cleanup task and wait for it. It keeps running if the caller is cancelled."""
         task = self._start_cleanup(work)
         try:
             await asyncio.wait([task])
@@ -122,7 +127,7 @@ class EventLoopRuntime:
         previous_cleanup = self._latest_cleanups.get(calling_task)
 
         async def run() -> None:
-            # The order matters: a schedule must record its run before it gives up its leadership.
+            # The order matters. For example, a cron schedule must record its run before it resigns as leader.
             if previous_cleanup is not None:
                 await asyncio.wait([previous_cleanup])
             await work
@@ -152,6 +157,7 @@ class EventLoopRuntime:
 async def _wait_if_cancelled_by_anyio(task: asyncio.Task[None]) -> None:
     """Wait for a cleanup if inside a cancelled anyio scope, because the program may exit after the scope."""
     anyio = sys.modules.get("anyio")
+    # anyio reports a deadline of ``-inf`` inside a cancelled scope.
     if anyio is not None and anyio.current_effective_deadline() == -inf:
         with anyio.CancelScope(shield=True):
             await asyncio.wait([task])

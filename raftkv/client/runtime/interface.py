@@ -49,10 +49,11 @@ class Event(Protocol):
 
 
 class StepDelay(NamedTuple):
-    """The delay before the next step of a periodic task. System suspends count toward the delay.
+    """The delay before the next *step* (iteration) of a periodic task. System suspends count toward it.
 
-    The step is due after ``delay_s``. It may queue behind other steps with the same ``pool_key``, but only
-    until ``max_delay_s`` has elapsed. A step that starts later than that must not block.
+    The step is due after ``delay_s``. The other fields matter only to ``ThreadRuntime``, where steps with the
+    same ``pool_key`` share a thread pool. A step that still has no thread after ``max_delay_s`` runs in a
+    pool for overdue steps instead. Such a step must notice that it is late, and return without blocking.
     """
 
     delay_s: float
@@ -122,7 +123,11 @@ class Runtime(Protocol):
         """Cancel a task, and wait for it to finish."""
 
     async def run_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a cleanup while handling an exception. The cleanup continues if the caller is interrupted."""
+        """Like ``shield``, but for use while an exception is being handled.
+
+        After an interruption such as Ctrl-C, this may return early, while ``work`` continues in the
+        background.
+        """
 
     async def shield(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine that releases a resource, shielded from repeated cancellation of the caller.
@@ -145,9 +150,11 @@ class Notifier:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
+        # Used as an ordered set.
         self._listeners: dict[Callable[[], object], None] = {}
 
     def notify(self, *_: object) -> None:
+        """Call all listeners. Arguments are ignored, so that this method can serve as any callback."""
         for listener in self._listeners.copy():
             listener()
 
@@ -165,6 +172,8 @@ class Notifier:
         runtime = self._runtime
         timed_out = False
         timer = None
+        # Events are single-use, so the loop below creates one per wait. ``expire`` sets the latest one.
+        wakeup: Event
 
         def expire() -> None:
             nonlocal timed_out

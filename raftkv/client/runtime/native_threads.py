@@ -32,7 +32,8 @@ class TaskOwner(Protocol):
 
 _runtimes: WeakSet[TaskOwner] = WeakSet()
 
-# Tokens of the threads that are closing their gevent event loops. Python must not shut down meanwhile.
+# The pool threads that were told to exit, but haven't closed their gevent event loops yet. Python must not
+# shut down meanwhile. Each thread is represented by its work queue.
 _exiting_threads: set[object] = set()
 call_after_fork(_exiting_threads.clear)
 
@@ -44,7 +45,8 @@ def start_thread(run: Callable[[], object]) -> None:
     functions are used under gevent.
 
     That applies as soon as gevent is imported, even before it patches anything: gunicorn --preload patches a
-    worker while its views are starting, which breaks a starting or running ``threading.Thread``.
+    forked worker while the client is restarting its background threads there, which breaks a starting or
+    running ``threading.Thread``.
     """
     if get_gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
@@ -66,22 +68,23 @@ def _load_gevent_settings() -> None:
 def _run_with_event_loop(run: Callable[[], object]) -> None:
     """Call ``run`` with a gevent event loop for this thread, and destroy the loop afterwards.
 
-    ``run`` may return a token, which is removed from ``_exiting_threads`` at the very end.
+    For a pool thread, ``run`` returns its work queue, which is removed from ``_exiting_threads`` at the very
+    end. Any other return value has no effect.
     """
     # Under gevent, sleeping creates this thread's event loop. Without one, the main thread's loop would
     # acquire locks, such as those of ``logging``, on this thread's behalf. A forked child would then acquire
     # them too, and never release them.
     time.sleep(0)
-    thread_token = None
+    work_queue = None
     try:
-        thread_token = run()
+        work_queue = run()
     finally:
         try:
             # gevent doesn't close an event loop's file descriptors automatically.
             if get_gevent_monkey().is_anything_patched():
                 sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         finally:
-            _exiting_threads.discard(thread_token)
+            _exiting_threads.discard(work_queue)
 
 
 class NativeThreadPool:
@@ -99,6 +102,7 @@ class NativeThreadPool:
         self._are_sockets_closed: Callable[[], bool] | None = None
 
     def submit(self, run: Callable[[], object]) -> None:
+        """Call ``run`` in an idle thread, or in a new thread if none is idle."""
         try:
             queue = self._idle_queues.pop()
         except IndexError:
@@ -114,6 +118,7 @@ class NativeThreadPool:
 
     @property
     def is_terminated(self) -> bool:
+        """Whether all of this pool's threads have exited, and no thread of any pool is still exiting."""
         return not self._all_queues and not _exiting_threads
 
     def _stop_idle_threads(self) -> None:
@@ -125,7 +130,7 @@ class NativeThreadPool:
                 queue.put(None)
 
     def _run_worker(self, queue: Any) -> object:
-        """Run functions from ``queue`` until None arrives. Return the thread's ``_exiting_threads`` token."""
+        """Run functions from ``queue`` until None arrives. Return ``queue`` for ``_run_with_event_loop``."""
         while (run := queue.get()) is not None:
             # Ensure an event loop exists: gevent may have patched the program since the thread started.
             time.sleep(0)
@@ -133,7 +138,8 @@ class NativeThreadPool:
             # The function refers to its client, which an idle thread must not keep alive.
             del run
             self._idle_queues.append(queue)
-            if self._are_sockets_closed is not None:
+            is_shutting_down = self._are_sockets_closed is not None
+            if is_shutting_down:
                 self._stop_idle_threads()
         assert self._are_sockets_closed is not None
         poll_until(self._are_sockets_closed, time.monotonic() + _EXIT_TIMEOUT_S)

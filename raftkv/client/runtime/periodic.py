@@ -1,12 +1,14 @@
 """A scheduler that lets periodic tasks, such as lease renewals, share a few threads (decision 126).
 
 - A task occupies a worker thread only during a *step* (one iteration). A single timer thread waits for the
-  next due step, and exits when no tasks remain.
+  next due step, and exits when no tasks remain. Its code is a coroutine whose waits block that thread.
 - Steps are grouped into *pools* by ``StepDelay.pool_key``. Each pool has its own thread limit, so hung steps
   don't delay other pools.
-- A step that gets no thread by its deadline moves to the overdue pool, whose steps don't block.
+- A step that gets no thread by its deadline moves to the overdue pool. Such a step must notice that it is
+  late and return without blocking, so that this pool never hangs.
 
-Threads share this state without a lock, because a signal handler may stop a task at any time.
+Threads share this state without a lock, because a signal handler may stop a task at any time, and would
+deadlock if it had interrupted the lock's holder.
 """
 
 from __future__ import annotations
@@ -21,7 +23,6 @@ from typing import NamedTuple, Protocol
 from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay
 from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_boot_s
 
-# Per pool.
 MAX_THREADS_PER_POOL = 16
 
 # The pool key for steps whose deadline has passed.
@@ -40,8 +41,15 @@ class _ScheduledStep(NamedTuple):
     """When and in which pool a task's next step runs. Times are ``time_since_boot_s`` values."""
 
     due_at: float
+    # The end of the wait for a thread of the step's own pool.
     deadline: float
     pool_key: Hashable
+
+
+def _get_urgency_key(scheduled: tuple[PeriodicTask, _ScheduledStep]) -> tuple[float, float]:
+    """Return a sort key that is smallest for the most urgent step."""
+    _, step = scheduled
+    return step.deadline, step.due_at
 
 
 class PeriodicScheduler:
@@ -54,10 +62,11 @@ class PeriodicScheduler:
         self._scheduled: dict[PeriodicTask, _ScheduledStep] = {}
         # The due tasks of each pool, most urgent last.
         self._ready: dict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]] = {}
-        # Maps each worker thread's token to its pool key.
+        # Maps each worker thread's token (a unique object that stands for the thread) to its pool key.
         self._workers: dict[object, Hashable] = {}
         # Tokens of the timer threads. A race may start a second timer thread, which is harmless.
         self._timer_threads: set[object] = set()
+        # When the timer thread will next scan the tasks, and whether a step was added that is due earlier.
         self._next_check_at = inf
         self._is_check_needed = False
         self._task_added = Notifier(runtime)
@@ -104,7 +113,9 @@ class PeriodicScheduler:
             self._timer_threads.add(thread_token)
 
     async def _wait_until_due(self) -> None:
+        """Wait until a step may be due."""
         await self._runtime.sleep(_MIN_WAIT_S)
+        # With ``inf``, any ``add`` during the scan below requests another check, so its step isn't missed.
         self._next_check_at, self._is_check_needed = inf, False
         now = time_since_boot_s()
 
@@ -115,12 +126,11 @@ class PeriodicScheduler:
         await self._task_added.wait_until(lambda: self._is_check_needed, max(0.0, check_at - now))
 
     def _start_workers(self) -> None:
+        """Rebuild ``_ready``, and start a worker thread for each due step, up to each pool's limit."""
         now = time_since_boot_s()
         due_tasks = [(task, step) for task, step in self._scheduled.copy().items() if step.due_at <= now]
         ready = defaultdict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]](list)
-        for task, step in sorted(
-            due_tasks, key=lambda pair: (pair[1].deadline, pair[1].due_at), reverse=True
-        ):
+        for task, step in sorted(due_tasks, key=_get_urgency_key, reverse=True):
             ready[_OVERDUE_POOL if step.deadline <= now else step.pool_key].append((task, step))
         self._ready = dict(ready)
         worker_counts = Counter(self._workers.copy().values())

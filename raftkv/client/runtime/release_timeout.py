@@ -1,4 +1,8 @@
-"""Limits how long a client's graceful shutdown waits for an unresponsive cluster (decision 88)."""
+"""Limits how long a client's graceful shutdown waits for an unresponsive cluster.
+
+A *cleanup* is a series of requests, such as releasing a job and then revoking its lease. If they keep
+failing, they share one timeout, instead of each waiting for its own. See ``docs/decisions/88-stopping.md``.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from contextlib import asynccontextmanager
 from math import inf
 
 from raftkv.client.errors import Unreachable, is_outage
-from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.interface import Runtime, Timeout
 from raftkv.errors import Outcome, RaftkvError
 
 RELEASE_TIMEOUT_S = 3.0
@@ -23,10 +27,11 @@ class ReleaseTimeoutPolicy:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._is_stopping = False
+        # An ordered set with one callback per active ``apply_timeout`` block, which starts its timeout.
         self._stop_callbacks: dict[Callable[[], object], None] = {}
-        # When the timeout of the failing cleanup started, and when its latest request failed.
-        self._failing_since = -inf
-        self._failed_at = -inf
+        # When the failing cleanup's timeout started, and when its latest request failed. ``-inf`` is never.
+        self._shared_timeout_started_at = -inf
+        self._last_failure_at = -inf
 
     def begin_shutdown(self) -> None:
         """Apply the timeout to in-flight and future requests. Safe in any thread or signal handler."""
@@ -36,28 +41,37 @@ class ReleaseTimeoutPolicy:
 
     @property
     def _is_cleanup_failing(self) -> bool:
-        return self._runtime.time() < self._failed_at + _CLEANUP_WINDOW_S
+        return self._runtime.time() < self._last_failure_at + _CLEANUP_WINDOW_S
+
+    def _record_failure(self, timeout_started_at: float) -> None:
+        """Make the cleanup's next request continue the failed request's timeout."""
+        self._shared_timeout_started_at, self._last_failure_at = timeout_started_at, self._runtime.time()
 
     @asynccontextmanager
     async def apply_timeout(self, not_before: Callable[[], float] = lambda: -inf) -> AsyncIterator[None]:
         """Apply a timeout to the block's requests once the client is shutting down.
 
-        The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``, or at ``not_before()`` if that is
-        later. Consecutive failing blocks share one timeout.
+        The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``. Consecutive failing blocks share
+        one timeout. ``not_before`` can extend the timeout: it returns the earliest allowed deadline, such as
+        the end of a grace period.
         """
         now = self._runtime.time
-        # ``inf`` until the timeout starts.
+        # When this block's timeout started. ``inf`` means that it hasn't.
         started_at = inf
-        is_running = True
+        is_block_active = True
+        # Created below without a deadline, before ``start_timeout`` can be called.
+        timeout: Timeout
 
         def start_timeout() -> None:
             nonlocal started_at
-            if is_running and started_at == inf:
-                started_at = self._failing_since if self._is_cleanup_failing else now()
+            if is_block_active and started_at == inf:
+                started_at = self._shared_timeout_started_at if self._is_cleanup_failing else now()
                 timeout.reschedule(max(started_at + RELEASE_TIMEOUT_S, not_before()))
 
-        if self._is_cleanup_failing and max(self._failing_since + RELEASE_TIMEOUT_S, not_before()) <= now():
-            raise Unreachable(_NO_RESPONSE_DETAIL)
+        if self._is_cleanup_failing:
+            shared_deadline = max(self._shared_timeout_started_at + RELEASE_TIMEOUT_S, not_before())
+            if shared_deadline <= now():
+                raise Unreachable(_NO_RESPONSE_DETAIL)
         callback = self._runtime.make_threadsafe(start_timeout)
         try:
             async with self._runtime.timeout(None) as timeout:
@@ -68,14 +82,15 @@ class ReleaseTimeoutPolicy:
         except TimeoutError:
             if not timeout.expired():
                 raise
-            self._failing_since, self._failed_at = started_at, now()
+            self._record_failure(started_at)
             raise Unreachable(
                 f"{_NO_RESPONSE_DETAIL}. The request may be applied", outcome=Outcome.UNKNOWN
             ) from None
         except RaftkvError as error:
-            if started_at < inf and is_outage(error):
-                self._failing_since, self._failed_at = started_at, now()
+            has_timeout_started = started_at < inf
+            if has_timeout_started and is_outage(error):
+                self._record_failure(started_at)
             raise
         finally:
-            is_running = False
+            is_block_active = False
             self._stop_callbacks.pop(callback, None)

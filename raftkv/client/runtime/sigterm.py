@@ -9,7 +9,8 @@ from contextlib import contextmanager, suppress
 
 from raftkv.client.runtime.interface import Runtime
 
-# How long an event loop may keep running after SIGTERM has stopped its activities (such as workers).
+# How long an event loop may keep running after SIGTERM has stopped the client's *activities*: its
+# long-running loops, such as queue workers. SIGTERM is then raised again, and terminates the process.
 LINGER_S = 5.0
 
 
@@ -36,6 +37,7 @@ class _SigtermHandler:
 
     @property
     def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the process that installed the handler."""
         return self._pid != os.getpid()
 
 
@@ -57,13 +59,15 @@ def stop_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None
     finally:
         handler.stop_callbacks.remove(stop)
         if not handler.stop_callbacks and handler.is_installed:
-            # A generator may be finalized in another thread, or after its event loop has ended.
+            # This block may be inside a generator that is finalized in another thread (``ValueError``), or
+            # after its event loop has ended (``RuntimeError``).
             with suppress(ValueError, RuntimeError):
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
                 # Raise the signal again later, because the activities may have been background tasks of a
                 # program that relies on SIGTERM to terminate.
-                if handler.was_called and not runtime.has_threads:
+                uses_event_loop = not runtime.has_threads
+                if handler.was_called and uses_event_loop:
                     runtime.call_at(runtime.time() + LINGER_S, _raise_sigterm)
 
 

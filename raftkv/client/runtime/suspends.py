@@ -1,4 +1,4 @@
-"""Clocks and timeouts that count system suspends, because cluster time advances while a laptop sleeps.
+"""Clocks and timeouts that count system suspends, because leases keep expiring while a laptop sleeps.
 
 On Linux and macOS, ``time.monotonic`` and all timers stop during a suspend. Code that decides whether
 something is still held or fresh therefore measures from an ``Instant``. The wall clock isn't used, because it
@@ -69,6 +69,7 @@ async def suspend_aware_timeout(runtime: Runtime, delay_s: float) -> AsyncIterat
     timer: Timer
 
     def adjust_for_suspend() -> None:
+        """Shorten the ``timeout`` below by the time suspended, and schedule the next check."""
         nonlocal timer
         if (suspended_s := started_at.suspended_s) and not timeout.expired():
             timeout.reschedule(deadline - suspended_s)
@@ -86,4 +87,5 @@ async def suspend_aware_sleep(runtime: Runtime, delay_s: float) -> None:
     """Like ``runtime.sleep``, but suspends count toward ``delay_s``."""
     with suppress(TimeoutError):
         async with suspend_aware_timeout(runtime, delay_s):
+            # Nothing sets this event, so only the timeout ends the wait.
             await runtime.create_event().wait()

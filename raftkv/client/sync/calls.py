@@ -1,4 +1,8 @@
-"""The blocking versions of ``client.txn()`` and of API namespaces such as ``client.users``."""
+"""The blocking versions of ``client.txn()`` and of API namespaces such as ``client.users``.
+
+``make_blocking`` turns an async method into a blocking one with the same parameters and docstring. Its
+optional second argument wraps the result.
+"""
 
 from __future__ import annotations
 

@@ -30,6 +30,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         on_delivery: Callable[[T], None] = lambda item: None,
     ) -> None:
         super().__init__(runner, inner)
+        # Called with each item when the application receives it. A watch advances its ``revision`` then.
         self._on_delivery = on_delivery
         # The next item is awaited in another thread, because an interruption in the caller's thread would end
         # the iterator.
@@ -38,7 +39,8 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
     def __iter__(self) -> Iterator[T]:
         """Iterate over the items. The loop ends without an error after ``close`` or the client's ``stop``."""
 
-        async def next_item() -> T:
+        # Unlike ``_next_item``, this is a coroutine, so that the client's ``stop`` can interrupt its wait.
+        async def next_item_or_stop() -> T:
             task = self._ensure_fetch_started()
             await wait_for_task(self._runner.runtime, task)
             self._fetch_task = None
@@ -46,7 +48,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
                 raise StopAsyncIteration
             return self._deliver_item(task)
 
-        return self._runner.iterate(self._runner.lifecycle.repeat_until_stopped(next_item))
+        return self._runner.iterate(self._runner.lifecycle.repeat_until_stopped(next_item_or_stop))
 
     def __next__(self) -> T:
         try:
@@ -73,6 +75,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             raise RuntimeError("this iterator has ended: it was closed, or raised an error earlier") from None
 
     def _ensure_fetch_started(self) -> Task[T]:
+        """Return the task that fetches the next item, starting it if necessary."""
         self._bind_to_process()
         runtime = self._runner.runtime
         task = self._fetch_task or ThreadTask(await_next(self._inner))
@@ -82,11 +85,13 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         return task
 
     def _wait_for_fetch(self, timeout: Duration | None) -> Task[T]:
+        """Wait for the fetch task and return it. After a timeout, the task isn't done yet."""
         task = self._ensure_fetch_started()
         self._runner.run(wait_for_task(self._runner.runtime, task, to_timeout_s(timeout)))
         return task
 
     def _next_item(self) -> T:
+        """Block until the next item arrives. Raises ``RuntimeError`` if the iterator is closed meanwhile."""
         task = self._wait_for_fetch(None)
         self._fetch_task = None
         if task.cancelled():
@@ -103,6 +108,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
 
     def close(self) -> None:
         """End the iteration, and close its connection if it has one."""
+        # A forked child must not close its parent process's stream.
         if self._belongs_to_parent:
             return
         task, self._fetch_task = self._fetch_task, None
@@ -110,7 +116,8 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             # Ctrl-C may have left the task without a thread, in which case it would never finish.
             self._runner.runtime.start_task(task)
             self._runner.run_cleanup(self._runner.runtime.cancel_and_wait(task))
-        if self._owner_pid is not None and isinstance(self._inner, AsyncGenerator):
+        was_started = self._owner_pid is not None
+        if was_started and isinstance(self._inner, AsyncGenerator):
             self._runner.run_cleanup(self._inner.aclose())
 
     def __enter__(self) -> Self:
@@ -133,11 +140,12 @@ class Watch(BlockingIterator[Event]):
     """
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncWatch) -> None:
-        super().__init__(runner, inner._changes, inner._mark_delivered)
+        super().__init__(runner, inner._changes, on_delivery=inner._mark_delivered)
         self._watch = inner
 
     def start(self, *, timeout: Duration | None = None) -> None:
         self._bind_to_process()
+        # A pending fetch starts the watch itself.
         if self._fetch_task is None:
             self._runner.run(self._watch.start(timeout=timeout))
 
@@ -156,7 +164,8 @@ class Watch(BlockingIterator[Event]):
         return self._watch.revision
 
     def together(self) -> BlockingIterator[tuple[Event, ...]]:
-        return BlockingIterator(self._runner, self._watch._groups, self._watch._mark_delivered)
+        # ``_groups`` yields all events of one revision as a tuple.
+        return BlockingIterator(self._runner, self._watch._groups, on_delivery=self._watch._mark_delivered)
 
     together.__doc__ = AsyncWatch.together.__doc__
 

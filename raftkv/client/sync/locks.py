@@ -1,4 +1,9 @@
-"""Blocking wrappers for locks, leader elections and automatically renewed leases."""
+"""Blocking wrappers for locks, leader elections and automatically renewed leases.
+
+Each wraps an async object, ``_inner``. A ``with`` block, or a method marked ``starts=True``, binds the
+wrapper to the current process. In a forked child, ``_belongs_to_parent`` is then true, the lock or lease
+counts as lost, and ``_inner`` raises ``_fork_error_type``. ``_inner_unchecked`` skips that check.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +16,11 @@ from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWri
 from raftkv.client.sync.wrapper import BlockingContextWrapper, BlockingWrapper, make_blocking
 from raftkv.errors import LeaseLost
 
-H = TypeVar("H", bound=BaseLock)
-K = TypeVar("K", bound=BaseLock | AsyncKeptLease)
+LockT = TypeVar("LockT", bound=BaseLock)
+LockOrLeaseT = TypeVar("LockOrLeaseT", bound=BaseLock | AsyncKeptLease)
 
 
-class _LeaseBackedWrapper(BlockingContextWrapper[K]):
+class _LeaseBackedWrapper(BlockingContextWrapper[LockOrLeaseT]):
     @property
     def lost(self) -> bool:
         """Whether the lock or lease isn't held, as far as this process knows."""
@@ -36,9 +41,12 @@ class _LeaseBackedWrapper(BlockingContextWrapper[K]):
 class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
     """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
-    The lease counts as lost when the cluster reports so, or one TTL after the last confirmed renewal was
-    *sent*. That is never later than its expiry in the cluster, however slow the network is. It is also lost
-    as soon as the client switches to a restored or recovered cluster.
+    By default, the lease is lost when the cluster reports it gone, or one TTL after the last confirmed
+    renewal was *sent*. That is never later than its expiry in the cluster, however slow the network is. It is
+    also lost as soon as the client switches to a restored or recovered cluster.
+
+    With ``survives_outages``, failed renewals are retried indefinitely, and never cause a loss. The lease may
+    then expire in the cluster before this client notices, so don't use it for mutual exclusion.
 
     A C call that holds the GIL blocks renewals, so the TTL must be longer than any such call.
     """
@@ -57,12 +65,19 @@ class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
 
     @property
     def valid_until(self) -> float:
-        """The ``time.monotonic()`` until which the lease is guaranteed, or ``-inf`` if it is lost."""
+        """The ``time.monotonic()`` at which ``lost`` becomes true, unless the lease is renewed first.
+
+        This is normally ``renewed_until``, or ``inf`` with ``survives_outages``. It is ``-inf`` before the
+        grant, and once the lease is stopped or known to be lost.
+        """
         return self._inner.valid_until
 
     @property
     def renewed_until(self) -> float:
-        """The ``time.monotonic()`` at which the last confirmed renewal expires, even if the lease is lost."""
+        """The ``time.monotonic()`` at which the last confirmed renewal expires, or 0 before the grant.
+
+        Unlike ``valid_until``, this isn't affected by a loss or by ``survives_outages``.
+        """
         return self._inner.renewed_until
 
     @property
@@ -73,11 +88,12 @@ class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
     check = make_blocking(AsyncKeptLease.check)
     track_lock = make_blocking(AsyncKeptLease.track_lock)
     start = make_blocking(AsyncKeptLease.start, starts=True)
+    # Both revoke the lease. If that fails, ``end`` raises, whereas ``stop`` lets the lease expire.
     stop = make_blocking(AsyncKeptLease.stop)
     end = make_blocking(AsyncKeptLease.end)
 
 
-class _BaseBlockingLock(_LeaseBackedWrapper[H]):
+class _BaseBlockingLock(_LeaseBackedWrapper[LockT]):
     _fork_error_type = LockLost
 
     @property

@@ -23,7 +23,7 @@ class CoroutineRunner:
     def __init__(self) -> None:
         self.runtime = ThreadRuntime()
         self.transport = Urllib3Transport(self.runtime)
-        # A default, which ``Client`` replaces with its own lifecycle.
+        # Tracks long-running calls for graceful shutdown. ``Client`` replaces this default with its own.
         self.lifecycle = ClientLifecycle(self.runtime)
         self.run = self.runtime.run
         weakref.finalize(self, _close_resources, self.runtime, self.transport).atexit = False
@@ -57,6 +57,7 @@ class CoroutineRunner:
 
 
 async def await_next(items: AsyncIterator[T]) -> T:
+    """Wrap ``anext`` in a coroutine, because the runtime can't run other awaitables."""
     return await anext(items)
 
 

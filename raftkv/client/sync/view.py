@@ -52,6 +52,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     def __init__(self, runner: CoroutineRunner, inner: AsyncView) -> None:
         reset_if_forked()
         super().__init__(runner, inner)
+        # Whether the next use starts the view. False once it is running, and after ``close``.
         self._must_start = True
         self._is_closed = False
         _views[id(self)] = self
@@ -59,6 +60,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
 
     @property
     def _inner(self) -> AsyncView:
+        """The async view, started first if necessary. ``_inner_unchecked`` doesn't start it."""
         reset_if_forked()
         if self._must_start:
             self.start()
@@ -95,6 +97,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self._restart()
 
     def _restart(self) -> None:
+        """After a fork or a reopening of the client, make the view start on its next use, unless closed."""
         self._must_start = not self._is_closed and not self._runner.runtime.is_closed
         # Start a view with callbacks immediately, because this process may never read from it.
         if self._must_start and self._inner_unchecked._callbacks:
@@ -139,8 +142,8 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self._inner.on_change(callback, time_limit=time_limit)
         _views_with_callbacks[id(self)] = self
 
-        # A dormant view (in uWSGI's master process) has no callback thread. Make the first call here, so that
-        # forked workers inherit its effects.
+        # In uWSGI's master process, which must avoid threads, a view is *dormant*: it has loaded its items,
+        # but has no callback thread. Make the first call here, so that forked workers inherit its effects.
         if self._inner_unchecked._is_dormant:
             try:
                 callback(self.copy())
@@ -180,6 +183,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
 
     def changes(self) -> BlockingIterator[dict[str, Item]]:
         iterator = BlockingIterator(self._runner, self._inner._iter_states())
+        # Keep the view from being garbage collected, and thereby stopped, while the iterator is in use.
         retain(self, as_long_as=iterator)
         return iterator
 
@@ -208,10 +212,10 @@ def _stop_callbacks_at_exit() -> None:
     join_tasks([task for view in list(_views.values()) for task in view._inner_unchecked._stop_callbacks()])
 
 
-def _restart_all_views() -> None:
+def _restart_views_after_fork() -> None:
     for view in list(_views.values()):
         view._after_fork()
 
 
 # NB: This is registered after the imported modules' handlers, so their threads and sockets are reset first.
-call_after_fork(_restart_all_views)
+call_after_fork(_restart_views_after_fork)

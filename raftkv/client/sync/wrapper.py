@@ -13,17 +13,17 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, get_orig
 from raftkv.client.sync.runner import CoroutineRunner
 
 P = ParamSpec("P")
-T = TypeVar("T")
-A = TypeVar("A")
-B = TypeVar("B")
+T = TypeVar("T")  # the result of an async object's method
+A = TypeVar("A")  # the async object
+B = TypeVar("B")  # the blocking version of the result
 A_co = TypeVar("A_co", covariant=True)
 
 
 class BlockingWrapper(Generic[A_co]):
     """Base class for the blocking wrapper of an asynchronous object.
 
-    Starting the object binds it to the current process. In a forked child, its methods then raise
-    ``_fork_error_type``.
+    Starting the object, for example by acquiring a lock or entering a ``with`` block, binds it to the current
+    process. In a forked child, its methods then raise ``_fork_error_type``.
     """
 
     _fork_error_type: type[Exception] = RuntimeError
@@ -31,6 +31,7 @@ class BlockingWrapper(Generic[A_co]):
     def __init__(self, runner: CoroutineRunner, inner: A_co) -> None:
         self._runner = runner
         self._inner_unchecked = inner
+        # None until the object is started.
         self._owner_pid: int | None = None
 
     @property
@@ -41,6 +42,7 @@ class BlockingWrapper(Generic[A_co]):
 
     @property
     def _belongs_to_parent(self) -> bool:
+        """Whether this process was forked after the object was started."""
         return self._owner_pid is not None and self._owner_pid != os.getpid()
 
     def _bind_to_process(self) -> None:
@@ -70,10 +72,10 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        # In a forked child, leave the cleanup to the parent. Locks and leases override ``_fork_error_type``:
-        # unless the block has already failed, ``_inner`` raises it below to report that the child never held
-        # them.
-        if self._belongs_to_parent and (error is not None or self._fork_error_type is RuntimeError):
+        # A forked child leaves the cleanup to its parent. For a lock or lease, ``_inner`` raises below to
+        # report that the child never held it, unless that would hide the block's own error.
+        is_lock_or_lease = self._fork_error_type is not RuntimeError
+        if self._belongs_to_parent and (error is not None or not is_lock_or_lease):
             return
         inner: Any = self._inner
         self._runner.run(inner.__aexit__(exc_type, error, traceback))
@@ -129,6 +131,7 @@ def make_blocking(
         return result if convert is None else convert(self._runner, result)
 
     if convert is not None:
+        # ``get_origin`` reduces a generic alias, such as ``BlockingIterator[Event]``, to its class.
         vars(blocking_method)["__signature__"] = _build_blocking_signature(
             method, get_origin(convert) or convert
         )
@@ -138,6 +141,8 @@ def make_blocking(
 def _build_blocking_signature(method: Callable[..., Any], convert: object) -> inspect.Signature:
     """Return the signature for ``help`` and the API reference, with the blocking return type."""
     signature = inspect.signature(method)
+    # If ``convert`` is a class, its name replaces the async class's name. Otherwise, only the prefix is
+    # dropped, so that ``AsyncIterator`` becomes ``Iterator``.
     replacement = convert.__name__ if isinstance(convert, type) else r"\1"
     return signature.replace(
         return_annotation=re.sub(r"Async(\w+)", replacement, signature.return_annotation)

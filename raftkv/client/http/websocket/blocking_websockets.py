@@ -1,4 +1,4 @@
-"""The WebSocket pool of the blocking client.
+"""The WebSocket pool of the blocking client. A *call* is one request and its response on a WebSocket.
 
 - Each call has exclusive use of a socket, so no thread ever reads another thread's response.
 - Opening a socket needs no background thread: one call sends the handshake on an idle REST connection, and a
@@ -31,16 +31,17 @@ from raftkv.client.http.websocket.protocol import WebSocketProtocol
 from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
 
-# Limits per endpoint. There must be a socket for every call that an ``AdaptiveLimiter`` can admit. Falling
-# back to REST takes several times the CPU time, which would make the client slowest when it has a backlog.
+# Limits per endpoint. There must be a socket for each of the ``MAX_CALLS`` concurrent calls that the client
+# may make. Falling back to REST takes several times the CPU time, which would make the client slowest when it
+# has a backlog.
 MAX_SOCKETS = MAX_CALLS
 _MAX_OPENING = 8
 
 # Bounds the reads on an idle socket, so that a server that keeps sending unsolicited data can't delay a call.
 _MAX_IDLE_READS = 16
 
-# A socket that received a response this recently isn't checked, as it is just as likely to break during the
-# call.
+# A socket that received a response this recently is reused without checking that it is still connected,
+# because it is just as likely to break during the call.
 _RECENTLY_USED_S = 0.0005
 
 
@@ -53,7 +54,7 @@ class _SocketFreeList:
         self.is_retired = False
 
     def put(self, socket: _BlockingWebSocket) -> None:
-        # ``max_calls`` is 0 until the socket has finished opening.
+        # ``max_calls``, a limit that the node announces, is 0 until the socket has finished opening.
         if socket.websocket.max_calls:
             self.idle.append(socket)
         else:
@@ -73,6 +74,7 @@ class _SocketFreeList:
 class _BlockingWebSocket:
     """A WebSocket that carries one call at a time, and also serves as that call's ``WebSocketCall``."""
 
+    # Required by ``WebSocketCall``. Always true, because ``send`` doesn't queue calls.
     was_sent = True
 
     def __init__(
@@ -80,9 +82,11 @@ class _BlockingWebSocket:
     ) -> None:
         self.websocket = WebSocketProtocol(handshake)
         self.last_used_s = time.monotonic()
+        # The current call's response or error; None until it arrives.
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
         self._free_list = free_list
+        # The number of the latest call, which its response echoes; 0 before the first call.
         self._call_number = 0
         connection.send(self.websocket.data_to_send())
 
@@ -91,8 +95,9 @@ class _BlockingWebSocket:
         if self._call_number and time.monotonic() - self.last_used_s < _RECENTLY_USED_S:
             return True
         for _ in range(_MAX_IDLE_READS):
-            if self.websocket.is_closed or not self._read(0.0):
+            if self.websocket.is_closed or not self._read(wait_s=0.0):
                 return not self.websocket.is_closed and time.monotonic() - self.last_used_s < MAX_IDLE_S
+        # The server keeps sending unsolicited data.
         self.websocket.is_closed = True
         return False
 
@@ -103,8 +108,14 @@ class _BlockingWebSocket:
         self._connection.send(self.websocket.encode((call,)))
 
     async def wait(self, until: float = inf) -> None:
+        """Block until the call finishes, or until the ``time.monotonic()`` value ``until``.
+
+        This never suspends. It is a coroutine only because both clients share the calling code.
+        """
         waiter = current_waiter.get()
         while self.result is None and time.monotonic() < until:
+            # ``check_interrupts`` raises on a timeout or cancellation, and otherwise returns how long this
+            # thread may block.
             self._read(min(waiter.check_interrupts(), TICK_S))
 
     def close(self) -> None:
@@ -148,6 +159,7 @@ class BlockingWebSocketPool:
         self._handshake = handshake
         self._pop_idle_connection = pop_idle_connection
         self._backoff_until = -inf
+        # All sockets, including those that are carrying a call.
         self._sockets: WeakSet[_BlockingWebSocket] = WeakSet()
         self._free_list = _SocketFreeList()
         register_fork_listener(self)
@@ -156,11 +168,12 @@ class BlockingWebSocketPool:
         finalize(self, self._free_list.abort_all)
 
     def after_fork(self) -> None:
-        """Discard the inherited sockets. The transport detaches the sockets that are in use."""
+        """Discard the inherited sockets. The HTTP transport deals with those that are carrying a call."""
         self._sockets = WeakSet()
         self._free_list.abort_all()
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _BlockingWebSocket | None:
+        """Send a call on an idle socket and return that socket, or return None if no socket is ready."""
         if self._free_list.opening and not self._free_list.idle:
             self._finish_opening()
         while True:
@@ -174,6 +187,7 @@ class BlockingWebSocketPool:
             socket.abort()
 
     def open(self) -> None:
+        """Send the handshake for one more socket, if the limits and the backoff allow it."""
         free_list = self._free_list
         if len(free_list.opening) >= _MAX_OPENING or len(self._sockets) >= MAX_SOCKETS:
             return
@@ -190,6 +204,7 @@ class BlockingWebSocketPool:
         return bool(self._sockets)
 
     def retire(self) -> None:
+        """Close the free sockets now, and the others when their calls finish."""
         self._free_list.is_retired = True
         self._free_list.abort_all()
 
@@ -204,8 +219,11 @@ class BlockingWebSocketPool:
             return
         # Called only for its side effect of processing the received data.
         socket.is_usable()
-        has_failed = socket.websocket.is_closed or time.monotonic() - socket.last_used_s >= CONNECT_TIMEOUT_S
-        if has_failed and not socket.websocket.max_calls:
+        is_still_opening = not socket.websocket.max_calls
+        is_closed_or_timed_out = (
+            socket.websocket.is_closed or time.monotonic() - socket.last_used_s >= CONNECT_TIMEOUT_S
+        )
+        if is_still_opening and is_closed_or_timed_out:
             self._backoff_until = time.monotonic() + OPEN_BACKOFF_S
             socket.abort()
         else:

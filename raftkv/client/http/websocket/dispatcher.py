@@ -1,7 +1,10 @@
-"""Decides which requests are sent as WebSocket calls, and when to open a WebSocket (decision 130).
+"""Decides which requests are sent over a WebSocket, and when to open one (decision 130).
 
-- Only frequent, small, repeatable requests use a socket, and only for their first attempt or for an attempt
-  that had to wait for a REST permit. Other attempts use REST, so a broken socket costs one attempt.
+A *call* is one request and its response on a WebSocket, or *socket* for short.
+
+- Only frequent, small requests that are safe to repeat use a socket, and only for their first attempt or for
+  an attempt that was delayed by the limit on concurrent REST requests. Other attempts use REST, so a broken
+  socket costs one attempt.
 - No call waits for a socket to open. A node *offers* a socket with a header in its REST response to an
   eligible request. The socket is opened if another eligible request follows soon.
 - A socket is bound to the credentials and certificate with which it was opened, so it is replaced when they
@@ -50,6 +53,7 @@ OPEN_BACKOFF_S = 60.0
 # After ``WebSocketDispatcher.retire_and_back_off``, no socket is opened for this long.
 _REOPEN_DELAY_S = 1.0
 
+# Lowercase, like the header names in a ``BufferedResponse``.
 _SOCKET_OFFER_HEADER = SOCKET_OFFER_HEADER.lower()
 # The module and class names of OpenTelemetry's instrumentors.
 _URLLIB3_INSTRUMENTOR = "opentelemetry.instrumentation.urllib3", "URLLib3Instrumentor"
@@ -83,7 +87,7 @@ class WebSocketCall(Protocol):
         ...
 
     def wait(self, until: float = inf) -> Awaitable[None]:
-        """Wait until the call finishes, or until the time ``until``.
+        """Wait until the call finishes, or until the monotonic time ``until``.
 
         The wait may overshoot by up to ``TICK_S``, which avoids a timer per call.
         """
@@ -95,7 +99,7 @@ class WebSocketPool(Protocol):
     """The WebSockets that were opened with the same ``HandshakeParams``."""
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> WebSocketCall | None:
-        """Send ``request`` with the given target and headers. Return None if no socket is ready."""
+        """Send ``request`` to ``target`` (its path and query). Return None if no socket is ready."""
 
     def open(self) -> None:
         """Start opening a socket, unless another socket is currently unnecessary or not allowed."""
@@ -143,7 +147,10 @@ class WebSocketDispatcher:
         self._runtime = runtime
         self._transport = transport
         self._get_tls_context = tls
-        self._instrumentor = _URLLIB3_INSTRUMENTOR if runtime.has_threads else _AIOHTTP_INSTRUMENTOR
+        # The blocking client (``has_threads``) uses urllib3, and the async client uses aiohttp.
+        self._instrumentor_module, self._instrumentor_class = (
+            _URLLIB3_INSTRUMENTOR if runtime.has_threads else _AIOHTTP_INSTRUMENTOR
+        )
         self._pools: dict[str, _CachedPool] = {}
         self._retired_pools: list[WebSocketPool] = []
 
@@ -173,8 +180,9 @@ class WebSocketDispatcher:
         If no socket is ready and the endpoint recently offered one, start opening it for later requests.
         """
         # OpenTelemetry instruments the HTTP library, so it wouldn't see a WebSocket call.
-        if self._instrumentor[0] in sys.modules and self._is_traced():
+        if self._instrumentor_module in sys.modules and self._is_traced():
             return None
+        # Tests can restrict the endpoints. Use REST for a forbidden endpoint, which raises the error.
         if allowed_endpoints.current is not None and not allowed_endpoints.is_allowed(endpoint):
             return None
         target = build_request_target(request, timeout_params)
@@ -196,9 +204,10 @@ class WebSocketDispatcher:
             cached = None
         if cached is not None and (call := cached.pool.send(request, target, headers)) is not None:
             return call
+        # No socket is ready, so this request uses REST. Open a socket for later requests.
         now = self._runtime.time()
-        is_offered = now - self._offered_at.pop(endpoint, -inf) < MAX_IDLE_S
-        if is_offered and now >= self._backoff_until.get(endpoint, -inf) and not self._is_closed:
+        has_recent_offer = now - self._offered_at.pop(endpoint, -inf) < MAX_IDLE_S
+        if has_recent_offer and now >= self._backoff_until.get(endpoint, -inf) and not self._is_closed:
             if cached is None:
                 cached = self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
             if cached is not None:
@@ -221,6 +230,7 @@ class WebSocketDispatcher:
         self._retire_pool(endpoint)
 
     def reopen(self) -> None:
+        """Make the dispatcher usable again after ``close``. This opens no socket."""
         self._pools, self._offered_at, self._backoff_until = {}, {}, {}
         self._is_closed = False
 
@@ -258,15 +268,15 @@ class WebSocketDispatcher:
         return self._pools.setdefault(endpoint, _CachedPool(pool, credentials, cluster_id, tls))
 
     def _is_traced(self) -> bool:
-        """Return whether OpenTelemetry may record the current request. It skips unsampled traces.
+        """Return whether OpenTelemetry may record the current request.
 
         Only modules that the application has already imported are used.
         """
-        module_name, class_name = self._instrumentor
-        instrumentor = getattr(sys.modules.get(module_name), class_name, None)
+        instrumentor = getattr(sys.modules.get(self._instrumentor_module), self._instrumentor_class, None)
         if instrumentor is None or not instrumentor().is_instrumented_by_opentelemetry:
             return False
         context = sys.modules["opentelemetry.trace"].get_current_span().get_span_context()
+        # Without a valid parent span, the request would start a new trace, which may be sampled.
         return bool(context.trace_flags.sampled or not context.is_valid)
 
 
@@ -274,4 +284,5 @@ def _has_proxy(endpoint: str) -> bool:
     try:
         return find_proxy(endpoint) is not None
     except RequestNotSent:
+        # The proxy setting is unusable, which the REST transport will report.
         return True

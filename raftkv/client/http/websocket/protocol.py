@@ -1,4 +1,7 @@
-"""The sans-I/O client side of the WebSocket call protocol, which ``base/socket_messages.py`` defines."""
+"""The sans-I/O client side of the WebSocket call protocol, which ``base/socket_messages.py`` defines.
+
+A *call* is one REST request and its response, matched by a call number.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +52,7 @@ class WebSocketProtocol:
         self._endpoint = handshake.endpoint
         self._fragments: list[bytes] = []
         self._opening_bytes = 0
+        # ``http://`` becomes ``ws://``, and ``https://`` becomes ``wss://``.
         uri = parse_uri(f"ws{handshake.endpoint.removeprefix('http')}{SOCKET_PATH}")
         self._protocol = ClientProtocol(uri, max_size=None, logger=_NULL_LOGGER)
         request = self._protocol.connect()
@@ -80,6 +84,7 @@ class WebSocketProtocol:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             self.is_closed = True
         if protocol.state is not State.OPEN or not self.max_calls:
+            # The socket is still opening, or is closing.
             self._opening_bytes += len(data)
             has_failed = protocol.state in (State.CLOSING, State.CLOSED) or protocol.handshake_exc is not None
             if has_failed or self._opening_bytes > _MAX_OPENING_BYTES:
@@ -101,6 +106,7 @@ class WebSocketProtocol:
             return RestFallbackRequired()
         if response.status == STATUS_CANCELLED:
             return NoResponse("the node cancelled the call")
+        # Nodes send this header only with the value ``close``.
         if "connection" in response.headers:
             self.is_retired = True
         return BufferedResponse(self._endpoint, response.status, response.headers, response.body)

@@ -16,7 +16,8 @@ from raftkv.client.runtime.interface import Notifier, Runtime, Timeout, expire_n
 
 T = TypeVar("T")
 
-# An upgrade times out because another job may hang, or may wait for a job that the exclusive lock blocks.
+# How long an upgrade waits for the other holders before it proceeds anyway. Another job may hang, or may wait
+# for a job that the exclusive lock blocks.
 _UPGRADE_TIMEOUT_S = 600.0
 
 
@@ -32,6 +33,7 @@ class WorkerLock:
         register_fork_listener(self)
 
     def after_fork(self) -> None:
+        """Initialize the lock as unheld. A forked child doesn't run its parent's workers."""
         self._holders: set[object] = set()
         # The holders that have requested an upgrade. Only the first succeeds.
         self._upgraders: list[object] = []
@@ -42,15 +44,17 @@ class WorkerLock:
         return not self._upgraders
 
     async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T:
-        """Acquire the lock in shared mode, then call ``wait`` and return its result.
+        """Acquire the lock in shared mode, call ``wait``, and return its result with the lock still held.
 
-        Another holder's upgrade cancels ``wait`` and releases this hold. Both steps are retried once the lock
-        is shared again.
+        ``wait`` is the worker's wait for a job. If another holder upgrades meanwhile, that wait is cancelled
+        and this hold is released. Both steps are retried once the lock is shared again. The caller must call
+        ``release``, even after an error.
         """
         while True:
             await self._changed.wait_until(lambda: not self._upgraders)
             self._holders.add(holder)
             with suppress(TimeoutError):
+                # The timeout has no deadline, and serves as a cancel scope that ``expire_now`` triggers.
                 async with self._runtime.timeout(None) as timeout:
                     with self._changed.subscribe(partial(self._interrupt_if_upgrading, timeout)):
                         if not self._upgraders:
@@ -64,7 +68,7 @@ class WorkerLock:
     async def upgrade(self, holder: object) -> bool:
         """Make the lock exclusive, and wait up to ``_UPGRADE_TIMEOUT_S`` for other holders to release it.
 
-        Return False only if another holder upgraded first.
+        Return False if another holder upgraded first. Otherwise return True, even if the wait timed out.
         """
         # Appending is atomic, so threads need no lock.
         self._upgraders.append(holder)

@@ -1,4 +1,9 @@
-"""Limits on claiming another job: the length of a burst, and the worker's ``max_jobs``."""
+"""Limits that decide whether a queue worker may claim another job.
+
+A worker has one or more *slots*, which each run one job at a time. To save a request, the acknowledgement of
+a job can also claim (*prefetch*) the next job of the same queue. ``JobBurst`` limits how long a slot stays
+with one queue in this way. ``JobBudget`` and ``JobPermit`` enforce the worker's ``max_jobs``.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,11 @@ MAX_BURST_S = 0.25
 
 
 class JobBurst:
-    """A series of consecutive jobs from one queue in one slot. The burst holds the ``WorkerLock``."""
+    """A series of consecutive jobs from one queue in one slot.
+
+    The burst is a holder of ``lock``, which all slots share unless a job needs to run alone. ``activity``
+    reports graceful shutdown. ``max_jobs`` is the limit of the whole worker, or ``inf``.
+    """
 
     def __init__(
         self,
@@ -29,6 +38,7 @@ class JobBurst:
         self._runtime = runtime
         self._lock = lock
         self._is_only_queue = queue_count == 1
+        # Set by ``start_timer``, when the first job has arrived.
         self._deadline = 0.0
 
         # A worker that exits after ``max_jobs`` must serve every queue before then.
@@ -53,25 +63,28 @@ class JobBurst:
 
     @property
     def _is_within_limits(self) -> bool:
+        # A single queue has no other queues to starve.
         if self._is_only_queue:
             return True
         return self.jobs_started + 1 <= self._max_jobs and self._runtime.time() < self._deadline
 
 
 class JobBudget:
-    """The number of jobs that a worker's slots may start in total. Thread-safe."""
+    """The number of jobs that a worker's slots may start in total, which may be ``inf``. Thread-safe."""
 
     def __init__(self, max_jobs: float) -> None:
         self.max_jobs = max_jobs
-        self._requests = count()
-        self._is_closed = False
+        # Counts the attempts to spend. ``next`` is atomic, so no lock is needed.
+        self._spend_attempts = count()
+        self._is_exhausted = False
 
     def try_spend(self) -> bool:
         """Count one job. Return False if no more may start."""
-        return not self._is_closed and next(self._requests) < self.max_jobs
+        return not self._is_exhausted and next(self._spend_attempts) < self.max_jobs
 
     def close(self) -> None:
-        self._is_closed = True
+        """Allow no further jobs, regardless of how many have started."""
+        self._is_exhausted = True
 
 
 class JobPermit:
@@ -86,6 +99,7 @@ class JobPermit:
         self._is_acquired = False
 
     def try_acquire(self) -> bool:
+        """Return whether the job may start, charging the budget on the first success."""
         if not self._is_acquired:
             self._is_acquired = self._budget.try_spend()
         return self._is_acquired

@@ -30,7 +30,8 @@ def format_user_traceback(error: BaseException) -> str:
     if sum(map(len, chunks)) <= MAX_TRACEBACK_CHARACTERS:
         return "".join(chunks)
 
-    # Each line of a note is a separate chunk, so all text between two frames is shortened together.
+    # Shorten all text between two frames together, because each line of an exception's notes (``add_note``)
+    # is a separate chunk.
     sections = groupby(chunks, key=lambda chunk: bool(_FRAME_PATTERN.match(chunk)))
     return "".join(
         "".join(section) if is_frame else _truncate_middle("".join(section)) for is_frame, section in sections

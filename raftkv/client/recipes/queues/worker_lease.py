@@ -1,13 +1,17 @@
 """Worker leases, with which a process holds the jobs that it has claimed from a queue.
 
+Each claim of a job is a *delivery*, identified by a string called its *receipt*.
+
 A response can be lost, and a hung node can claim a job long after the request. Such an *orphaned* job would
 stay attached to a live lease although nobody runs it. Each lease is therefore *reconciled* every few seconds:
-jobs that the cluster has assigned to the lease, but that this process isn't running, are released.
+jobs that the cluster has assigned to the lease, but that this process isn't running, are released back to the
+queue.
 
 A lease is *retired*, and gets no new jobs, once it has been idle or has had an orphaned job. Otherwise,
-processes cloned from one memory snapshot would share the lease and release each other's jobs.
+processes cloned from one memory snapshot (of a virtual machine, for example) would share the lease and
+release each other's jobs.
 
-Threads share a lease without a lock.
+Threads share a lease without a lock, relying on atomic set and dict operations.
 """
 
 from __future__ import annotations
@@ -29,31 +33,37 @@ from raftkv.errors import JobLost, RaftkvError
 
 # A job that was never received is released by the second reconciliation that finds it.
 RECONCILE_INTERVAL_S = 2.0
-_RECONCILE_DELAY = StepDelay(RECONCILE_INTERVAL_S, inf, "worker leases")
+# Reconciliations share a thread pool, and may wait for a free thread indefinitely.
+_RECONCILE_DELAY = StepDelay(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool_key="worker leases")
+
+_MAX_HOST_CHARACTERS = 50
 
 
 def get_worker_name() -> str:
     """Return this process's ``host:pid``."""
-    return f"{escape_surrogates(socket.gethostname())[:50]}:{os.getpid()}"
+    return f"{escape_surrogates(socket.gethostname())[:_MAX_HOST_CHARACTERS]}:{os.getpid()}"
 
 
 class WorkerLease:
     """A lease and its deliveries. The lease is revoked automatically once it is unused."""
 
     def __init__(self, pool: WorkerLeasePool, kept_lease: AsyncKeptLease) -> None:
+        # The underlying lease, which is renewed in the background.
         self.kept_lease = kept_lease
         self._pool = pool
         self._calls = pool.calls
 
-        # Claim requests include the worker's name, until a node running 0.2.0 rejects that field.
+        # Added to each claim request. The sender empties it if a node running 0.2.0 rejects the field.
         self.name_field = {"worker": get_worker_name()}
 
-        # The lease's *users*: a token for each in-flight claim request, and the receipt of each held job.
+        # The lease's *users*, which act as a reference count: a token for each in-flight claim request, and
+        # the receipt of each held job.
         self._users: set[object] = set()
-        self._last_used_s = time.time()
+        self._last_used_at_s = time.time()
         self._is_retired = False
 
-        # True if this process is working on the delivery, False if it has abandoned the delivery.
+        # For each receipt: True if this process is working on the delivery, False if it has abandoned it. A
+        # response and a reconciliation may race for a new receipt, and the first ``setdefault`` wins.
         self._is_held_by_receipt: dict[str, bool] = {}
 
         # Abandoned deliveries to release as crashed, so that their attempts count.
@@ -87,13 +97,14 @@ class WorkerLease:
         self._is_retired = True
 
     def remove_user(self, user: object) -> None:
-        self._last_used_s = time.time()
+        self._last_used_at_s = time.time()
         self._users.discard(user)
 
     def try_hold_delivery(self, receipt: str) -> bool:
         """Record a received delivery. Return False if reconciliation has already abandoned it."""
         self._users.add(receipt)
-        if not self._is_held_by_receipt.setdefault(receipt, True):
+        is_held = self._is_held_by_receipt.setdefault(receipt, True)
+        if not is_held:
             self._users.discard(receipt)
         return receipt in self._users
 
@@ -117,6 +128,7 @@ class WorkerLease:
                 await self._reconcile_deliveries(skip_new=False)
 
     async def revoke_if_unused(self) -> None:
+        """If the lease has no users, retire it, release its orphaned jobs and revoke it."""
         if self._users:
             return
         self._is_retired = True
@@ -127,6 +139,7 @@ class WorkerLease:
             # Release first, because revoking the lease would use up an attempt of each remaining job.
             await self.release_orphaned_jobs()
         finally:
+            # ``stop`` revokes the lease. ``RuntimeError`` means that the client is closed.
             with suppress(RuntimeError):
                 await self.kept_lease.stop()
 
@@ -136,8 +149,9 @@ class WorkerLease:
 
     @property
     def _is_idle(self) -> bool:
+        """Whether the lease has been unused for so long that the process may have been cloned meanwhile."""
         # Use the wall clock, because the monotonic clock may stop while a process is in a memory snapshot.
-        return not self._users and abs(time.time() - self._last_used_s) >= SNAPSHOT_PAUSE_S
+        return not self._users and abs(time.time() - self._last_used_at_s) >= SNAPSHOT_PAUSE_S
 
     async def _run_maintenance(self) -> StepDelay | None:
         """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
@@ -149,6 +163,7 @@ class WorkerLease:
             with suppress(RaftkvError):
                 await self._reconcile_deliveries(skip_new=True)
         except RuntimeError:
+            # The client is closed.
             return None
         return _RECONCILE_DELAY
 
@@ -158,7 +173,9 @@ class WorkerLease:
         With ``skip_new``, an unknown delivery that is seen for the first time is left for the next
         reconciliation, because its response may still be in flight.
         """
+        # Without ``skip_new``, a caller is waiting for the release, so each request gets at most one TTL.
         timeout_s = min(self._calls.executor.timeout_s, inf if skip_new else self.kept_lease.ttl_s)
+        # ``is_release`` keeps this request from queuing behind the client's ordinary calls.
         request = Request(
             "GET", "/jobs", build_query(lease=self.kept_lease.id), allows_websocket=True, is_release=True
         )
@@ -168,8 +185,11 @@ class WorkerLease:
         self._unknown_receipts = {receipt for receipt in receipts if receipt not in self._is_held_by_receipt}
         for receipt in receipts:
             is_new = receipt in self._unknown_receipts and receipt not in previously_unknown
+            if skip_new and is_new:
+                continue
             # ``setdefault`` marks an unknown delivery as abandoned, so that a late response can't start it.
-            if (skip_new and is_new) or self._is_held_by_receipt.setdefault(receipt, False):
+            is_held = self._is_held_by_receipt.setdefault(receipt, False)
+            if is_held:
                 continue
             with suppress(JobLost):
                 release = {"receipt": receipt, "crashed": receipt in self._crashed_receipts}
@@ -200,7 +220,9 @@ class WorkerLeasePool:
             return latest
         self._waiters.append(user)
         try:
-            # The wait has a timeout, because after a fork the first waiter may belong to the parent process.
+            # Wait to become the first waiter, or for another waiter's lease. Acquiring it again below is
+            # harmless. The wait has a timeout, because after a fork the first waiter may belong to the parent
+            # process.
             await self._changed.wait_until(
                 lambda: self._waiters[0] is user or self._try_acquire_latest(user), RECONCILE_INTERVAL_S
             )
@@ -228,5 +250,6 @@ class WorkerLeasePool:
             await latest.stop_reconciling_if_lost()
 
     def _try_acquire_latest(self, user: object) -> WorkerLease | None:
+        """Add ``user`` to the latest lease and return that lease, or return None if it isn't usable."""
         latest = self._latest_lease
         return latest if latest is not None and latest.is_reconciling and latest.try_add_user(user) else None
