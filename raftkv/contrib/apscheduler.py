@@ -32,22 +32,26 @@ import raftkv
 logger = logging.getLogger(__name__)
 
 JobState = dict[str, Any]
-# A key and its ``mod_revision``.
+# An index entry's key and ``mod_revision``.
 _KeyVersion = tuple[str, int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-# Due times are encoded as fixed-width digit strings, so that they sort chronologically. This sentinel sorts
-# last.
+# Due times are encoded as fixed-width digit strings, so that they sort chronologically. This is the due time
+# of a paused job, which sorts last.
 _NEVER = "never"
 # Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
-# Reserves space for the next run time. Without it, a full store could accept every claim but reject its
-# completion, repeating the run indefinitely. Unpickling ignores the trailing bytes.
+# Appended to a claimed job, to reserve space for its next run time. Without it, a full cluster could accept
+# every claim but reject its completion, repeating the run indefinitely. Unpickling ignores trailing bytes.
 _CLAIM_PADDING = b" " * 200
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
 # A run that starts later than this counts as overdue.
 _MAX_LATENESS = timedelta(seconds=1)
 _RETRY_DELAY = timedelta(seconds=1)
+# Time limits for claiming a batch, as fractions of the takeover delay: when to stop adding jobs, and when to
+# abandon the whole batch.
+_STOP_CLAIMING_FRACTION = 1 / 4
+_ABANDON_CLAIMS_FRACTION = 1 / 2
 
 
 class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
@@ -84,8 +88,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         # All index entries, and the entries whose jobs this process can't run.
         self._known_entries: set[_KeyVersion] = set()
         self._skipped_entries: set[_KeyVersion] = set()
-        # The earliest due time when the main loop last read the index, and the earliest added since then. The
-        # loop sleeps until the earlier of the two.
+        # The earliest due time when the main loop last read the index ("" before the first read), and the
+        # earliest added since then. The loop sleeps until the earlier of the two.
         self._planned_due = ""
         self._earliest_added_due = _NEVER
 
@@ -113,12 +117,13 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def add_job(self, job: Job) -> None:
         if not self._compare_and_set_job(
-            job.id, None, _get_job_state(job), _encode_due_time(job.next_run_time)
+            job.id, old=None, state=_get_job_state(job), due=_encode_due_time(job.next_run_time)
         ):
             self._conflicting_job = job
             raise ConflictingIdError(job.id)
 
     def update_job(self, job: Job) -> None:
+        """Store a changed job. The main loop also calls this after a run, which completes its claim."""
         if job.id in self._claims and self._claims[job.id] is job:
             self._complete_claim(job.id, job.next_run_time)
             return
@@ -140,10 +145,11 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 return
 
     def remove_job(self, job_id: str) -> None:
+        """Delete a job. The main loop also calls this after a job's last run, which completes its claim."""
         if job_id in self._claims:
-            self._complete_claim(job_id, None)
+            self._complete_claim(job_id, next_run_time=None)
             return
-        while not self._compare_and_set_job(job_id, self._get_item_or_raise(job_id), None):
+        while not self._compare_and_set_job(job_id, old=self._get_item_or_raise(job_id), state=None):
             pass
 
     def remove_all_jobs(self) -> None:
@@ -153,15 +159,15 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         """Try to claim a batch of due jobs, and return the jobs that were claimed."""
         self._skipped_entries &= self._known_entries
         started_at = datetime.now(UTC)
+        stop_claiming_at = started_at + self._takeover_delay * _STOP_CLAIMING_FRACTION
         jobs: list[_StoredJob] = []
         try:
             for due, job_id, entry in self._iter_index_entries():
-                is_batch_complete = (
-                    len(jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > started_at + self._takeover_delay / 4
-                )
+                is_batch_complete = len(jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
                 if due > _encode_due_time(now) or (jobs and is_batch_complete):
                     break
                 item = self._client.get(self._jobs_prefix + job_id)
+                # The index entry is stale if the job has since been removed, rescheduled or claimed.
                 job = self._load_job(item) if item and _read_due_time(item) == due else None
                 if job is None or not self._can_submit(job):
                     self._skipped_entries.add((entry.key, entry.mod_revision))
@@ -169,25 +175,27 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 try:
                     if self._skip_restored_runs(job, item, entry):
                         continue
-                    if self._compare_and_set_job(
+                    is_claimed = self._compare_and_set_job(
                         job_id,
-                        item,
-                        job.original_state,
-                        _encode_due_time(started_at + self._takeover_delay),
-                        _CLAIM_PADDING,
-                    ):
+                        old=item,
+                        state=job.original_state,
+                        due=_encode_due_time(started_at + self._takeover_delay),
+                        padding=_CLAIM_PADDING,
+                    )
+                    if is_claimed:
                         jobs.append(job)
                 except raftkv.TooLarge as error:
                     logger.error("Can't run the job %r. Give it smaller arguments: %s", job_id, error)
                     self._skipped_entries.add((entry.key, entry.mod_revision))
         except raftkv.RaftkvError:
-            # Raising is safe here: the scheduler logs the error and retries later.
+            # Jobs that are already claimed should still run. Without any, raising is safe: the scheduler logs
+            # the error and retries later.
             if not jobs:
                 raise
 
         # Abandon the claims after a slow response, because another scheduler could take over before they are
         # completed.
-        if datetime.now(UTC) > started_at + self._takeover_delay / 2:
+        if datetime.now(UTC) > started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION:
             jobs.clear()
         self._claims = {job.id: job for job in jobs}
         self._claimed_at = now
@@ -206,8 +214,14 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return None if due == _NEVER else _EPOCH + timedelta(microseconds=int(due))
 
     def _skip_restored_runs(self, job: _StoredJob, item: raftkv.Item | None, entry: raftkv.Item) -> bool:
-        """Skip the runs that were due between a backup and its restore. Return whether any were skipped."""
-        # ``replace_existing`` rewrites the job at startup, but its index entry keeps its ``create_revision``.
+        """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
+
+        The old cluster may already have started those runs. They aren't skipped if the time of the restore is
+        unknown, or if the job asks for every missed run (``coalesce=False``). ``item`` is the stored job, and
+        ``entry`` is its index entry.
+        """
+        # Detect a restore by the index entry's ``create_revision``, which doesn't change when
+        # ``replace_existing`` rewrites the job at startup.
         restore = self._client.restore_since(entry.key, entry.create_revision)
         if restore is None:
             return False
@@ -249,7 +263,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 # Probe for interpreter shutdown: while Python waits for running jobs, all pools reject new
                 # jobs.
                 with ThreadPoolExecutor() as pool:
-                    pool.submit(int)
+                    pool.submit(lambda: None)
         except (KeyError, RuntimeError) as error:
             logger.warning("Can't start the job %r, leaving it to other schedulers: %s", job.id, error)
             return False
@@ -299,6 +313,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                     yield due, job_id, entry
             if page.cursor is None:
                 return
+            # Continue at the smallest key after this page.
             start = page.items[-1].key + "\0"
 
     def _get_item_or_raise(self, job_id: str) -> raftkv.Item:
@@ -315,7 +330,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         due: str = _NEVER,
         padding: bytes = b"",
     ) -> bool:
-        """Update a job and its index entry if the stored job is still ``old``. Return whether it was.
+        """Update a job and its index entry if the stored job is still ``old``. Return True on success.
 
         If ``old`` is None, the job must not exist. If ``state`` is None, the job is deleted.
         """
@@ -356,6 +371,7 @@ def _merge_job_state(stored: JobState, job: Job) -> JobState:
     """Merge a user's update of ``job`` into the ``stored`` state, without dropping or repeating a run."""
     state = _get_job_state(job)
     if isinstance(job, _StoredJob):
+        # The user modified a loaded job. Apply only the modified fields, to preserve concurrent updates.
         changes = {name: value for name, value in state.items() if value is not job.original_state[name]}
         return state | stored | changes
 
@@ -382,11 +398,13 @@ def _is_scheduled_by_trigger(job: Job) -> bool:
     if jitter:
         trigger.jitter = None
     first_run_time = job.next_run_time.astimezone(UTC)
-    regular = trigger.get_next_fire_time(None, min(first_run_time - jitter, datetime.now(UTC)))
-    upcoming = trigger.get_next_fire_time(None, datetime.now(UTC))
+    # The trigger chose the time a little earlier, so that time may have passed. Accept the next fire time as
+    # seen either from just before the first run, or from now.
+    next_from_earlier = trigger.get_next_fire_time(None, min(first_run_time - jitter, datetime.now(UTC)))
+    next_from_now = trigger.get_next_fire_time(None, datetime.now(UTC))
     return any(
         fire_time and timedelta(0) <= first_run_time - fire_time <= jitter
-        for fire_time in (regular, upcoming)
+        for fire_time in (next_from_earlier, next_from_now)
     )
 
 
@@ -399,6 +417,7 @@ def _encode_due_time(time: datetime | None) -> str:
 
 
 def _read_due_time(item: raftkv.Item) -> str:
+    """Return a stored job's encoded due time, which is the first line of its value."""
     return item.value.partition(b"\n")[0].decode()
 
 
@@ -408,5 +427,6 @@ def _get_job_state(job: Job) -> JobState:
 
 
 def _unpickle_job_state(item: raftkv.Item) -> JobState:
-    state: JobState = pickle.loads(item.value.partition(b"\n")[2])  # noqa: S301 - jobs hold any objects
+    _due, _, pickled = item.value.partition(b"\n")
+    state: JobState = pickle.loads(pickled)  # noqa: S301 - jobs hold any objects
     return state

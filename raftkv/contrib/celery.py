@@ -3,12 +3,12 @@
 There is no leader. Each beat process reads the schedule entries from its own configuration. Only their run
 state is shared, under ``celery-beat/{NAME}/``:
 
-- ``last/ENTRY`` holds the time and sequence number of the entry's last run.
+- ``last/ENTRY`` holds the time and number (``count``) of the entry's last run.
 - ``unsent/ENTRY/NUMBER`` is a *marker* for a claimed run whose task may not have reached the broker yet.
 
 A process claims a run by advancing ``last/ENTRY`` and writing the marker in one transaction. It then sends
-the task and deletes the marker. If a marker outlives the takeover delay, any process may send its task. Runs
-that failed to send or are overdue are coalesced: only their newest marker is kept.
+the task and deletes the marker. A marker *expires* after ``raftkv_beat_takeover_s``, and any process may then
+send its task. An entry's failed or expired runs are coalesced: only their newest marker is kept.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ _RETRY_DELAY_S = 1.0
 _MAX_LATENESS = timedelta(seconds=1)
 # Longer entry names are hashed. Celery includes task arguments in the name, so it may not fit in a key.
 _MAX_NAME_BYTES = 200
+_HASHED_NAME_CHARS = 32
 _SKIPPED_AFTER_RESTORE = (
     "Skipping %s, which may have been sent before raftkv was restored or recovered. Repeat lost work by hand"
 )
@@ -51,6 +52,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
     # Seconds between polls for unsent runs while idle.
     max_interval = 5.0
 
+    # Set only if this scheduler created the client, and so must close it.
     _own_client: raftkv.Client | None = None
     _has_send_failed = False
 
@@ -95,6 +97,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         """Send a task and record whether that failed, because Celery's ``apply_entry`` only logs errors."""
+        # The flag stays set if the call raises.
         self._has_send_failed = True
         result = super().apply_async(*args, **kwargs)
         self._has_send_failed = False
@@ -107,9 +110,9 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         key = f"{self._prefix}last/{_entry_key_name(entry)}"
         now = self._client.now()
         if last_run is None:
-            self._client.txn().when(raftkv.absent(key)).then(
-                raftkv.Put(key, _encode_last_run(now, 0))
-            ).commit()
+            # The entry is new. Start its schedule from now, and check again immediately.
+            txn = self._client.txn().when(raftkv.absent(key))
+            txn.then(raftkv.Put(key, _encode_last_run(now, count=0))).commit()
             return 0.0
 
         entry.total_run_count = last_run.json()["count"]
@@ -125,13 +128,17 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
                 raftkv.Put(key, _encode_last_run(now, count)),
                 raftkv.Put(marker_key, _encode_unsent_marker(now, task_id)),
             )
-            if txn.commit().succeeded and not self._send_task(entry, marker_key, task_id):
-                # The new marker stays for a retry, and supersedes the older markers.
+            is_claimed = txn.commit().succeeded
+            if is_claimed and not self._send_task(entry, marker_key, task_id):
+                # Sending failed. The new marker stays for a retry, and supersedes the older markers.
                 self._delete_markers(older_markers)
         return float(self.max_interval if wait_s is None else wait_s)
 
     def _skip_restored_runs(self, entry: ScheduleEntry, last_run: raftkv.Item, now: datetime) -> bool:
-        """Skip the runs that were due between a backup and its restore. Return whether there were any."""
+        """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
+
+        Their tasks may already have been sent, in which case the restore has lost the record of that.
+        """
         restore = self._client.restore_since(last_run.key, last_run.mod_revision)
         if restore is None:
             return False
@@ -164,7 +171,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
     def _is_due_at(
         self, entry: ScheduleEntry, last_run_at: datetime, now: datetime
     ) -> tuple[bool, float | None]:
-        """Evaluate the schedule at ``now`` instead of this host's time. Return ``(is_due, wait_s)``."""
+        """Evaluate the schedule at ``now`` instead of this host's time. Also sets ``entry.last_run_at``.
+
+        Returns whether a run is due, and the seconds until the next check (None if unknown).
+        """
         schedule = entry.schedule
         # A crontab schedule reads the hour fields of both times, so they must be in its time zone.
         zone = schedule.now().tzinfo or self.app.timezone
@@ -188,20 +198,21 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         return is_due, wait_s
 
     def _take_over_unsent_runs(self, entry: ScheduleEntry, markers: list[raftkv.Item]) -> None:
-        """Coalesce the markers that are older than the takeover delay into one run, and send it."""
+        """Coalesce the entry's expired markers into one run, and send it."""
         if not markers:
             return
         now = self._client.now()
-        overdue = [marker for marker in markers if _marker_age_s(marker, now) >= self._takeover_s]
-        if not overdue:
+        expired = [marker for marker in markers if _marker_age_s(marker, now) >= self._takeover_s]
+        if not expired:
             return
-        *older, newest = sorted(overdue, key=lambda marker: int(marker.key.rpartition("/")[2]))
+        *older, newest = sorted(expired, key=_marker_run_number)
         self._delete_markers(older)
         task_id = newest.json()["task_id"]
         if self._client.restore_since(newest.key, newest.mod_revision):
             logger.warning(_SKIPPED_AFTER_RESTORE, f"the task {task_id} of {entry.name}")
             self._delete_markers([newest])
             return
+        # Claim the run by refreshing its marker's time, so that only one process takes it over.
         txn = self._client.txn().when(raftkv.ModRevision(newest.key) == newest.mod_revision)
         if txn.then(raftkv.Put(newest.key, _encode_unsent_marker(now, task_id))).commit().succeeded:
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)
@@ -229,7 +240,16 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 def _entry_key_name(entry: ScheduleEntry) -> str:
     """Return the entry's name as used in keys, hashed if it is too long."""
     name = str(entry.name)
-    return name if len(name.encode()) <= _MAX_NAME_BYTES else sha256(name.encode()).hexdigest()[:32]
+    return (
+        name
+        if len(name.encode()) <= _MAX_NAME_BYTES
+        else sha256(name.encode()).hexdigest()[:_HASHED_NAME_CHARS]
+    )
+
+
+def _marker_run_number(marker: raftkv.Item) -> int:
+    _, _, number = marker.key.rpartition("/")
+    return int(number)
 
 
 def _marker_age_s(marker: raftkv.Item, now: datetime) -> float:

@@ -23,5 +23,6 @@ def copy_task_context() -> Context:
         for alias in handler:
             # A misconfigured backend must only fail the tasks that use it.
             with suppress(Exception):
+                # The lookup creates the backend.
                 handler[alias]
     return copy_context()

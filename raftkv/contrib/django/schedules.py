@@ -58,11 +58,12 @@ def _build_schedule_runner(name: str, entry: dict[str, Any]) -> Callable[[], Non
 
 
 def _needs_arguments(target: Any) -> bool:
+    """Return whether a function or a Django task has required arguments, other than a task's context."""
     function = target if callable(target) else getattr(target, "func", target)
-    context = [None] if getattr(target, "takes_context", False) else []
+    placeholder_args = [None] if getattr(target, "takes_context", False) else []
     try:
         # A decorator may supply the arguments of the function that it wraps.
-        signature(function, follow_wrapped=False).bind(*context)
+        signature(function, follow_wrapped=False).bind(*placeholder_args)
     except TypeError:
         return True
     except ValueError:
@@ -72,10 +73,15 @@ def _needs_arguments(target: Any) -> bool:
 
 
 def _run_or_enqueue(name: str, path: str, target: Any, run: raftkv.Run) -> None:
+    """Execute one run of the schedule ``name``: call ``target`` if it is a function, or enqueue it as a task.
+
+    ``path`` is the target's dotted path. ``run.enqueued`` records it and the task's id as the run's result.
+    """
     with recycle_connections():
         if not hasattr(target, "enqueue"):
             target()
         elif hasattr(backend := target.get_backend(), "enqueue_once"):
+            # raftkv's task backend can deduplicate the task if this run is retried. Other backends can't.
             run.enqueued(path, backend.enqueue_once(target, name, run.due))
         else:
             run.enqueued(path, str(getattr(target.enqueue(), "id", "")))
