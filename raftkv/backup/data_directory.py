@@ -1,4 +1,8 @@
-"""``restore``: populates the data directories of a new cluster from a backup."""
+"""``restore``: populates the data directories of a new cluster from a backup.
+
+A sharded store consists of several clusters, called *groups*. A backup has one snapshot (*part*) per cluster,
+and each call restores one part.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +108,9 @@ def build_bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config
 def choose_first_revision(data_revision: int, bump_revision: int | None) -> int:
     """Return the first revision for a new cluster whose data is at ``data_revision``.
 
-    Raises ``BackupError``.
+    The new cluster skips ahead, to avoid reusing revisions that the old cluster issued after the backup. It
+    skips ``bump_revision`` revisions or, if that is None, to a revision derived from the clock. Raises
+    ``BackupError``.
     """
     if bump_revision is not None and bump_revision < 0:
         raise BackupError(f"bump_revision must not be negative, got {bump_revision}")
@@ -143,8 +149,9 @@ def populate_data_dir(
 ) -> str:
     """Write a backup part to an empty data directory, and return the checksum of the node's initial data.
 
-    With ``by_clock``, ``revision`` comes from the local clock and differs between members, so it is stored as
-    a minimum, outside the checksummed data. The initial members then agree on a revision when they bootstrap
+    ``revision`` is the new cluster's first revision, which is normally written into the data. With
+    ``by_clock``, it comes from the local clock and differs between members, so it is instead stored as a
+    minimum, outside the checksummed data. The initial members then agree on a revision when they bootstrap
     the cluster. Raises ``FatalNodeError``.
     """
     file_system = OsFileSystem()
@@ -165,7 +172,8 @@ def populate_data_dir(
             config.node_id,
             last=summary.meta,
             cluster_ids=summary.cluster_ids,
-            chunks=convert_for_new_cluster(read_chunks(), 0 if by_clock else revision),
+            # Only one of the two minimums is used. A minimum of 0 has no effect.
+            chunks=convert_for_new_cluster(read_chunks(), min_revision=0 if by_clock else revision),
             min_revision=revision if by_clock else 0,
         )
     assert identity.starting_data is not None

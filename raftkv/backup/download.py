@@ -1,5 +1,8 @@
 """``save``: downloads a cluster's snapshot, or one snapshot (*part*) per group of a sharded store.
 
+A *group* is a cluster that owns some of the shards. One group, the *home cluster*, has the authoritative
+table of groups and shards.
+
 Backups never block shard moves, so a backup can miss a shard if the target group is read before the move and
 the source group after it. To make that unlikely, all snapshots are requested concurrently. If a shard is
 missed anyway, all parts are downloaded again.
@@ -68,7 +71,8 @@ def save(
         RaftkvError: A cluster is unreachable, or rejected the request.
     """
     name = str(file) if isinstance(file, str | Path) else None
-    label = Path((name or "the backup").rpartition("://")[2])
+    # The destination without its URL scheme. It is only used in messages.
+    display_path = Path((name or "the backup").rpartition("://")[2])
     with (
         open_destination(file) as sink,
         closing(client.snapshots.download(consistency=consistency)) as download,
@@ -80,9 +84,9 @@ def save(
             with closing(
                 _ShardedStoreDownloader(client, download.endpoint, download.cluster_id)
             ) as downloader:
-                description = downloader.save(consistency, label, sink, progress)
+                description = downloader.save(consistency, display_path, sink, progress)
         else:
-            description = _save_snapshot(download, label, sink, progress)
+            description = _save_snapshot(download, display_path, sink, progress)
     written = {"file": name, "bytes": sink.size_bytes, "sha256": sink.hash.hexdigest()}
     return {**written, **description, "endpoint": download.endpoint}
 
@@ -118,7 +122,7 @@ class _BackupSink:
 def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
     """Yield a sink for a path, a URL or an open file. A new file appears only if the block succeeds."""
     if not isinstance(target, str | Path):
-        yield _BackupSink(target, None)
+        yield _BackupSink(target, directory=None)
         with translate_os_errors("writing the backup failed"):
             target.flush()
     elif isinstance(location := parse_location(target), Path):
@@ -127,7 +131,7 @@ def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
     else:
         # Buffer the backup on disk before uploading it, because nodes disconnect slow readers.
         with translate_os_errors("the backup can't be written to TMPDIR"), tempfile.TemporaryFile() as file:
-            yield _BackupSink(file, None)
+            yield _BackupSink(file, directory=None)
             location.upload(file)
 
 
@@ -164,14 +168,15 @@ def _open_owner_only(path: str, flags: int) -> int:
 
 
 def _save_snapshot(
-    download: SnapshotDownload, path: Path, sink: _BackupSink, progress: Progress | None
+    download: SnapshotDownload, display_path: Path, sink: _BackupSink, progress: Progress | None
 ) -> dict[str, Any]:
     """Copy the snapshot to ``sink`` while verifying it, and return its description."""
     try:
-        verified = verify_snapshot(path, TeeReader(download, sink.write), download.keys, progress)
+        verified = verify_snapshot(display_path, TeeReader(download, sink.write), download.keys, progress)
     except Unreachable as error:
         raise BackupError(f"{error}. No backup was made. Try again") from error
     except FatalNodeError as error:
+        # The snapshot reader is shared with the server, so it reports invalid data as ``FatalNodeError``.
         raise BackupError(f"{download.endpoint} sent an incomplete backup: {error}") from error
     if verified.group is not None:
         raise BackupError(
@@ -199,7 +204,7 @@ class _ShardedStoreDownloader:
         self._readers_by_id: dict[str, GroupReader] = {}
 
     def save(
-        self, consistency: Consistency, path: Path, sink: _BackupSink, progress: Progress | None
+        self, consistency: Consistency, display_path: Path, sink: _BackupSink, progress: Progress | None
     ) -> dict[str, Any]:
         """Download until the parts cover every shard, write the tar file, and return its description."""
         for _ in range(MAX_ATTEMPTS):
@@ -215,7 +220,10 @@ class _ShardedStoreDownloader:
                     # The groups have changed, so the error may be from a group that was just removed.
                     last_error = str(error)
                     continue
-                parts = [BackupPart(path / name, name, file, 0, file.tell()) for name, file in files.items()]
+                parts = [
+                    BackupPart(display_path / name, group=name, file=file, offset=0, size_bytes=file.tell())
+                    for name, file in files.items()
+                ]
                 try:
                     description = describe_store([verify_part(part, progress) for part in parts])
                 except FatalNodeError as error:
@@ -232,7 +240,8 @@ class _ShardedStoreDownloader:
 
     def _discover_groups(self) -> dict[str, GroupReader]:
         """Return a reader per group in the home cluster's shard table, by name, initial cluster first."""
-        local_table = self._get_group_reader(self._initial_cluster_id, ()).fetch_shard_table()
+        # Ask the initial cluster where the home cluster is, and then fetch the current table from there.
+        local_table = self._get_group_reader(self._initial_cluster_id, urls=()).fetch_shard_table()
         home = local_table.group(local_table.home)
         with _add_group_to_errors(home.name):
             table = self._get_group_reader(home.cluster_id, home.urls).fetch_shard_table()
@@ -270,7 +279,9 @@ def _download_all_groups(
                     files[name].write(chunk)
             files[name].flush()
 
-    for future in list(as_completed([run_in_daemon_thread(download_group, name) for name in groups])):
+    futures = [run_in_daemon_thread(download_group, name) for name in groups]
+    finished = list(as_completed(futures))
+    for future in finished:
         future.result()
 
 
@@ -282,7 +293,7 @@ def _add_group_to_errors(group: str) -> Iterator[None]:
     except RaftkvError as error:
         error.detail = f"no backup was made, because group {group} can't be read: {error.detail}"
 
-        # The first group has accepted the token, so the groups must have different tokens.
+        # The initial cluster accepted this token, so the groups must have different tokens.
         if isinstance(error, Unauthenticated):
             error.detail += ". Give all groups the same root token, or use an administrator's token"
         raise

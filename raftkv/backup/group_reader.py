@@ -18,8 +18,9 @@ ResponseT = TypeVar("ResponseT", ShardTable, SnapshotDownload, LogExcerpt)
 class GroupReader:
     """A client wrapper that is pinned to one cluster id. Call ``close`` when done.
 
-    A plain client also accepts responses from another group of the store, or from a cluster restored from
-    this one. This class drops the endpoints of such *foreign* nodes. All methods may raise ``RaftkvError``.
+    A plain client also accepts responses from another cluster (*group*) of the same sharded store, or from a
+    cluster restored from this one. This class drops the endpoints of such *foreign* nodes. All methods may
+    raise ``RaftkvError``.
     """
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
@@ -42,8 +43,9 @@ class GroupReader:
         try:
             return self._request_from_cluster(lambda client: client.snapshots.read_log(after)).data
         except RevisionCompacted:
-            # Errors carry no cluster id, so this one may come from a foreign node. Query each node directly,
-            # checking its cluster id first.
+            # Errors carry no cluster id, so this one may come from a foreign node. The loop below queries
+            # each node directly, checking its cluster id first. This error is raised if none of them
+            # responds.
             error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} answers")
         for endpoint in self._client.endpoints:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node:
@@ -74,6 +76,7 @@ class GroupReader:
             remaining = [endpoint for endpoint in self._client.endpoints if endpoint != response.endpoint]
             if not remaining:
                 raise Unreachable(self._describe_foreign_nodes())
+            # Replace the client, and close the old one.
             with self._client as old_client:
                 self._client = old_client.with_endpoints(remaining)
 

@@ -1,4 +1,8 @@
-"""``moments``: lists the restorable points in time in a backup directory or S3 path."""
+"""``moments``: lists the restorable points in time in a backup directory or S3 path.
+
+A *scheduled* backup is one file with one point in time. A *continuous* backup consists of snapshots and log
+segments, and covers whole periods.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from raftkv.backup.locations import parse_location
 from raftkv.backup.progress import Progress
 from raftkv.backup.schedule import list_backups, parse_start_time
 
+# Matches the end of a log segment's name, which is a timestamp (see ``continuous/catalog.py``).
 _SEGMENT_SUFFIX_PATTERN = re.compile(r"-\d{15}\.log$")
 
 
@@ -39,6 +44,7 @@ def moments(source: str | Path, *, progress: Progress | None = None) -> dict[str
         for path in list_backups(location)
     ]
     periods = []
+    # Reading a continuous backup needs the "backup" extra, so skip it if there are only scheduled backups.
     if not backups or any(_SEGMENT_SUFFIX_PATTERN.search(path.name) for path in location.iterdir()):
         from raftkv.backup.continuous.bucket import BackupBucket  # noqa: PLC0415 - needs an extra
         from raftkv.backup.continuous.replay import format_timestamp, list_restore_windows  # noqa: PLC0415

@@ -13,7 +13,7 @@ An operation has one or more steps. The callback runs frequently during each ste
 """
 
 CHUNKS_UNIT = "pieces downloaded"
-"""The progress unit for downloading a continuous backup. Unlike other units, even a few take a long time."""
+"""The unit for downloading a continuous backup. Each piece is slow, so even a few merit a progress bar."""
 
 
 @contextmanager

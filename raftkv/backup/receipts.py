@@ -4,8 +4,8 @@ A receipt is a marker file next to a backup. It records that nodes have restored
 options. Because it survives the loss of those nodes' disks, restore options left in their configuration can't
 trigger a second restore.
 
-The server can't import this package, so it writes a receipt by running
-``python -m raftkv.backup.receipts BACKUP NAME``.
+The server derives a receipt's ``name`` from the restore options and a member's address. It can't import this
+package, so it writes a receipt by running ``python -m raftkv.backup.receipts BACKUP NAME``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _RECEIPT_TEXT = (
 
 
 def write_restore_receipt(source: str, name: str) -> None:
-    """Record that ``source`` was restored under the restore name ``name``. Raises ``BackupError``."""
+    """Write the receipt ``name`` for the backup at ``source``. Raises ``BackupError``."""
     location = parse_location(_build_receipt_path(source, name))
     if not isinstance(location, Path):
         location.upload(BytesIO(_RECEIPT_TEXT))
@@ -36,7 +36,7 @@ def write_restore_receipt(source: str, name: str) -> None:
 
 
 def check_not_already_restored(source: str, name: str) -> None:
-    """Raise ``BackupError`` if ``source`` was already restored under the restore name ``name``."""
+    """Raise ``BackupError`` if the backup at ``source`` has the receipt ``name``."""
     receipt = _build_receipt_path(source, name)
     with translate_os_errors(receipt):
         if not parse_location(receipt).is_file():

@@ -45,8 +45,9 @@ def recover(
 ) -> RecoveryResult:
     """Create a cluster in ``new_data_dir`` from the stopped node in ``data_dir``, which isn't changed.
 
-    ``cluster`` must list only ``node_id``. ``allow_shortened_log`` accepts a truncated log that has lost
-    acknowledged writes. Other arguments are as for ``restore``. Raises ``BackupError``.
+    ``cluster`` is ``ID=HOST:PORT``, and must list only ``node_id``. ``bump_revision`` is the number of
+    revisions to skip, or None to derive the first revision from the clock. ``allow_shortened_log`` accepts a
+    truncated log that has lost acknowledged writes. Raises ``BackupError``.
     """
     with translate_node_errors(), hold_data_dir_lock(data_dir):
         survivor = read_surviving_node(OsFileSystem(), data_dir, allow_shortened_log=allow_shortened_log)

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from obstore.store import RetryConfig
 
 STALL_TIMEOUT_S = 30.0
+# The size of one part of a multipart upload.
 PART_BYTES = 8 << 20
 DOWNLOAD_ATTEMPTS = 4
 
@@ -70,6 +71,7 @@ def download(store: ObjectStore, name: str) -> bytes:
     """Download a whole object into memory, retrying if the response is interrupted."""
     for _ in range(DOWNLOAD_ATTEMPTS - 1):
         response = store.get(name)
+        # obstore raises ``GenericError`` for an interrupted body. Only the last attempt lets it propagate.
         with suppress(GenericError):
             return bytes(response.bytes())
     return bytes(store.get(name).bytes())
@@ -95,7 +97,7 @@ def upload(store: ObjectStore, name: str, content: bytes | IO[bytes], mode: PutM
         max_concurrency=_UPLOAD_CONCURRENCY,
     )
     while not wait([future], STALL_TIMEOUT_S).done:
-        # Any response shows that the link works.
+        # Any response shows that the link works. On a dead link, this request raises and ends the wait.
         with suppress(FileNotFoundError, PermissionDeniedError):
             store.head(name)
     future.result()
@@ -107,6 +109,7 @@ def _build_client_options(read_timeout_s: float) -> Any:
     NB: obstore's ``read_timeout`` includes the time spent sending the request.
     """
     options: dict[str, object] = {
+        # Effectively disable the limit on a request's total time.
         "timeout": timedelta(days=1),
         "read_timeout": timedelta(seconds=read_timeout_s),
     }
@@ -125,7 +128,8 @@ def _check_endpoint(url: str) -> None:
         if (endpoint := os.environ.get(name)) is None:
             continue
         parts = urlsplit(endpoint)
-        if parts.scheme not in ("http", "https") or not parts.hostname or endpoint.split() != [endpoint]:
+        has_whitespace = any(character.isspace() for character in endpoint)
+        if parts.scheme not in ("http", "https") or not parts.hostname or has_whitespace:
             raise BackupError(f"{url}: {name} must be a URL such as https://HOST:PORT, but is {endpoint!r}")
         if parts.scheme == "http" and "AWS_ALLOW_HTTP" not in os.environ:
             raise BackupError(f"{url}: {name} has no TLS. Use https, or set AWS_ALLOW_HTTP=true")

@@ -72,6 +72,7 @@ class S3Path:
                     raise
         return False
 
+    # Unlike ``Path.exists``, this is false for a directory, because S3 only stores objects.
     exists = is_file
 
     def unlink(self, *, missing_ok: bool) -> None:

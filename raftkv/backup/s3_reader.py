@@ -33,6 +33,7 @@ class S3Reader(io.RawIOBase):
         self._store = store
         self._name = name
         self._supports_ranges = True
+        # The caller's read position in the object.
         self._offset = 0
 
         # The remaining chunks of the current response, or None if it was interrupted.
@@ -64,7 +65,8 @@ class S3Reader(io.RawIOBase):
             return 0
         with translate_store_errors(self._url):
             self._fill_buffer()
-        data = self._chunk[self._offset - self._chunk_offset :][: len(buffer)]
+        start = self._offset - self._chunk_offset
+        data = self._chunk[start : start + len(buffer)]
         buffer[: len(data)] = data
         self._offset += len(data)
         return len(data)
@@ -90,6 +92,7 @@ class S3Reader(io.RawIOBase):
             try:
                 chunk = next(self._stream)
             except GenericError:
+                # The connection broke. The next iteration sends a new request.
                 self._stream = None
                 failures += 1
                 if failures == DOWNLOAD_ATTEMPTS:
@@ -116,5 +119,5 @@ class S3Reader(io.RawIOBase):
         if (response.meta["size"], response.meta["e_tag"]) != (self._size_bytes, self._e_tag):
             raise BackupError(f"{self._url}: it was replaced during the download. Try again")
         self._chunk = memoryview(b"")
-        self._chunk_offset = response.range[0]
+        self._chunk_offset, _end = response.range
         self._stream = response.stream(CHUNK_BYTES)

@@ -1,4 +1,8 @@
-"""Opening any backup source as a seekable file: a local file, an S3 object or a continuous backup."""
+"""Opening any backup source as a seekable file: a local file, an S3 object or a continuous backup.
+
+A continuous backup is a directory of snapshots and log segments, which are replayed up to a chosen point in
+time. The public API calls that point in time a ``moment``.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +117,8 @@ def _download_to_temp_file(path: S3Path, progress: Progress | None) -> Iterator[
     with ExitStack() as stack:
         with translate_os_errors("the backup can't be written to TMPDIR"), path.open_reader() as remote:
             file = stack.enter_context(tempfile.TemporaryFile())
-            with track_progress(progress, "bytes downloaded", remote.seek(0, os.SEEK_END)) as advance:
+            size_bytes = remote.seek(0, os.SEEK_END)
+            with track_progress(progress, "bytes downloaded", size_bytes) as advance:
                 remote.seek(0)
                 while chunk := remote.read(_CHUNK_BYTES):
                     advance(file.write(chunk))

@@ -1,10 +1,11 @@
-"""Trial restores: restore a backup to a temporary cluster, and compare its keys and any custom state.
+"""Trial restores: restore a backup to a temporary cluster, and compare the cluster's content with it.
 
-The nodes run in this process, on free loopback ports. Keys attached to a lease aren't compared, because they
-may be deleted as soon as the cluster runs.
+The content is the keys, and any *custom state*: that of a user's own replicated state machine. Keys attached
+to a lease aren't compared, because they may be deleted as soon as the cluster runs. The nodes run in this
+process, on free loopback ports.
 
-The groups of a sharded store are restored one at a time. They are never confirmed with
-``raftkv shards confirm``, so they don't contact other groups.
+A backup has one snapshot (*part*) per cluster. The clusters of a sharded store are restored one at a time.
+They are never activated with ``raftkv shards confirm``, so they don't contact the store's other clusters.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def restore_to_temporary_cluster(
     ``RaftkvError``.
     """
     expected = _hash_snapshot(part.path, part.open())
-    revision = choose_first_revision(0, None)
+    revision = choose_first_revision(data_revision=0, bump_revision=None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
             configs = _build_node_configs(Path(directory))
@@ -133,6 +134,7 @@ async def _start_nodes_and_hash(configs: list[Config], *, has_custom_state: bool
 
 
 async def _hash_node_content(node: Node, config: Config) -> ContentDigest:
+    """Take a snapshot of a running node, and hash its content."""
     path = config.data_dir.with_suffix(".snap")
     backup = await node.database.backup()
     try:
@@ -159,7 +161,7 @@ def _hash_snapshot(path: Path, file: ReadableFile) -> ContentDigest:
 
 
 class _SnapshotHasher(SnapshotChecker):
-    """A snapshot checker that hashes the custom state and all rows except leased keys and shard metadata."""
+    """A snapshot checker that hashes the custom state and all keys except leased keys and shard metadata."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -171,6 +173,7 @@ class _SnapshotHasher(SnapshotChecker):
         self.custom_hash.update(payload)
 
     def _append_row(self, key: bytes, row: bytes) -> None:
+        """Hash one key and its ``row``, which is the key's encoded value and metadata."""
         super()._append_row(key, row)
         if not unpack_lease_id(row) and not key.startswith(GROUP_ROWS_PREFIX):
             self.hashed_keys += 1

@@ -43,10 +43,12 @@ def verify(
         BackupError: The backup is corrupt, lacks a group or a shard, or can't be read.
     """
     with open_backup(source, moment, progress) as backup:
+        # A part is one cluster's snapshot. A sharded store has one for each of its clusters (groups).
         parts = list(iter_backup_parts(backup.path, backup.file))
         verified = [verify_part(part, progress) for part in parts]
         report = backup.describe()
-        if parts[0].group:
+        is_sharded = bool(parts[0].group)
+        if is_sharded:
             try:
                 report |= describe_store(verified)
             except IncompleteBackupError as error:
@@ -58,8 +60,7 @@ def verify(
         if trial_restore:
             from raftkv.backup.trial_restore import restore_to_temporary_cluster  # noqa: PLC0415 - needs an extra
 
-            for part, (summary, _), part_report in zip(
-                parts, verified, report.get("groups", [report]), strict=True
-            ):
-                part_report["restored"] = restore_to_temporary_cluster(part, summary, progress)
+            part_reports = report["groups"] if is_sharded else [report]
+            for part, verified_part, part_report in zip(parts, verified, part_reports, strict=True):
+                part_report["restored"] = restore_to_temporary_cluster(part, verified_part.summary, progress)
     return report

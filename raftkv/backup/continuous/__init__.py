@@ -1,6 +1,6 @@
-"""Continuous backups for point-in-time recovery (decision 66).
+"""Continuous backups for point-in-time recovery (see docs/decisions/66-backups.md).
 
-Each group's log and periodic snapshots are copied to an object store or a directory. Importing this package
+Each cluster's log and periodic snapshots are copied to an object store or a directory. Importing this package
 raises ``NotInstalled`` if raftkv was installed without the "backup" extra.
 """
 

@@ -27,12 +27,15 @@ from raftkv.backup.store_errors import is_missing_object, translate_store_errors
 
 _MAGIC = b"raftkvCB"
 _VERSION = b"\x01"
-_BODY_OFFSET = len(_MAGIC) + 4
+_CHECKSUM_BYTES = 4
+# The header is the magic bytes and the checksum. The body is the version and the compressed content.
+_BODY_OFFSET = len(_MAGIC) + _CHECKSUM_BYTES
+# The object that holds the id of the cluster that owns the bucket.
 _OWNER_OBJECT = "owner.raftkv"
 
 
 class UnreadableObjectError(Exception):
-    """The object ``name`` is missing or corrupt."""
+    """The object ``name`` can't be read. ``reason`` is "missing" or "corrupt"."""
 
     def __init__(self, name: str, reason: str) -> None:
         super().__init__(f"the object {name} is {reason}")
@@ -50,7 +53,7 @@ class BackupBucket:
         """Wrap ``store``. If it is on a local disk, ``directory`` is its path."""
         self.url = url
         self._store = store
-        self._directory = None if directory is None else BackupDirectory(directory, _OWNER_OBJECT)
+        self._directory = None if directory is None else BackupDirectory(directory, marker=_OWNER_OBJECT)
 
     @staticmethod
     def from_url(url: str, *, create: bool = False) -> BackupBucket:
@@ -97,11 +100,11 @@ class BackupBucket:
         body = data[_BODY_OFFSET:]
         if not body or data[:_BODY_OFFSET] != _build_header(name, body):
             raise UnreadableObjectError(name, "damaged")
-        if body[:1] != _VERSION:
+        if not body.startswith(_VERSION):
             raise BackupError(
                 f"{self.url}: {name} was written by a later release of raftkv. Use that release"
             )
-        return zlib.decompress(body[1:])
+        return zlib.decompress(body.removeprefix(_VERSION))
 
     def create(self, name: str, content: bytes) -> None:
         """Store an object durably. If it already exists, it must have the same content."""
@@ -143,7 +146,8 @@ class BackupBucket:
                 "there. Use a server that lists new objects immediately, or a directory"
             )
 
-        # Tolerate a full bucket, so that the backup process can start and delete old objects.
+        # Test conditional puts: writing the existing owner object again must fail. Tolerate a full bucket, so
+        # that the backup process can start and delete old objects.
         with suppress(DestinationFull):
             if owner == content and self._put_if_absent(_OWNER_OBJECT, content):
                 raise BackupError(
@@ -160,7 +164,7 @@ class BackupBucket:
 
     def _put_if_absent(self, name: str, content: bytes) -> bool:
         """Write an object. Returns False if it exists already."""
-        body = _VERSION + zlib.compress(content, 1)
+        body = _VERSION + zlib.compress(content, zlib.Z_BEST_SPEED)
         with translate_store_errors(self.url):
             if self._directory is not None:
                 return self._directory.create_file(name, _build_header(name, body) + body)
@@ -173,4 +177,4 @@ class BackupBucket:
 
 def _build_header(name: str, body: bytes) -> bytes:
     checksum: int = google_crc32c.extend(google_crc32c.value(name.encode()), body)
-    return _MAGIC + checksum.to_bytes(4, "little")
+    return _MAGIC + checksum.to_bytes(_CHECKSUM_BYTES, "little")

@@ -1,11 +1,14 @@
 """The catalog of a continuous backup: which log segments and snapshots exist, and what they can restore.
 
-The catalog is encoded in the object names, so a single listing is enough to build it. Each name starts with
-the ids of the store's home cluster and of the object's source cluster::
+The catalog is encoded in the object names, so a single listing is enough to build it::
 
-    HOME-CLUSTER-AFTER-LAST-SINCE-UNTIL.log     a log segment
-    HOME-CLUSTER-INDEX-TIME-NUMBER.part         a snapshot chunk
+    HOME-CLUSTER-AFTER-LAST-SINCE-UNTIL.log     a log segment (see ``LogSegment`` for the fields)
+    HOME-CLUSTER-INDEX-TIME-NUMBER.part         a snapshot chunk (see ``BackupSnapshot``), numbered from 1
     HOME-CLUSTER-INDEX-TIME-NUMBER.snap         a snapshot's final chunk, which is written last
+
+CLUSTER is the id of the object's source cluster. HOME identifies the store: it is the id of a sharded store's
+first (*home*) cluster, and otherwise equals CLUSTER. Numbers are zero-padded so that names sort numerically:
+log indexes to 19 digits, timestamps to 15, and chunk numbers to 6.
 
 Segments may overlap. That is safe because committed entries are identical, whichever process copied them.
 """
@@ -31,10 +34,10 @@ class LogSegment(NamedTuple):
     after_index: int
     last_index: int
 
-    # The entries up to ``after_index`` were committed by this time.
+    # The segment's start time: the entries up to ``after_index`` were committed by then. 0 if unknown.
     since_ms: int
 
-    # No entry after ``last_index`` was acknowledged before this time.
+    # The segment's end time: no entry after ``last_index`` was acknowledged before then.
     until_ms: int
 
     size_bytes: int = 0
@@ -102,7 +105,10 @@ class BackupChain:
         return max(earlier, key=lambda segment: (segment.since_ms, segment.after_index), default=None)
 
     def find_index_bounds(self, time_ms: int) -> tuple[int, int] | None:
-        """Return lower and upper bounds for the last log index at ``time_ms``, or None if unknown."""
+        """Return lower and upper bounds for the last log index at ``time_ms``, or None if unknown.
+
+        Names only give the times of whole segments, so the catalog can't tell the exact index.
+        """
         if (start := self.find_segment_before(time_ms)) is None:
             return None
         later = (
@@ -116,16 +122,18 @@ class BackupChain:
     def find_covering_segments(self, after: int, last: int) -> list[LogSegment] | None:
         """Return segments that cover the indexes ``(after, last]`` in order, or None if there is a gap."""
         covering: list[LogSegment] = []
+        covered_index = after
         for segment in self.segments:
-            if after >= last or segment.after_index > after:
+            has_gap = segment.after_index > covered_index
+            if covered_index >= last or has_gap:
                 break
-            if segment.last_index > after:
+            if segment.last_index > covered_index:
                 # A segment replaces the shorter segments that begin at the same entry.
                 while covering and covering[-1].after_index == segment.after_index:
                     covering.pop()
                 covering.append(segment)
-                after = segment.last_index
-        return covering if after >= last else None
+                covered_index = segment.last_index
+        return covering if covered_index >= last else None
 
     def plan_restore(self, index: int) -> tuple[BackupSnapshot, list[LogSegment]] | None:
         """Return the snapshot to load and the segments to replay to restore the state at ``index``.
@@ -168,6 +176,7 @@ def _segment_end_key(segment: LogSegment) -> tuple[int, int]:
 def split_at_gaps(segments: Iterable[LogSegment]) -> list[list[LogSegment]]:
     """Split sorted segments into runs that have no missing entries."""
     runs: list[list[LogSegment]] = []
+    # Lower than any index, so that the first segment starts a run.
     last_index = -1
     for segment in segments:
         if segment.after_index > last_index:
@@ -183,7 +192,7 @@ def is_backup_object(name: str) -> bool:
 
 
 def group_into_chains(sizes: Mapping[str, int]) -> dict[str, BackupChain]:
-    """Group a listing into chains, by cluster id. Objects with unknown names are ignored."""
+    """Group a listing (object sizes by name) into chains, by cluster id. Unknown names are ignored."""
     chains: dict[str, BackupChain] = {}
     for name in sorted(sizes):
         if not (match := _SEGMENT_PATTERN.fullmatch(name) or _CHUNK_PATTERN.fullmatch(name)):
@@ -194,8 +203,9 @@ def group_into_chains(sizes: Mapping[str, int]) -> dict[str, BackupChain]:
             after, last, since_ms, until_ms = map(int, fields)
             chain.segments.append(LogSegment(after, last, since_ms, until_ms, sizes[name]))
         else:
-            last, taken_ms, number = map(int, fields[:3])
+            *numbers, extension = fields
+            last, taken_ms, chunk_number = map(int, numbers)
             chain.chunks[name] = last, taken_ms
-            if fields[3] == "snap":
-                chain.snapshots.append(BackupSnapshot(last, taken_ms, number))
+            if extension == "snap":
+                chain.snapshots.append(BackupSnapshot(last, taken_ms, chunk_count=chunk_number))
     return chains

@@ -1,7 +1,11 @@
 """Compaction of a continuous backup: merging small log segments and selecting expired objects.
 
+A *chain* is one cluster's snapshots and log segments. A restore loads a snapshot and replays the segments
+after it. A segment holds the entries ``(after_index, last_index]``, and spans the Unix times ``since_ms`` to
+``until_ms``. A snapshot is stored in chunks, and is complete once its final chunk exists.
+
 Every step is safe to interrupt or to run in two processes concurrently, because an object is deleted only
-after other objects supersede it.
+after it has expired or other objects supersede it.
 """
 
 from __future__ import annotations
@@ -33,23 +37,24 @@ _ABANDONED_IF_FULL_MS = 600_000
 def find_expired_objects(
     chain: BackupChain, oldest_ms: int, now_ms: int, *, is_followed: bool, is_full: bool = False
 ) -> list[str]:
-    """Return the objects that aren't needed to restore ``oldest_ms`` or later, in deletion order.
+    """Return the objects that aren't needed to restore the time ``oldest_ms`` or later, in deletion order.
 
-    ``is_followed`` means that the cluster is still a group of the store, in which case its latest restore
-    point is always retained. If the bucket ``is_full``, the spare snapshot expires too, as do segments older
+    ``is_followed`` means that the cluster is still part of the store, in which case its latest restorable
+    state is always retained. If the bucket ``is_full``, the spare snapshot expires too, as do segments older
     than ``oldest_ms`` that can't be restored because earlier objects were lost.
     """
     retained_snapshots = chain.snapshots
     expired_segments = []
-    windows = chain.list_restore_windows()
-    abandoned_ms = max(oldest_ms, now_ms - _ABANDONED_IF_FULL_MS) if is_full else now_ms - _ABANDONED_MS
+    restorable_ranges = chain.list_restore_windows()
+    last_restorable_ms = restorable_ranges[-1].last_ms if restorable_ranges else 0
+    first_needed = (
+        chain.find_segment_before(min(oldest_ms, last_restorable_ms)) if restorable_ranges else None
+    )
     if not is_followed and chain.segments and all(segment.until_ms < oldest_ms for segment in chain.segments):
+        # The cluster has left the store, and its whole backup has expired.
         retained_snapshots = []
         expired_segments = list(chain.segments)
-    elif (
-        windows
-        and (first_needed := chain.find_segment_before(min(oldest_ms, windows[-1].last_ms))) is not None
-    ):
+    elif first_needed is not None:
         # Retain the newest snapshot that precedes the first needed segment, and all later snapshots.
         base_positions = [
             position
@@ -58,6 +63,7 @@ def find_expired_objects(
         ]
         if base_positions:
             min_retained = 1 if is_full else MIN_RETAINED_SNAPSHOTS
+            # Start at an earlier snapshot if fewer than ``min_retained`` would remain.
             first_retained = max(0, min(base_positions[-1], len(chain.snapshots) - min_retained))
             retained_snapshots = chain.snapshots[first_retained:]
             expired_segments = [
@@ -67,22 +73,26 @@ def find_expired_objects(
                 and segment.until_ms < first_needed.since_ms
             ]
     if is_full and is_followed:
-        # Drop old segments beyond the last restore window. Keep the newest, so a restore reports the loss.
-        end_ms = windows[-1].last_ms if windows else 0
+        # Drop old segments after the last restorable time. Keep the newest, so a restore reports the loss.
         expired_segments += [
-            segment for segment in chain.segments[:-1] if end_ms < segment.until_ms < oldest_ms
+            segment for segment in chain.segments[:-1] if last_restorable_ms < segment.until_ms < oldest_ms
         ]
 
     # A snapshot's id is ``(last_index, taken_ms)``.
     complete_ids = {(snapshot.last_index, snapshot.taken_ms) for snapshot in chain.snapshots}
     expired_ids = complete_ids - {(snapshot.last_index, snapshot.taken_ms) for snapshot in retained_snapshots}
 
+    abandoned_before_ms = (
+        max(oldest_ms, now_ms - _ABANDONED_IF_FULL_MS) if is_full else now_ms - _ABANDONED_MS
+    )
+
     # Delete a snapshot's final chunk first, so that a partly deleted snapshot never looks complete.
-    expired_chunks = [
-        name
-        for name, snapshot_id in reversed(chain.chunks.items())
-        if snapshot_id in expired_ids or (snapshot_id not in complete_ids and snapshot_id[1] < abandoned_ms)
-    ]
+    expired_chunks = []
+    for name, snapshot_id in reversed(chain.chunks.items()):
+        _, taken_ms = snapshot_id
+        is_abandoned = snapshot_id not in complete_ids and taken_ms < abandoned_before_ms
+        if snapshot_id in expired_ids or is_abandoned:
+            expired_chunks.append(name)
     return [*expired_chunks, *map(chain.segment_name, expired_segments)]
 
 
@@ -109,8 +119,9 @@ def merge_segments(bucket: BackupBucket, chain: BackupChain, now_ms: int) -> lis
 
 def _plan_merges(segments: Sequence[LogSegment], now_ms: int) -> Iterator[list[LogSegment]]:
     """Yield gap-free batches of segments, each of which is to be merged into one segment."""
+    previous_window = now_ms // MERGE_WINDOW_MS - 1
     for window, window_segments in groupby(segments, lambda segment: segment.until_ms // MERGE_WINDOW_MS):
-        if window >= now_ms // MERGE_WINDOW_MS - 1:
+        if window >= previous_window:
             continue
         for run in split_at_gaps(window_segments):
             batches: list[list[LogSegment]] = [[]]
@@ -129,17 +140,23 @@ def _plan_merges(segments: Sequence[LogSegment], now_ms: int) -> Iterator[list[L
 
 
 def _merge_batch(bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSegment]) -> None:
+    """Write the batch's entries as one segment, and then delete the original segments."""
+    # An excerpt is a segment's decoded content. Its ``previous`` identifies the entry before its first one.
     excerpts = list(read_segments(bucket, chain, batch))
     previous = excerpts[0].previous
     entries: list[Entry] = []
     for excerpt in excerpts:
         # Segments may overlap, so skip the entries that are already collected.
-        entries += excerpt.entries[previous.index + len(entries) - excerpt.previous.index :]
-    level = max(excerpt.level for excerpt in excerpts)
+        last_collected_index = previous.index + len(entries)
+        overlap = last_collected_index - excerpt.previous.index
+        entries += excerpt.entries[overlap:]
+    # The version of the command set that is needed to apply the entries.
+    feature_level = max(excerpt.level for excerpt in excerpts)
     until_ms = max(segment.until_ms for segment in batch)
     since_ms = min(segment.since_ms for segment in batch)
     merged = LogSegment(previous.index, previous.index + len(entries), since_ms, until_ms)
-    write_segment(bucket, chain, LogExcerpt(previous, tuple(entries), level, until_ms), since_ms)
+    write_segment(bucket, chain, LogExcerpt(previous, tuple(entries), feature_level, until_ms), since_ms)
+    # If one segment already covered the whole batch, it has the merged segment's name and must stay.
     bucket.delete([name for name in map(chain.segment_name, batch) if name != chain.segment_name(merged)])
 
 

@@ -1,5 +1,9 @@
 """``ClusterCopier`` continuously copies one cluster's log to a backup, and takes periodic snapshots.
 
+Each batch of entries is stored as a *segment*. A cluster's segments and snapshots form its *chain*. The
+*latest restore point* is the most recent time at which the backup had caught up with the cluster and was
+restorable.
+
 Log copying continues while a snapshot is uploaded, so that every point in time stays restorable. A gap arises
 only if the cluster has already compacted the next entries, in which case the backup resumes from a new
 snapshot.
@@ -77,9 +81,12 @@ class ClusterCopier:
 
         self._warn = warn
         self._clock = clock
-        chain = exclude_corrupt(chain, set())
 
-        # The last entry that was copied, or None if the copy must begin with a snapshot.
+        # No corruption is known yet, so this only removes incomplete snapshots.
+        chain = exclude_corrupt(chain, corrupt_names=set())
+
+        # The last copied entry, or None if the copy must begin with a snapshot. Despite its name, a
+        # ``SnapshotMeta`` can identify any entry, by index, term and time.
         self._last_copied = _find_last_readable_entry(bucket, chain)
 
         restore_plan = None if self._last_copied is None else chain.plan_restore(self._last_copied.index)
@@ -87,24 +94,33 @@ class ClusterCopier:
         # Whether the backup has the snapshot and segments needed to restore the last copied entry.
         self.is_restorable = restore_plan is not None
 
-        # The time of the latest restore point, according to ``clock``.
+        # The time of the latest restore point according to ``clock``, or None if none is known.
         self.confirmed_s: float | None = None
 
         # The log index of the latest restore point. Reset to None when objects are lost.
         self.confirmed_index: int | None = None
 
+        # Guards the three fields above against ``request_new_snapshot``, which another thread calls.
         self._confirmed_lock = threading.Lock()
+
+        # When the last segment was stored. -inf makes the next one due, even if it is empty.
         self._segment_written_at_s = -inf
 
         # The snapshot that is being stored in the background. The result is its size in bytes.
         self._snapshot_future: Future[int] | None = None
 
-        # When the next snapshot is due, and the earliest time to retry a snapshot that has failed.
-        self._snapshot_due_s = self._snapshot_retry_at_s = -inf
+        self._snapshot_due_s = -inf
 
-        self._log_bytes = self._snapshot_bytes = self._snapshot_index = 0
+        # The earliest time to retry a failed snapshot, or -inf if the last attempt didn't fail.
+        self._snapshot_retry_at_s = -inf
+
+        # The latest snapshot's size and last index, and the size of the log copied since then.
+        self._snapshot_bytes = 0
+        self._snapshot_index = 0
+        self._log_bytes = 0
         if restore_plan is not None:
             snapshot, segments = restore_plan
+            # The next snapshot is due one interval after the stored one, but at most one interval from now.
             self._snapshot_due_s = clock() + min(every_s, every_s + snapshot.taken_ms / 1000 - time.time())
             self._log_bytes = sum(segment.size_bytes for segment in segments)
             self._snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
@@ -120,7 +136,11 @@ class ClusterCopier:
         return self._snapshot_retry_at_s > -inf
 
     def request_new_snapshot(self, intact_chain: BackupChain) -> None:
-        """Request a snapshot after objects were lost, leaving only ``intact_chain``. Thread-safe."""
+        """Request a snapshot after objects were lost, leaving only ``intact_chain``. Thread-safe.
+
+        This moves the latest restore point back to the last time that is still restorable, and clears
+        ``is_restorable``, which makes a snapshot due.
+        """
         windows = intact_chain.list_restore_windows()
         with self._confirmed_lock:
             if windows and self.confirmed_s is not None:
@@ -128,7 +148,8 @@ class ClusterCopier:
                 self.confirmed_s = min(self.confirmed_s, self._clock() - age_s)
             else:
                 self.confirmed_s = None
-            self.is_restorable, self.confirmed_index = False, None
+            self.is_restorable = False
+            self.confirmed_index = None
         self._warn("the newest changes can't be restored, because objects are lost. Storing a new snapshot")
 
     def copy_new_entries(self, *, force_segment: bool = False) -> bool:
@@ -137,18 +158,15 @@ class ClusterCopier:
         With ``force_segment``, an empty segment is stored if there are no new entries, without waiting for
         ``IDLE_SEGMENT_INTERVAL_S``. Raises ``BackupError`` and ``RaftkvError``.
         """
-        if self._snapshot_future is not None and self._snapshot_future.done():
-            finished, self._snapshot_future = self._snapshot_future, None
-            # Set the retry time first, because ``result`` raises if the snapshot failed.
-            self._snapshot_retry_at_s = self._clock() + RETRY_SNAPSHOT_S
-            self._snapshot_bytes = finished.result()
-            self.is_restorable, self._log_bytes = True, 0
-            self._snapshot_due_s, self._snapshot_retry_at_s = self._clock() + self._snapshot_interval_s, -inf
+        self._collect_finished_snapshot()
         if self._last_copied is None:
             # A snapshot from before the gap is still being stored, and must finish first.
             if self._snapshot_future is not None:
                 return False
-            self.is_restorable, self.confirmed_index = False, None
+            self.is_restorable = False
+            self.confirmed_index = None
+
+            # Start a snapshot, but wait only for its header, which says where in the log to continue.
             meta_future = Future[SnapshotMeta]()
             self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, meta_future)
             try:
@@ -160,8 +178,24 @@ class ClusterCopier:
             self._segment_written_at_s = -inf
         has_more = self._copy_log(self._last_copied)
         if self._snapshot_future is None and self._is_snapshot_due():
-            self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, Future())
+            unused_meta_future = Future[SnapshotMeta]()
+            self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, unused_meta_future)
         return has_more
+
+    def _collect_finished_snapshot(self) -> None:
+        """If the background snapshot has finished, record its success or raise its error."""
+        future = self._snapshot_future
+        if future is None or not future.done():
+            return
+        self._snapshot_future = None
+
+        # Set the retry time first, because ``result`` raises if the snapshot failed.
+        self._snapshot_retry_at_s = self._clock() + RETRY_SNAPSHOT_S
+        self._snapshot_bytes = future.result()
+        self.is_restorable = True
+        self._log_bytes = 0
+        self._snapshot_due_s = self._clock() + self._snapshot_interval_s
+        self._snapshot_retry_at_s = -inf
 
     def _is_snapshot_due(self) -> bool:
         if self._last_copied is None or self._clock() < self._snapshot_retry_at_s:
@@ -171,7 +205,7 @@ class ClusterCopier:
 
     def _copy_log(self, last_copied: SnapshotMeta) -> bool:
         """Store the entries after ``last_copied`` as a segment. Return whether there is more to copy."""
-        requested_s = self._clock()
+        requested_at_s = self._clock()
         try:
             data = self._source.read_log(last_copied.index)
             excerpt = LogExcerpt.decode(data)
@@ -190,15 +224,16 @@ class ClusterCopier:
                 f"{self._bucket.url}. Were its disks rolled back? Keep this backup, and start a new one at "
                 "another path"
             )
-        if excerpt.entries or requested_s - self._segment_written_at_s >= IDLE_SEGMENT_INTERVAL_S:
-            write_segment(self._bucket, self._chain, excerpt, excerpt.until_ms)
+        if excerpt.entries or requested_at_s - self._segment_written_at_s >= IDLE_SEGMENT_INTERVAL_S:
+            write_segment(self._bucket, self._chain, excerpt, since_ms=excerpt.until_ms)
             self._last_copied = excerpt.last
-            self._segment_written_at_s = requested_s
+            self._segment_written_at_s = requested_at_s
             if excerpt.entries:
                 self._log_bytes += len(data)
             with self._confirmed_lock:
                 if self.is_restorable and not excerpt.has_more:
-                    self.confirmed_s, self.confirmed_index = requested_s, excerpt.last.index
+                    self.confirmed_s = requested_at_s
+                    self.confirmed_index = excerpt.last.index
         return excerpt.has_more
 
     def _copy_snapshot(self, meta_future: Future[SnapshotMeta]) -> int:

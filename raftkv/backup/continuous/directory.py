@@ -38,7 +38,7 @@ class BackupDirectory:
 
     def create_file(self, name: str, data: bytes) -> bool:
         """Create a file atomically and durably. Return False if it already exists."""
-        # obstore's listings skip names of this form.
+        # obstore's listings skip names that end in "#" and digits.
         temp_name = f"{name}#{secrets.randbits(48)}"
         with self._open_descriptor() as dir_fd:
             try:
@@ -92,6 +92,8 @@ class BackupDirectory:
         try:
             current_stat = os.fstat(dir_fd)
             if not os.path.samestat(current_stat, self._known_stat):
+                # The device or inode has changed. A remounted disk has the marker, but a bare mount point
+                # doesn't.
                 if not os.access(self._marker, os.F_OK, dir_fd=dir_fd):
                     raise gone_error
                 self._known_stat = current_stat
@@ -111,9 +113,11 @@ def check_mounted(path: Path) -> None:
 
 
 def _read_mount_points(table: Path) -> set[Path]:
+    """Return the mount points in a file in fstab format, or an empty set if it can't be read."""
     try:
         rows = [line.split() for line in table.read_text(errors="replace").splitlines()]
     except OSError:
         return set()
+    # The mount point is the second column, in which spaces are escaped as \040.
     mount_points = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#"))
     return {Path(path.replace(r"\040", " ")) for path in mount_points if path.startswith("/")}

@@ -1,8 +1,11 @@
 """Background maintenance of a continuous backup: loss detection, scrubbing, pruning and merging.
 
+The backup's objects are log segments and snapshot chunks. One cluster's objects form its *chain*, and its
+*latest restore point* is the newest state that they can restore.
+
 Missing objects are detected by listing the bucket, and corrupt objects by reading them back (*scrubbing*). If
 a cluster's latest restore point depends on such an object, its ``ClusterCopier`` is notified and takes a new
-snapshot (decision 66).
+snapshot (see docs/decisions/66-backups.md).
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ _LISTED_PER_S = 50
 _READ_BYTES_PER_S = 1 << 20
 _READS_PER_ROUND = 25
 _REREAD_BYTES_PER_S = 100 << 10
+_REREAD_OBJECTS_PER_S = 1
 
 
 class BackupMaintenance:
@@ -55,7 +59,7 @@ class BackupMaintenance:
         copier hasn't started yet.
         """
         self.is_full = False
-        """Set by the caller when the bucket rejects a write for lack of space."""
+        """Set by the caller when the bucket runs out of space. The next pruning then deletes more."""
         self._bucket = bucket
         self._get_copiers = copiers
         self._metrics = metrics
@@ -65,18 +69,26 @@ class BackupMaintenance:
         # Object sizes by name, from the last listing.
         self._sizes: dict[str, int] = {}
         self._listed_at_s = -inf
+        # Whether ``prune_and_merge`` has already processed the last listing.
         self._is_pruned = True
         self._corrupt_objects = frozenset[str]()
+        # When each object is next due for scrubbing, by name.
         self._read_due_s: dict[str, float] = {}
+        # The rate limiter for scrubbing: each read advances this time, and reads stop when it reaches now.
         self._next_read_s = -inf
 
     def detect_missing_objects(self, *, force: bool = False) -> None:
-        """List the bucket if a listing is due, and warn about objects that have disappeared."""
+        """List the bucket if a listing is due, and warn about objects that have disappeared.
+
+        This also requests snapshots to replace lost restore points, and saves the listing for the other
+        tasks.
+        """
         interval_s = min(_MAX_LISTING_AGE_S, len(self._sizes) / _LISTED_PER_S)
         if not force and not self.is_full and self._clock() < self._listed_at_s + interval_s:
             return
         sizes = self.check_latest_restore_points()
         if self._find_missing_objects(sizes):
+            # A listing can miss segments while another process merges them, so confirm with a second listing.
             sizes = self.check_latest_restore_points()
         if vanished := self._find_missing_objects(sizes):
             more = f", and so are {len(vanished) - 1:,} more" if len(vanished) > 1 else ""
@@ -89,6 +101,7 @@ class BackupMaintenance:
         self._listed_at_s = self._clock()
         self._is_pruned = False
         self._corrupt_objects &= frozenset(sizes)
+        # New objects are due for scrubbing immediately.
         self._read_due_s = {name: self._read_due_s.get(name, self._listed_at_s) for name in sizes}
 
     def check_latest_restore_points(self) -> dict[str, int]:
@@ -96,8 +109,9 @@ class BackupMaintenance:
 
         Returns the bucket's listing, as object sizes by name.
         """
-        # NB: Read the indexes before listing, so that the listing includes every object that they depend on.
-        copiers = {
+        # NB: Read each restore point's log index (None if there is none) before listing, so that the listing
+        # includes every object that the restore point depends on.
+        restore_points = {
             cluster_id: (copier, copier.confirmed_index)
             for cluster_id, copier in self._get_copiers().items()
             if copier
@@ -106,10 +120,11 @@ class BackupMaintenance:
         def find_broken_chains(sizes: dict[str, int]) -> list[tuple[ClusterCopier, BackupChain]]:
             chains = self._build_intact_chains(sizes)
             broken = []
-            for cluster_id, (copier, index) in copiers.items():
+            for cluster_id, (copier, index) in restore_points.items():
                 if index is None:
                     continue
-                chain = chains.get(cluster_id, BackupChain("", cluster_id))
+                empty_chain = BackupChain(home_id="", cluster_id=cluster_id)
+                chain = chains.get(cluster_id, empty_chain)
                 if chain.plan_restore(index) is None:
                     broken.append((copier, chain))
             return broken
@@ -127,10 +142,12 @@ class BackupMaintenance:
         """Delete expired objects and merge small segments, at most once per listing."""
         if self._is_pruned:
             return
-        is_full, self.is_full, self._is_pruned = self.is_full, False, True
+        is_full = self.is_full
+        self.is_full = False
+        self._is_pruned = True
         for cluster_id in group_into_chains(self._sizes):
-            # Don't apply the full-bucket rules during a snapshot upload, because objects that the snapshot
-            # needs look unused until it is complete.
+            # Don't use the more aggressive pruning for a full bucket during a snapshot upload, because
+            # objects that the snapshot needs look unused until it is complete.
             copier = self._get_copiers().get(cluster_id)
             self._delete_expired(cluster_id, is_full=is_full and not (copier and copier.is_taking_snapshot))
         self._retention.save()
@@ -144,8 +161,11 @@ class BackupMaintenance:
         Each object is read soon after it is written, and then periodically.
         """
         now_s = self._clock()
+        # Unused read capacity accumulates for at most one interval.
         self._next_read_s = max(self._next_read_s, now_s - MAINTENANCE_INTERVAL_S)
-        reread_interval_s = len(self._sizes) + sum(self._sizes.values()) / _REREAD_BYTES_PER_S
+        reread_interval_s = (
+            len(self._sizes) / _REREAD_OBJECTS_PER_S + sum(self._sizes.values()) / _REREAD_BYTES_PER_S
+        )
         due = [name for name, due_s in self._read_due_s.items() if due_s <= now_s and name in self._sizes]
         # Read the most overdue objects first. On a tie, prefer snapshots, and then newer objects.
         due.sort(key=lambda name: (-self._read_due_s[name], not name.endswith(".log"), name), reverse=True)
@@ -157,6 +177,7 @@ class BackupMaintenance:
             self._verify_object(name)
 
     def _list_objects(self) -> dict[str, int]:
+        """Return the sizes of all segments and chunks by name. Also refreshes the retention policy."""
         sizes = self._bucket.list_object_sizes()
         self._retention.refresh(sizes)
         return {name: size for name, size in sizes.items() if is_backup_object(name)}
@@ -195,6 +216,7 @@ class BackupMaintenance:
         while True:
             chain = compaction.exclude_corrupt(listed_chain, self._corrupt_objects | unreadable)
             expired = self._find_expired(chain, is_full=is_full)
+            # A snapshot is retained unless its final chunk has expired.
             retained = [
                 snapshot for snapshot in chain.snapshots if chain.chunk_names(snapshot)[-1] not in expired
             ]
@@ -206,7 +228,8 @@ class BackupMaintenance:
             if bad_chunk is None:
                 break
             unreadable.add(bad_chunk)
-        # ``chain`` excludes corrupt segments, so add those that precede an expired segment.
+        # ``chain`` excludes corrupt segments, so they would never expire. Delete those that precede an
+        # expired segment.
         last_expired = max(
             (segment for segment in chain.segments if chain.segment_name(segment) in expired), default=None
         )
@@ -224,11 +247,12 @@ class BackupMaintenance:
         retain_ms = self._retention.duration_ms
         if retain_ms is None:
             return {}
+        # A full bucket stalls the backup, so use the uncapped time. Otherwise, no more objects would expire.
         now_ms = int(time.time() * 1000) if is_full else self._now_ms(chain)
-        is_followed = chain.cluster_id in self._get_copiers()
+        is_active = chain.cluster_id in self._get_copiers()
         return dict.fromkeys(
             compaction.find_expired_objects(
-                chain, now_ms - retain_ms, now_ms, is_followed=is_followed, is_full=is_full
+                chain, now_ms - retain_ms, now_ms, is_followed=is_active, is_full=is_full
             )
         )
 
@@ -250,19 +274,25 @@ class BackupMaintenance:
             return []
         chains = group_into_chains(sizes)
         missing = []
-        for cluster_id, full_chain in group_into_chains(self._sizes | sizes).items():
-            chain = chains.get(cluster_id, BackupChain(full_chain.home_id, cluster_id))
-            needed = [name for snapshot in full_chain.snapshots for name in full_chain.chunk_names(snapshot)]
+        # ``combined_chain`` has the objects of both listings, and ``current_chain`` only those of the new
+        # one.
+        for cluster_id, combined_chain in group_into_chains(self._sizes | sizes).items():
+            current_chain = chains.get(cluster_id, BackupChain(combined_chain.home_id, cluster_id))
+            needed = [
+                name for snapshot in combined_chain.snapshots for name in combined_chain.chunk_names(snapshot)
+            ]
+            # A segment that is gone isn't needed if other segments cover its entries, as they do after a
+            # merge.
             needed += [
                 name
-                for segment in full_chain.segments
-                if (name := full_chain.segment_name(segment)) in gone
-                and chain.find_covering_segments(segment.after_index, segment.last_index) is None
+                for segment in combined_chain.segments
+                if (name := combined_chain.segment_name(segment)) in gone
+                and current_chain.find_covering_segments(segment.after_index, segment.last_index) is None
             ]
             # Another process may have deleted expired objects, possibly under the more aggressive full-bucket
             # rules.
             expired = self._find_expired(
-                compaction.exclude_corrupt(full_chain, self._corrupt_objects), is_full=True
+                compaction.exclude_corrupt(combined_chain, self._corrupt_objects), is_full=True
             )
             missing += [name for name in needed if name in gone and name not in expired]
         return [name for name in missing if name not in self._corrupt_objects]

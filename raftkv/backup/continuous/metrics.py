@@ -18,7 +18,10 @@ from raftkv.base.threads import run_in_daemon_thread
 
 
 class _LagCollector(Collector):
-    """A collector for the backup lag gauge, which has a ``group`` label only if there are several groups."""
+    """A collector for the backup lag gauge.
+
+    The gauge has a ``group`` label only if the store is sharded among several groups (clusters).
+    """
 
     def __init__(self, lags_s: Callable[[], Mapping[str, float]]) -> None:
         self._lags_s = lags_s
@@ -32,12 +35,15 @@ class _LagCollector(Collector):
 
 
 class BackupMetrics:
+    """The metrics of one backup process, and an HTTP server for them."""
+
     def __init__(
         self, lags_s: Callable[[], Mapping[str, float]] = dict, is_ready: Callable[[], bool] = lambda: False
     ) -> None:
         """Register the metrics.
 
-        ``lags_s`` returns the backup lag by group name. Both callbacks may be called from any thread.
+        ``lags_s`` returns the backup lag by group name; the default, ``dict``, returns no groups.
+        ``is_ready`` returns whether recent writes can be restored. Both may be called from any thread.
         """
         self.registry = CollectorRegistry()
         self.registry.register(_LagCollector(lags_s))
@@ -52,7 +58,10 @@ class BackupMetrics:
         )
 
     def serve(self, address: Address) -> None:
-        """Serve the metrics and ``/readyz``. Raises ``BackupError`` if ``address`` can't be used."""
+        """Serve the metrics and ``/readyz`` in a daemon thread.
+
+        Raises ``BackupError`` if ``address`` can't be used.
+        """
         is_ready = self._is_ready
 
         class Handler(MetricsHandler):
@@ -66,9 +75,11 @@ class BackupMetrics:
                     super().do_GET()
 
         with translate_os_errors(f"can't listen at {address}"):
+            # An empty host binds to all interfaces.
             host = "" if address.host == "*" else address.host
 
             class Server(ThreadingHTTPServer):
+                # IPv4 or IPv6, depending on the first address that the host resolves to.
                 address_family = socket.getaddrinfo(host, address.port)[0][0] if host else socket.AF_INET
 
             run_in_daemon_thread(Server((host, address.port), Handler).serve_forever)

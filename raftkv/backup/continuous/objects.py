@@ -1,4 +1,8 @@
-"""Reading and writing a cluster's log segments and snapshots as objects of a continuous backup."""
+"""Reading and writing a cluster's log segments and snapshots as objects of a continuous backup.
+
+A *segment* is an object that holds a range of log entries (a ``LogExcerpt``). A ``BackupChain`` is the
+catalog of one cluster's objects, and provides their names.
+"""
 
 from __future__ import annotations
 
@@ -37,15 +41,20 @@ def read_segments(
 def write_snapshot(
     bucket: BackupBucket, chain: BackupChain, file: IO[bytes], last_index: int, taken_ms: int
 ) -> None:
-    """Upload the snapshot in ``file`` in chunks. ``last_index`` is the last log entry that it includes."""
-    snapshot = BackupSnapshot(last_index, taken_ms, ceil(file.seek(0, os.SEEK_END) / CHUNK_BYTES))
+    """Upload the snapshot in ``file`` in chunks.
+
+    ``last_index`` is the last log entry that the snapshot includes, and ``taken_ms`` is its Unix time.
+    """
+    size_bytes = file.seek(0, os.SEEK_END)
+    snapshot = BackupSnapshot(last_index, taken_ms, chunk_count=ceil(size_bytes / CHUNK_BYTES))
     file.seek(0)
     names = chain.chunk_names(snapshot)
     for position, name in enumerate(names):
         try:
             bucket.create(name, file.read(CHUNK_BYTES))
         except BackupError:
-            # Delete the partial upload, so that failed attempts don't use up the space that the log needs.
+            # Delete this chunk and all earlier ones, so that failed attempts don't use up the space that the
+            # log needs.
             with suppress(BackupError):
                 bucket.delete(names[position::-1])
             raise

@@ -1,9 +1,14 @@
 """Point-in-time recovery: builds an ordinary backup file from a continuous backup.
 
-Each cluster of the store is rebuilt by replaying its log on top of a snapshot, which produces one *part* of
-the backup file. A *chain* (``BackupChain``) lists the snapshots and log segments of one cluster.
+A sharded store consists of several clusters, also called *groups*. The first, the *home cluster*, has the
+*shard table*, which lists the groups and their shards. An unsharded store has only the home cluster.
 
-- Replay stops before the first batch whose timestamp is later than the target time. The result doesn't depend
+Each cluster is rebuilt by replaying its log on top of a snapshot, which produces one *part* of the backup
+file. A *chain* (``BackupChain``) lists the snapshots and log segments of one cluster. A segment holds the
+entries ``(after_index, last_index]``, and covers the time from ``since_ms`` to ``until_ms``. All ``*_ms``
+values are Unix times.
+
+- Replay stops before the first entry whose timestamp is later than the target time. The result doesn't depend
   on objects that are added to the backup afterwards, so all members of a new cluster start with the same
   data.
 - The home cluster's shard table at the target time determines which groups are restored.
@@ -77,13 +82,17 @@ class _ReplayedCluster:
     # The group's name, or "" if the store isn't sharded.
     group: str
 
+    # The state of each shard in this group, by shard number.
     local_shards: Sequence[LocalShard]
+    # The shard table, or None if the cluster has none, as in an unsharded store.
     table: ShardOwnerTable | None
 
-    # For each shard, the index of the entry that last changed ``local_shards``, or of a later entry.
+    # For each shard, the index of the entry that last changed its stage or epoch in ``local_shards``. If the
+    # change precedes the snapshot from which replay started, this is the snapshot's index.
     shard_change_indexes: list[int]
 
-    # For each cluster id, the index of the entry that added the cluster to ``table``, or of a later entry.
+    # For each cluster id, the index of the entry that added the cluster to ``table``, or likewise the
+    # snapshot's index.
     cluster_added_indexes: dict[str, int]
 
 
@@ -100,12 +109,16 @@ def open_backup_at(
     with ExitStack() as files:
         with translate_os_errors("the backup can't be written to TMPDIR"):
             parts = _BackupReplayer(bucket, files, progress).replay_to_time(target_ms)
-            file = parts[0].file
-            if parts[0].table is not None:
+            home = parts[0]
+            file = home.file
+            if home.table is not None:
+                # The backup file of a sharded store is a tar file with one snapshot per group.
                 file = files.enter_context(tempfile.TemporaryFile())
-                write_tar(
-                    [BackupPart(Path(), part.group, part.file, 0, part.file.tell()) for part in parts], file
-                )
+                tar_parts = [
+                    BackupPart(Path(), part.group, part.file, offset=0, size_bytes=part.file.tell())
+                    for part in parts
+                ]
+                write_tar(tar_parts, file)
             file.flush()
         if target_ms is None:
             target_ms = min(part.chain.newest_segment.until_ms for part in parts if part.chain.newest_segment)
@@ -122,10 +135,17 @@ def list_restore_windows(bucket: BackupBucket, progress: Progress | None) -> lis
 
 
 class _BackupReplayer:
-    """Rebuilds the state of a store's clusters from the objects in a bucket."""
+    """Rebuilds the state of a store's clusters from the objects in a bucket.
+
+    In all methods, a ``target_ms`` of None means the end of the backup.
+    """
 
     def __init__(self, bucket: BackupBucket, files: ExitStack, progress: Progress | None) -> None:
-        """List the bucket. Temporary files are registered with ``files``, which closes them."""
+        """List the bucket.
+
+        Temporary files are registered with ``files``. Closing that stack deletes them and leaves it usable,
+        so the replayer also closes it to discard a replay that it no longer needs.
+        """
         self._bucket = bucket
         self._files = files
         self._progress = progress
@@ -174,7 +194,7 @@ class _BackupReplayer:
         start_ms = windows[0].first_ms
         end_ms = windows[-1].last_ms
         ids_at_start = self._find_cluster_ids(start_ms)
-        ids_at_end = self._find_cluster_ids(None)
+        ids_at_end = self._find_cluster_ids(target_ms=None)
         for cluster_id in self._chains.keys() | ids_at_start | ids_at_end:
             chain = self._get_chain(cluster_id)
             group_windows = chain.list_restore_windows()
@@ -192,7 +212,7 @@ class _BackupReplayer:
     def _find_cluster_ids(self, target_ms: int | None) -> set[str]:
         """Return the store's cluster ids at ``target_ms``, or all known ids if that time isn't restorable."""
         try:
-            table = self._replay_cluster(self._home_id, "the cluster", target_ms, {}).table
+            table = self._replay_cluster(self._home_id, "the cluster", target_ms, index_limits={}).table
         except _NotRestorableError:
             return set(self._chains)
         finally:
@@ -202,8 +222,7 @@ class _BackupReplayer:
     def replay_to_time(self, target_ms: int | None) -> list[_ReplayedCluster]:
         """Replay all clusters to ``target_ms``, and return their parts, with the home cluster's first.
 
-        If ``target_ms`` is None, replay to the end of the backup. On failure, raises ``BackupError`` with a
-        message that suggests the nearest restore points.
+        On failure, raises ``BackupError`` with a message that suggests the nearest restore points.
         """
         try:
             return self._replay_all_clusters(target_ms)
@@ -212,7 +231,13 @@ class _BackupReplayer:
             reasons = "; ".join(map(str, [error, *self._unreadable_objects.values()]))
             problem = f"{self._bucket.url}: {target_text} can't be restored: {reasons}"
             earlier_ms = error.earlier_ms
-        # The restore has failed. The remaining code only searches for restore points to suggest.
+        raise BackupError(f"{problem}. {self._suggest_restore_points(target_ms, earlier_ms)}")
+
+    def _suggest_restore_points(self, target_ms: int | None, earlier_ms: int | None) -> str:
+        """Return advice that names the nearest restore points before and after ``target_ms``.
+
+        ``earlier_ms`` is the first earlier candidate, if any. Each candidate is verified by replaying to it.
+        """
         advice = _NO_EARLIER_MESSAGE
         for _ in range(_MAX_ATTEMPTS):
             if earlier_ms is None:
@@ -232,13 +257,15 @@ class _BackupReplayer:
                 advice = f"The backup begins at {format_timestamp(later_ms)}"
             else:
                 advice += f". The backup continues at {format_timestamp(later_ms)}"
-        raise BackupError(f"{problem}. {advice}")
+        return advice
 
     def _find_next_restore_point(self, target_ms: int) -> int | None:
         """Return the next time at which all groups with a gap at ``target_ms`` can be restored, or None.
 
         Groups that have no later restore point are ignored.
         """
+        # For each cluster, the start of the first window that reaches ``target_ms``. A start after
+        # ``target_ms`` means a gap. A non-home group is skipped if its backup hadn't begun by then.
         window_starts_ms = [
             next(
                 (window.first_ms for window in chain.list_restore_windows() if window.last_ms >= target_ms),
@@ -285,8 +312,8 @@ class _BackupReplayer:
             ]
             if not (cutoffs := _find_replay_cutoffs(ordered_parts)):
                 return ordered_parts
-            for cluster_id, index in cutoffs.items():
-                index_limits[cluster_id] = index - 1
+            for cluster_id, first_excluded_index in cutoffs.items():
+                index_limits[cluster_id] = first_excluded_index - 1
                 parts.pop(cluster_id).file.close()
         raise _NotRestorableError(
             "no group has some of the shards", _find_last_restore_point(home.chain, target_ms)
@@ -308,13 +335,15 @@ class _BackupReplayer:
                     else self._find_last_index(chain, target_ms)
                 )
                 if index is not None and (plan := chain.plan_restore(index)) is not None:
-                    return self._apply_entries(chain, *plan, index)
+                    snapshot, segments = plan
+                    return self._apply_entries(chain, snapshot, segments, index)
             except UnreadableObjectError as error:
                 # Retry without this object, because an older snapshot or a merged segment may replace it.
                 self._unreadable_objects[error.name] = error
 
                 self._refresh_listing()
                 continue
+            # The chain can't reach the target. Choose the most specific reason.
             earlier_ms = _find_last_restore_point(chain, target_ms, index_limits.get(cluster_id))
             if (
                 target_ms is not None
@@ -333,19 +362,21 @@ class _BackupReplayer:
         """
         # Include unreadable segments, so that corruption at the end of the backup doesn't go unnoticed.
         if target_ms is None:
-            unreadable = group_into_chains(dict.fromkeys(self._unreadable_objects, 0)).get(chain.cluster_id)
-            return max(
-                (segment.last_index for segment in chain.segments + (unreadable or chain).segments),
-                default=None,
-            )
+            # The names alone give the index ranges, so the sizes in this listing are placeholders.
+            unreadable_sizes = dict.fromkeys(self._unreadable_objects, 0)
+            unreadable_chain = group_into_chains(unreadable_sizes).get(chain.cluster_id)
+            unreadable_segments = unreadable_chain.segments if unreadable_chain else []
+            return max((segment.last_index for segment in chain.segments + unreadable_segments), default=None)
+        # The listing narrows the index down to a range, and the entries' timestamps give the exact index.
         bounds = chain.find_index_bounds(target_ms)
         if bounds is None:
             return None
-        segments = chain.find_covering_segments(*bounds)
+        after_index, last_index = bounds
+        segments = chain.find_covering_segments(after_index, last_index)
         if segments is None:
             return None
-        entries = self._read_entries(chain, segments, *bounds)
-        return next((entry.index - 1 for entry in entries if entry_wall_ms(entry) > target_ms), bounds[1])
+        entries = self._read_entries(chain, segments, after_index, last_index)
+        return next((entry.index - 1 for entry in entries if entry_wall_ms(entry) > target_ms), last_index)
 
     def _read_entries(
         self, chain: BackupChain, segments: Sequence[LogSegment], after_index: int, last_index: int
@@ -367,28 +398,40 @@ class _BackupReplayer:
         Raises ``UnreadableObjectError``.
         """
         machine, reader = self._load_snapshot(chain, snapshot)
-        meta = reader.meta
-        recorded_revisions = (-1, -1)
+        last_applied = reader.meta
         file = self._files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        part = _ReplayedCluster(chain, file, "", [LocalShard()] * SHARDS, None, [meta.index] * SHARDS, {})
+        part = _ReplayedCluster(
+            chain,
+            file,
+            group="",
+            local_shards=[LocalShard()] * SHARDS,
+            table=None,
+            shard_change_indexes=[last_applied.index] * SHARDS,
+            cluster_added_indexes={},
+        )
+        # The shard state and the shard table are stored under two reserved keys. These are the keys'
+        # revisions when ``part`` was last updated.
+        recorded_revisions: tuple[int, int] | None = None
 
-        def record_shard_changes() -> None:
+        def record_shard_state_if_changed(index: int) -> None:
             nonlocal recorded_revisions
             current_revisions = machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
             if current_revisions != recorded_revisions:
                 recorded_revisions = current_revisions
-                _record_shard_state(part, machine, meta.index)
+                _record_shard_state(part, machine, index)
 
-        record_shard_changes()
-        with track_progress(self._progress, "log entries applied", last_index - meta.index) as advance:
-            for entry in self._read_entries(chain, segments, meta.index, last_index):
+        record_shard_state_if_changed(last_applied.index)
+        entry_count = last_index - last_applied.index
+        with track_progress(self._progress, "log entries applied", entry_count) as advance:
+            for entry in self._read_entries(chain, segments, last_applied.index, last_index):
                 if entry.kind is EntryKind.BATCH:
                     machine.apply(entry.time_ms, entry.data)
-                meta = entry_meta(entry)
-                record_shard_changes()
+                last_applied = entry_meta(entry)
+                record_shard_state_if_changed(last_applied.index)
                 advance(1)
-        encoder = SnapshotEncoder(reader.owner, meta)
+        encoder = SnapshotEncoder(reader.owner, last_applied)
         file.write(encoder.encode_header(reader.extra))
+        # The export also yields empty chunks, which must be skipped.
         file.writelines(map(encoder.encode_chunk, filter(None, machine.export())))
         file.write(encoder.encode_trailer())
         return part
@@ -427,7 +470,9 @@ def _intersect_windows(
     """Return the intersection of two lists of windows. Adjacent or overlapping results are merged."""
     merged: list[RestoreWindow] = []
     for first_ms, last_ms in sorted(
-        (max(a[0], b[0]), min(a[1], b[1])) for a in windows for b in other_windows
+        (max(window.first_ms, other.first_ms), min(window.last_ms, other.last_ms))
+        for window in windows
+        for other in other_windows
     ):
         if first_ms > last_ms:
             continue
@@ -460,9 +505,9 @@ def _find_replay_cutoffs(parts: Sequence[_ReplayedCluster]) -> dict[str, int]:
     cutoffs: dict[str, int] = {}
     for shard in range(SHARDS):
         states = [part.local_shards[shard] for part in parts]
-        if find_part_for_shard(states, 0) is None:
-            # Choose the part that is furthest ahead: the highest epoch, and on a tie, a part without the
-            # shard.
+        if find_part_for_shard(states, table_epoch=0) is None:
+            # Choose the part that is furthest ahead: the highest epoch (which rises with each move of the
+            # shard), and on a tie, a part without the shard.
             part = parts[
                 max(range(len(parts)), key=lambda i: (states[i].epoch, states[i].stage is ShardStage.NONE))
             ]
@@ -479,6 +524,8 @@ def _find_last_restore_point(
     The time precedes both ``before_ms`` and the entry at ``before_index``. Either can be None for no limit.
     """
     windows = chain.list_restore_windows()
+    # The candidates are the end of each segment that precedes ``before_index``, and the time just before a
+    # segment that contains that index.
     candidates_ms = [
         segment.until_ms
         if before_index is None or segment.last_index < before_index

@@ -1,8 +1,9 @@
 """The retention period of a continuous backup, which is stored in the backup's bucket.
 
 Objects are never overwritten, so each setting is an empty object named ``retention-GENERATION-MS.raftkv``.
-The highest generation wins. If two concurrent settings have the same generation, the longer retention wins.
-Processes that share a bucket see a change in their next listing. Release 0.3.0 ignores these objects.
+GENERATION increases with each new setting, and MS is the retention in milliseconds. The highest generation
+wins. If two concurrent settings have the same generation, the longer retention wins. Processes that share a
+bucket see a change in their next listing. Release 0.3.0 ignores these objects.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ class _RetentionSetting(NamedTuple):
 
 
 class RetentionPolicy:
-    """The retention that applies to a bucket. Only ``refresh`` may be called from a second thread."""
+    """The retention that applies to a bucket. Only ``refresh`` may be called from a second thread.
+
+    The callbacks ``inform`` and ``warn`` show status messages and warnings to the operator.
+    """
 
     def __init__(
         self, bucket: BackupBucket, inform: Callable[[str], None], warn: Callable[[str], None]
@@ -42,7 +46,9 @@ class RetentionPolicy:
         self._bucket = bucket
         self._inform = inform
         self._warn = warn
+        # The setting in effect, which may not be stored yet.
         self._current: _RetentionSetting | None = None
+        # The settings in the latest listing of the bucket.
         self._stored: set[_RetentionSetting] = set()
         self._lock = threading.Lock()
 
@@ -61,7 +67,7 @@ class RetentionPolicy:
         previous = max(self._stored, default=None)
         if requested_s is not None:
             self._current = _RetentionSetting(
-                previous.generation + 1 if previous else 1, round(requested_s * 1000)
+                generation=previous.generation + 1 if previous else 1, duration_ms=round(requested_s * 1000)
             )
             source = "--retain"
             if previous and previous.duration_ms != self._current.duration_ms:
@@ -70,7 +76,8 @@ class RetentionPolicy:
             self._current = previous
             source = "stored with the backup"
         elif not any(map(is_backup_object, names)):
-            self._current = _RetentionSetting(0, DEFAULT_RETENTION_MS)
+            # Only a new backup gets the default, which could delete restore points of an existing one.
+            self._current = _RetentionSetting(generation=0, duration_ms=DEFAULT_RETENTION_MS)
             source = "the default"
         else:
             self._warn(
@@ -100,7 +107,8 @@ class RetentionPolicy:
             if current not in self._stored:
                 self._bucket.create(current.object_name, b"")
         except DestinationFull as error:
-            # The backup must keep running, because a shorter retention is the way to free space.
+            # The backup must keep running, because a shorter retention is the way to free space. The next
+            # call retries the write.
             self._warn(f"the retention applies, but isn't stored yet: {error}. Trying again")
             return
         self._bucket.delete([setting.object_name for setting in self._stored if setting < current])

@@ -1,12 +1,16 @@
 """The threads and the shutdown of a continuous backup (``raftkv backup --follow``).
 
-- The discovery thread polls the shard table, and starts a copy thread for each group of the store.
+A store consists of one or more clusters, called *groups*. The first, the *home cluster*, has the shard table,
+which lists all groups. A *chain* (``BackupChain``) is the catalog of one group's objects in the bucket.
+
+- The discovery thread polls the shard table, and starts a copy thread for each group.
 - Each copy thread runs a ``ClusterCopier``, which stores the group's log and snapshots in the bucket.
 - The maintenance thread checks, merges and deletes stored objects.
 - The thread that calls ``ContinuousBackup.run`` waits for a stop signal, and re-raises the other threads'
   errors.
 
-All timestamps in this module are values of ``time.monotonic()``.
+After a stop signal, copying continues until the *final writes*, those acknowledged before the signal, can be
+restored. All timestamps in this module are values of ``time.monotonic()``.
 """
 
 from __future__ import annotations
@@ -39,11 +43,19 @@ from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
 from raftkv.storage.files import ReadableFile
 from raftkv.storage.snapshot import SnapshotReader
 
+# The interval between polls of the shard table and of each group's log.
 POLL_S = 1.0
+# The interval between checks for a stop signal. It also replaces ``POLL_S`` during shutdown.
 _TICK_S = 0.1
+# The timeout of the request that checks whether the cluster was replaced.
 _PROBE_TIMEOUT_S = 2.0
+# Warn if the shard table has been unreadable for this long.
 _STALE_TABLE_WARNING_S = 10.0
+# The readiness probe fails if a group's newest restore point is older than this.
 _MAX_READY_LAG_S = 60.0
+
+# The ``WarningThrottle`` topic of warnings that aren't about a single group.
+_GENERAL_TOPIC = ""
 
 T = TypeVar("T")
 
@@ -72,7 +84,7 @@ class _RemoteCluster:
             yield download
 
     def check_supported(self) -> None:
-        """Fail early if the user lacks permission for backups, or the snapshot contains custom state."""
+        """Fail early if the user lacks permission for backups, or the cluster has a custom state machine."""
         with translate_node_errors(), self.open_snapshot() as download:
             reader = SnapshotReader(download, Path("the node's snapshot"))
             if is_custom_chunk(next(iter(reader), b"")):
@@ -99,20 +111,21 @@ class _RemoteCluster:
 class _GroupBackup:
     """The backup state of one group."""
 
-    def __init__(self, name: str, remote: _RemoteCluster, started_s: float) -> None:
+    def __init__(self, name: str, remote: _RemoteCluster, started_at_s: float) -> None:
         self.name = name
         self.remote = remote
 
         # None until the end of the existing backup has been read.
         self.copier: ClusterCopier | None = None
 
+        # Set when the group has left the shard table, so that its copy thread exits.
         self.is_removed = False
 
         # The last warning. It is cleared when the backup is up to date again.
         self.last_warning: str | None = None
 
         # The lag is measured from this time while there is no restore point.
-        self._started_s = started_s
+        self._started_s = started_at_s
 
     @property
     def confirmed_s(self) -> float | None:
@@ -158,10 +171,13 @@ class ContinuousBackup:
         self._bucket = bucket
         self._snapshot_interval_s = every_s
         self._retain_s = retain_s
-        self._retention = RetentionPolicy(bucket, inform, lambda text: self._warning_throttle.warn("", text))
+        self._retention = RetentionPolicy(
+            bucket, inform, lambda text: self._warning_throttle.warn(_GENERAL_TOPIC, text)
+        )
         self._maintenance = BackupMaintenance(
             bucket, self._get_copiers, self.metrics, retention=self._retention, warn=self._warn
         )
+        # The home cluster's id. The discovery thread sets it at startup.
         self._home_id = ""
 
         # The groups by cluster id. Several threads read this dict, so it is replaced instead of mutated.
@@ -175,6 +191,7 @@ class ContinuousBackup:
         # When the first stop signal was noticed. Infinite until then, so that no group counts as finished.
         self._stopped_s = inf
         self._is_stopping = threading.Event()
+        # Set once the final writes have been copied and checked.
         self._is_complete = threading.Event()
 
     def run(self, get_signal_count: Callable[[], int], stop_timeout_s: float) -> None:
@@ -201,6 +218,7 @@ class ContinuousBackup:
         self._inform(f"Stopped. {self._bucket.url} has all writes that were acknowledged before the signal")
 
     def _get_group_lags_s(self) -> dict[str, float]:
+        """Return the lag by group name, or this process's uptime until the groups are known."""
         lags_s = {group.name: group.lag_s() for group in self._groups.values()}
         return lags_s or {"": time.monotonic() - self._started_s}
 
@@ -249,19 +267,19 @@ class ContinuousBackup:
             table = self._retry_at_startup(remote.fetch_shard_table)
             self._reconcile_groups(table, chains)
             self._threads.append(run_in_daemon_thread(self._run_maintenance_loop))
-            table_fetched_s = time.monotonic()
+            table_fetched_at_s = time.monotonic()
             while True:
                 self._sleep(POLL_S)
                 # Check this before fetching the table, because the final entries may add a group, which must
                 # then be copied too.
-                was_copied = self._are_final_writes_copied()
+                were_final_writes_copied = self._are_final_writes_copied()
                 try:
                     fetched_table = remote.fetch_shard_table()
                 except RaftkvError as error:
                     # Avoid a duplicate warning: the home cluster's copier usually fails too, and reports the
                     # cause.
                     if (
-                        time.monotonic() - table_fetched_s > _STALE_TABLE_WARNING_S
+                        time.monotonic() - table_fetched_at_s > _STALE_TABLE_WARNING_S
                         and not self._groups[self._home_id].last_warning
                     ):
                         self._warn(
@@ -269,13 +287,15 @@ class ContinuousBackup:
                             or f"the cluster can't be read: {error}. Trying again"
                         )
                     continue
-                table_fetched_s = time.monotonic()
+                table_fetched_at_s = time.monotonic()
+                # A lagging node may return an older table.
                 if fetched_table.version >= table.version:
                     table = fetched_table
                     remote.urls = fetched_table.group(fetched_table.home).urls
                     self._reconcile_groups(table, chains)
-                if was_copied:
+                if were_final_writes_copied:
                     with self._warn_on_failure("the backup can't be checked"):
+                        # The check discards restore points whose objects are missing, hence the second test.
                         self._maintenance.check_latest_restore_points()
                         if self._are_final_writes_copied():
                             break
@@ -321,14 +341,15 @@ class ContinuousBackup:
         """Start and stop copy threads to match ``table``. A new group's chain is popped from ``chains``."""
         old_groups = self._groups
         groups = {}
-        started_s = time.monotonic() if old_groups else self._started_s
-        for listed in table.groups:
-            group = old_groups.get(listed.cluster_id)
+        # The lag of the initial groups counts from startup, and that of a later group from now.
+        started_at_s = time.monotonic() if old_groups else self._started_s
+        for listed_group in table.groups:
+            group = old_groups.get(listed_group.cluster_id)
             if not group:
-                remote = _RemoteCluster(self._client, listed.cluster_id, listed.urls)
-                group = _GroupBackup(listed.name, remote, started_s)
-            groups[listed.cluster_id] = group
-            group.remote.urls = listed.urls
+                remote = _RemoteCluster(self._client, listed_group.cluster_id, listed_group.urls)
+                group = _GroupBackup(listed_group.name, remote, started_at_s)
+            groups[listed_group.cluster_id] = group
+            group.remote.urls = listed_group.urls
         self._groups = groups
         for cluster_id in old_groups.keys() - groups.keys():
             old_groups[cluster_id].is_removed = True
@@ -346,12 +367,12 @@ class ContinuousBackup:
         def warn(text: str) -> None:
             self._warn(f"group {group.name}: {text}" if len(self._groups) > 1 else text, group)
 
-        is_announced = False
+        has_reported_up_to_date = False
         is_last_pass = False
         with closing(group.remote):
             while not is_last_pass and not self._is_complete.is_set():
                 is_last_pass = group.is_removed
-                started_s = time.monotonic()
+                pass_started_at_s = time.monotonic()
                 has_more_work = False
                 subject = f"the backup of group {group.name}" if len(self._groups) > 1 else "the backup"
                 with self._warn_on_failure(f"{subject} failed", group):
@@ -360,21 +381,28 @@ class ContinuousBackup:
                             self._bucket, chain, group.remote, every_s=self._snapshot_interval_s, warn=warn
                         )
                     copier = group.copier
+                    # Keep copying unless a stop signal has arrived and the final writes are stored.
                     if not group.is_restorable_to(self._stopped_s):
                         has_more_work = copier.copy_new_entries(force_segment=self._is_stopping.is_set())
-                    is_up_to_date = group.is_restorable_to(started_s) and not copier.has_failed_snapshot
-                    if is_up_to_date and (group.last_warning or not is_announced):
+                    is_up_to_date = (
+                        group.is_restorable_to(pass_started_at_s) and not copier.has_failed_snapshot
+                    )
+                    if is_up_to_date and (group.last_warning or not has_reported_up_to_date):
+                        # Capitalize only the "the", because ``str.capitalize`` would lowercase the group's
+                        # name.
                         self._inform(f"T{subject[1:]} is up to date in {self._bucket.url}")
                         self._warning_throttle.reset_topic(group.name)
-                        is_announced = True
+                        has_reported_up_to_date = True
                         group.last_warning = None
                 if not has_more_work:
-                    self._sleep(started_s + POLL_S - time.monotonic())
+                    self._sleep(pass_started_at_s + POLL_S - time.monotonic())
 
     def _run_maintenance_loop(self) -> None:
         while not self._is_stopping.wait(MAINTENANCE_INTERVAL_S):
             lacks_owner_marker = False
             with self._warn_on_failure("the backup can't be checked"):
+                # The owner marker is the object in which ``_claim_bucket`` stores the home cluster's id. If
+                # it is missing or changed, other objects may be gone too.
                 lacks_owner_marker = self._bucket.read_owner_id() != self._home_id
                 self._maintenance.detect_missing_objects(force=lacks_owner_marker)
                 if lacks_owner_marker:
@@ -388,7 +416,7 @@ class ContinuousBackup:
     def _warn_on_failure(self, subject: str, group: _GroupBackup | None = None) -> Iterator[None]:
         """Turn backup and client errors into warnings, so that the caller's loop retries.
 
-        ``BackupDivergedError`` is fatal, and propagates.
+        Each warning starts with ``subject``. ``BackupDivergedError`` is fatal, and propagates.
         """
         try:
             yield
@@ -421,9 +449,10 @@ class ContinuousBackup:
         return None
 
     def _warn(self, text: str, group: _GroupBackup | None = None) -> None:
+        """Count a failure, record ``text`` as the last warning, and show it unless it is throttled."""
         self.metrics.failures.inc()
         if group is None:
             self._last_warning = text
         else:
             group.last_warning = text
-        self._warning_throttle.warn("" if group is None else group.name, text)
+        self._warning_throttle.warn(_GENERAL_TOPIC if group is None else group.name, text)

@@ -30,9 +30,9 @@ class WarningThrottle:
         now_s = self._clock()
         with self._lock:
             self._shown_s = {
-                recent_key: shown_s
-                for recent_key, shown_s in self._shown_s.items()
-                if now_s - shown_s < _REPEAT_INTERVAL_S
+                recent_key: shown_at_s
+                for recent_key, shown_at_s in self._shown_s.items()
+                if now_s - shown_at_s < _REPEAT_INTERVAL_S
             }
             if key in self._shown_s:
                 return
@@ -42,4 +42,8 @@ class WarningThrottle:
     def reset_topic(self, topic: str) -> None:
         """Clear the history of ``topic``, so that its next warning is shown even if it is a repeat."""
         with self._lock:
-            self._shown_s = {key: shown_s for key, shown_s in self._shown_s.items() if key[0] != topic}
+            self._shown_s = {
+                (shown_topic, text): shown_at_s
+                for (shown_topic, text), shown_at_s in self._shown_s.items()
+                if shown_topic != topic
+            }
