@@ -25,4 +25,7 @@ def completion(ctx: click.Context, shell: str) -> None:
     """
     completion_cls = get_completion_class(shell)
     assert completion_cls is not None
-    click.echo(completion_cls(ctx.find_root().command, {}, "raftkv", COMPLETION_ENV_VAR).source())
+    completer = completion_cls(
+        ctx.find_root().command, ctx_args={}, prog_name="raftkv", complete_var=COMPLETION_ENV_VAR
+    )
+    click.echo(completer.source())

@@ -1,8 +1,8 @@
 """Loading option defaults from a TOML config file (``--config``) into click's ``default_map``.
 
-A top-level key applies to the commands that opt in (see ``ambient_options``). A table such as ``[local]`` or
-``[wal.dump]`` applies only to that command, and takes precedence. Unknown keys are errors, so that typos
-don't go unnoticed.
+A top-level key applies only to the commands for which the option is *ambient*, that is, allowlisted in
+``ambient_options``. A table such as ``[local]`` or ``[wal.dump]`` applies only to that command, and takes
+precedence. Unknown keys are errors, so that typos don't go unnoticed.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from raftkv.cli.units import lacks_unit, parse_duration
 CONFIG_META = "raftkv.config"
 """The ``ctx.meta`` key of the config file's path, for commands that start other commands."""
 
+# Highest precedence first. ``DEFAULT_MAP`` is the config file.
 _SOURCES_BY_PRECEDENCE = (
     ParameterSource.COMMANDLINE,
     ParameterSource.ENVIRONMENT,
@@ -35,7 +36,7 @@ _NODE_RETENTIONS = ("history_retention", "archive_retention")
 
 
 class CommandLineOnlyOption(click.Option):
-    """An option that no part of a config file can set, because it selects the keys to act on."""
+    """An option that a config file can't set, because it selects the data to act on, as ``--prefix`` does."""
 
 
 def get_config_key(option: click.Option) -> str:
@@ -61,7 +62,8 @@ def takes_precedence(ctx: click.Context, first: str, second: str) -> bool:
 def make_config_option(*, from_environment: bool) -> click.Option:
     """Return the option ``--config FILE``.
 
-    Only the top-level option reads RAFTKV_CONFIG, so that a command's own ``--config`` takes precedence.
+    With ``from_environment``, it defaults to RAFTKV_CONFIG. Only the root command sets this, so that a
+    subcommand's own ``--config`` takes precedence.
     """
     return click.Option(
         ["--config"],
@@ -112,11 +114,11 @@ class _ConfigFileReader:
             raise self._make_usage_error(str(error)) from error
         tables = {key: value for key, value in document.items() if isinstance(value, dict)}
         self._top_level = {_normalize_key(key): value for key, value in document.items() if key not in tables}
-        defaults = self._build_command_defaults(self._root.command, "", tables)
-        for key in sorted(self._top_level.keys() - self._known_keys):
-            raise self._make_usage_error(f"no command has the option {key!r}")
-        # Only warn about keys that aren't ambient: 0.3.0 accepted them, so they must not prevent a node from
-        # starting.
+        defaults = self._build_command_defaults(self._root.command, name="", table=tables)
+        if unknown_keys := self._top_level.keys() - self._known_keys:
+            raise self._make_usage_error(f"no command has the option {min(unknown_keys)!r}")
+        # Keys that aren't ambient only cause a warning: 0.3.0 accepted them, so they must not prevent a node
+        # from starting. Stay silent during shell completion (``resilient_parsing``).
         if not self._root.resilient_parsing:
             for key in sorted(self._known_keys - self._used_keys):
                 advice = "Move it to the table of its command"
@@ -126,15 +128,16 @@ class _ConfigFileReader:
     def _build_command_defaults(self, command: click.Command | None, name: str, table: Any) -> dict[str, Any]:
         """Return the defaults of a command, or nested defaults for a command group.
 
-        ``name`` is the command's dotted name, such as ``wal.dump``, and ``table`` is its TOML table.
+        ``name`` is the command's dotted name, such as ``wal.dump``, or "" for the root. ``table`` is its TOML
+        table. Also adds the top-level keys that match the command to ``_known_keys`` and ``_used_keys``.
         """
         if not isinstance(table, dict):
             raise self._make_usage_error(f"{name} must be a table")
         prefix = f"{name}." if name else ""
         if isinstance(command, click.Group):
             children = command.list_commands(self._root)
-            for key in table.keys() - children:
-                raise self._make_usage_error(f"there is no command for [{prefix}{key}]")
+            for unknown_command in table.keys() - children:
+                raise self._make_usage_error(f"there is no command for [{prefix}{unknown_command}]")
             return {
                 child: self._build_command_defaults(
                     command.get_command(self._root, child), f"{prefix}{child}", table.get(child, {})
@@ -149,8 +152,8 @@ class _ConfigFileReader:
             and option.name != "config"
         }
         table_values = {_normalize_key(key): value for key, value in table.items()}
-        for key in table_values.keys() - options.keys():
-            raise self._make_usage_error(f"[{name}] has no option {key!r} that a file can set")
+        for unknown_key in table_values.keys() - options.keys():
+            raise self._make_usage_error(f"[{name}] has no option {unknown_key!r} that a file can set")
         matching_keys = self._top_level.keys() & options.keys()
         ambient_values = {
             key: self._top_level[key]

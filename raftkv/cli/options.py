@@ -67,7 +67,7 @@ def parse_wait_time(ctx: click.Context, parameter: click.Parameter, value: str |
 
 
 def parse_time_limit(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
-    """Parse a duration as ``parse_wait_time`` does, but reject 0."""
+    """Parse a positive duration, and return seconds, or infinity if the option is omitted."""
     limit_s = parse_wait_time(ctx, parameter, value)
     if not limit_s:
         raise click.BadParameter(f"{value!r} must be more than 0")
@@ -209,6 +209,7 @@ def _parse_point_in_time(ctx: click.Context, parameter: click.Parameter, value: 
         reject_future_time_of_day(value)
         return encode_point_in_time(value)
     except ValueError as error:
+        # The parser's message lists only time formats, but this option also accepts a revision.
         raise click.BadParameter(
             str(error).replace(TIME_FORMATS_HELP, f"a revision, {TIME_FORMATS_HELP}")
         ) from None
@@ -236,11 +237,12 @@ output_option = click.option(
 def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = False) -> raftkv.Client:
     """Create a client, which the caller must close. Credentials and TLS files come from the environment.
 
-    By default, the client generates no idempotency keys, because nodes would retain a key for every CLI
-    invocation. A write with an unknown outcome is therefore retried only if the user supplied a key.
+    Unless ``idempotent`` is set, the client generates no idempotency keys, because nodes would retain a key
+    for every CLI invocation. A write with an unknown outcome is then retried only if the user supplied a key.
 
-    WebSockets are disabled, because importing the library would slow down every command's startup, and a
-    worker spends far more time starting subprocesses than making requests.
+    The client doesn't discover the URLs of other members (``learn=False``). WebSockets are disabled, because
+    importing the library would slow down every command's startup, and even ``raftkv queue work`` spends far
+    more time starting subprocesses than making requests.
     """
     return raftkv.Client(
         list(endpoints), timeout=timeout_s, idempotent=idempotent, learn=False, websocket=False
@@ -252,8 +254,8 @@ def pass_client(
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds ``--endpoints``, ``--output`` and ``--timeout`` to a command.
 
-    The command receives a ``client`` and the ``output`` format. Client errors become messages and exit codes:
-    see ``translate_client_errors``, which also explains ``writes``.
+    The command receives a ``client`` and the ``output`` format. Client errors become messages and exit codes.
+    Set ``writes`` if the command modifies the store, so that errors say whether it may have done so.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -286,8 +288,9 @@ class SubprocessCommand(click.Command):
             if len(command) > len(after_separator):
                 ctx.fail(f"Got the unexpected argument {command[0]!r} before --.")
 
-            # An earlier argument may follow the -- if it starts with a dash, because there is no other way to
-            # pass such a value.
+            # If ``command`` is shorter, an earlier positional argument has consumed the first word after the
+            # --. That is allowed only for a word that starts with a dash, which can't be passed in any other
+            # way.
             if len(command) < len(after_separator) and not after_separator[0].startswith("-"):
                 ctx.fail("Only COMMAND comes after --: an argument is missing before it.")
         return remaining_args

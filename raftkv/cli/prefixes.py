@@ -23,6 +23,7 @@ _NO_VALUE = "\0"
 
 def prefix_option(help_text: str) -> Callable[[Any], Any]:
     """Return the ``--prefix`` option for a ``KeyPrefixCommand``."""
+    # The option collects all occurrences, so that a repetition can be rejected.
     return click.option(
         "--prefix", "prefixes", cls=CommandLineOnlyOption, multiple=True, metavar="PREFIX", help=help_text
     )
@@ -44,6 +45,7 @@ class KeyPrefixCommand(click.Command):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # Shell completion parses incomplete command lines, which must not fail.
         if ctx.resilient_parsing:
             return super().parse_args(ctx, args)
         remaining_args = super().parse_args(ctx, self._insert_prefix_placeholders(args))
@@ -66,15 +68,20 @@ class KeyPrefixCommand(click.Command):
         new_args = list(args)
         position = 0
         while position < len(new_args) and new_args[position] != "--":
+            # The end of the arguments counts as "--", because neither provides a value.
             next_arg = new_args[position + 1] if position + 1 < len(new_args) else "--"
             if new_args[position] == "--prefix" and (next_arg.startswith("--") or next_arg == "-h"):
                 new_args.insert(position + 1, _NO_VALUE)
+            # Skip an option's value too, even if it looks like an option.
             position += 2 if new_args[position] in options_with_value else 1
         return new_args
 
 
 def _resolve_prefix(ctx: click.Context, values: tuple[str, ...], argument: bytes | None) -> bytes | None:
-    """Return the prefix that ``--prefix`` selects, or None without the option. Ambiguity is a usage error."""
+    """Return the prefix that ``--prefix`` selects, or None without the option. Ambiguity is a usage error.
+
+    ``values`` has one item per occurrence of ``--prefix``, and ``argument`` is the positional argument.
+    """
     if not values:
         return None
     if len(values) > 1:

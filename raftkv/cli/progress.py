@@ -19,8 +19,11 @@ def show_progress_bar(
 ) -> Iterator[AdvanceCallback]:
     """Show a progress bar, and yield the function that advances it.
 
-    The bar is shown only if standard error is a terminal, and not if ``output`` is "json" or ``total`` is at
-    most ``threshold``. ``total`` is None if it is unknown.
+    ``unit`` is the label after the numbers, such as "keys". If it starts with "bytes", amounts are shown in
+    MiB. ``total`` is None if it is unknown.
+
+    The bar is hidden if stderr isn't a terminal, if ``output`` (the command's ``--output``) is "json", or if
+    ``total`` is at most ``threshold``.
     """
     is_short = total is not None and total <= threshold
     if output == "json" or is_short or not sys.stderr.isatty():
@@ -31,13 +34,13 @@ def show_progress_bar(
 
     if unit.startswith("bytes"):
         scale = 1 << 20
-        digits = 1
+        decimal_places = 1
     else:
         scale = 1
-        digits = 0
-    template = f"{{task.completed:,.{digits}f}}"
+        decimal_places = 0
+    template = f"{{task.completed:,.{decimal_places}f}}"
     if total is not None:
-        template += f" of {total / scale:,.{digits}f}"
+        template += f" of {total / scale:,.{decimal_places}f}"
     columns = (BarColumn(), TextColumn(f"{template} {unit.replace('bytes', 'MiB')}"), TimeRemainingColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
         task = progress.add_task("", total=total / scale if total else total)

@@ -1,4 +1,8 @@
-"""Signal handling for long-running commands."""
+"""Signal handling for long-running commands.
+
+The CLI raises the garbage collection threshold to start faster. A long-running command would accumulate
+garbage, so ``exit_on_sigterm`` and ``run_until_interrupted`` also restore the threshold.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ def has_seen_sigterm(handler: object) -> bool:
 def exit_on_sigterm() -> None:
     """Make SIGTERM unwind the stack like Ctrl-C, so that the command releases everything it holds."""
     restore_gc_threshold()
+    # By shell convention, the exit code after a signal is 128 plus its number.
     signal.signal(signal.SIGTERM, SigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
 
 

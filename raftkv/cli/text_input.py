@@ -10,7 +10,7 @@ from raftkv.base.text_files import decode_text
 
 
 def read_text(file: IO[bytes]) -> str:
-    """Read and decode the whole file, even if it was saved on Windows. Raises ``click.UsageError``."""
+    """Read and decode the whole file, honoring a byte order mark. Raises ``click.UsageError``."""
     try:
         return decode_text(file.read())
     except UnicodeDecodeError:

@@ -40,7 +40,10 @@ def lacks_unit(value: object) -> bool:
 
 
 def parse_retention(value: Duration) -> float:
-    """Parse a duration that must have a unit, because reading "7" as seconds would delete a week of data."""
+    """Parse a retention period, and return it in seconds.
+
+    A unit is required, because reading "7" as seconds instead of days would delete a week of data.
+    """
     if lacks_unit(value):
         raise click.BadParameter(f"{value} needs a unit, such as {value}d for days or {value}s for seconds")
     try:
@@ -54,6 +57,7 @@ def parse_retention(value: Duration) -> float:
 def format_exact_size(size_bytes: int) -> str:
     """Format a size as an option value, such as 64MiB or 1.5MiB, without rounding."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        # Use the largest unit in which the size is a multiple of 0.5.
         if size_bytes >= unit_bytes and size_bytes % (unit_bytes // 2) == 0:
             return f"{size_bytes / unit_bytes:g}{unit}"
     return str(size_bytes)

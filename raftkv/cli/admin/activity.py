@@ -86,7 +86,7 @@ def _format_request_row(request: Mapping[str, Any]) -> list[str]:
 
 
 def _escape_controls(name: str) -> str:
-    """Escape control characters, but not backslashes, because nodes have already escaped other key bytes."""
+    """Escape control characters, but not backslashes, because keys arrive with escapes added by the node."""
     return "\\".join(escape_bytes(part.encode()) for part in name.split("\\"))
 
 

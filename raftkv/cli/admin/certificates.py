@@ -57,7 +57,7 @@ class CertificateAuthority:
         key_path = directory / "ca.key"
         self.is_reused = self.path.exists() or key_path.exists()
         if self.is_reused:
-            key = load_pem_private_key(key_path.read_bytes(), None)
+            key = load_pem_private_key(key_path.read_bytes(), password=None)
             if not isinstance(key, ec.EllipticCurvePrivateKey):
                 raise ValueError(f"{key_path} isn't a key that raftkv cert has created")
             self._key = key
@@ -67,7 +67,9 @@ class CertificateAuthority:
         self._key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "raftkv trial CA")])
         self._certificate = (
-            _make_cert_builder(name, name, self._key, self._key, CA_VALIDITY_DAYS)
+            _make_cert_builder(
+                subject=name, issuer=name, key=self._key, ca_key=self._key, days=CA_VALIDITY_DAYS
+            )
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_build_key_usage(is_ca=True), critical=True)
             .sign(self._key, hashes.SHA256())
@@ -82,6 +84,7 @@ class CertificateAuthority:
         """
         alt_names = [_to_subject_alt_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
         key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+        # ``NODE_URI`` distinguishes a node's certificate from a user's.
         return self._issue_cert(
             hosts[0], [*alt_names, x509.UniformResourceIdentifier(NODE_URI)], key_usages, days
         )

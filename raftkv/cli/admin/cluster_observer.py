@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 MAX_EVENTS = 200
 
@@ -41,6 +41,7 @@ class ObservedNode:
         return str(self.report.get("role", "?")) if self.report is not None else "unreachable"
 
     def get_int(self, field: str) -> int | None:
+        """Return an integer field of ``report``, or None if it is unavailable."""
         value = self.report.get(field) if self.report is not None else None
         return value if isinstance(value, int) else None
 
@@ -80,7 +81,10 @@ class ObservedNode:
 
 @dataclass(frozen=True, slots=True)
 class ClusterEvent:
-    """A change in the cluster. ``kind`` is "leader", "leaderless", "election", "lost" or "returned"."""
+    """A change in the cluster. ``kind`` is "leader", "leaderless", "election", "lost" or "returned".
+
+    "lost" and "returned" mean that a node, or another group of a sharded store, went down or came back.
+    """
 
     at_s: float
     kind: str
@@ -116,6 +120,11 @@ def compute_apply_lag(view: ObservedNode, leader: ObservedNode | None) -> int | 
     return None if commit is None or applied is None else max(0, commit - applied)
 
 
+class _Leader(NamedTuple):
+    name: str
+    term: int
+
+
 class ClusterObserver:
     """Holds the latest view of each endpoint, and turns changes into events.
 
@@ -125,15 +134,16 @@ class ClusterObserver:
 
     def __init__(self, endpoints: Sequence[str], now_s: float) -> None:
         self._views = {
-            endpoint: ObservedNode(endpoint, None, None, "no response yet", now_s) for endpoint in endpoints
+            endpoint: ObservedNode(endpoint, node=None, report=None, error="no response yet", since_s=now_s)
+            for endpoint in endpoints
         }
         self._polled_endpoints: set[str] = set()
 
-        # Outage messages for the other groups of a sharded store, by group name.
+        # Outage messages for the other groups (clusters) of a sharded store, by group name.
         self.group_outages: Mapping[str, str] = {}
 
-        # The last known leader and its term.
-        self._leader: tuple[str, int] | None = None
+        # The last known leader. It remains set while the cluster is leaderless.
+        self._leader: _Leader | None = None
 
         self._leader_seen_s = now_s
         self._leaderless = False
@@ -158,7 +168,7 @@ class ClusterObserver:
         is_first_poll = endpoint not in self._polled_endpoints
         node = str(report.get("node") or endpoint)
         since_s = now_s if before.report is None else before.since_s
-        after = ObservedNode(endpoint, node, report, None, since_s)
+        after = ObservedNode(endpoint, node, report, error=None, since_s=since_s)
         self._views[endpoint] = after
         self._polled_endpoints.add(endpoint)
         events = []
@@ -175,12 +185,14 @@ class ClusterObserver:
         before = self._views[endpoint]
         is_first_poll = endpoint not in self._polled_endpoints
         since_s = before.since_s if before.report is None else now_s
-        self._views[endpoint] = ObservedNode(endpoint, before.node, None, reason, since_s)
+        self._views[endpoint] = ObservedNode(
+            endpoint, before.node, report=None, error=reason, since_s=since_s
+        )
         self._polled_endpoints.add(endpoint)
         events = []
         if before.report is not None or is_first_poll:
             was_leader = (
-                self._leader is not None and before.node == self._leader[0] and before.role == "leader"
+                self._leader is not None and before.node == self._leader.name and before.role == "leader"
             )
             role_note = ", the leader," if was_leader else ""
             events.append(ClusterEvent(now_s, "lost", f"{before.name}{role_note} doesn't respond: {reason}"))
@@ -198,6 +210,7 @@ class ClusterObserver:
         return self._record_events(events)
 
     def _detect_leader_change(self, now_s: float) -> list[ClusterEvent]:
+        """Update the known leader, and return an event if it has changed, disappeared or come back."""
         leader = find_leader(self.views)
         if leader is None:
             if not self.has_polled_all or self._leaderless:
@@ -205,7 +218,7 @@ class ClusterObserver:
             self._leaderless = True
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
         previous = self._leader
-        current = (leader.name, leader.get_int("term") or 0)
+        current = _Leader(leader.name, leader.get_int("term") or 0)
         gap_s = now_s - self._leader_seen_s
         self._leader = current
         self._leader_seen_s = now_s
@@ -213,10 +226,10 @@ class ClusterObserver:
         self._leaderless = False
         if previous == current and not was_leaderless:
             return []
-        text = f"{current[0]} is the leader, term {current[1]}"
+        text = f"{current.name} is the leader, term {current.term}"
         if previous is not None:
             # The reported gap is never shorter than the time between two polls.
-            text += f" ({previous[0]} was last seen as leader {gap_s:.1f} s ago)"
+            text += f" ({previous.name} was last seen as leader {gap_s:.1f} s ago)"
         return [ClusterEvent(now_s, "leader", text)]
 
     def _record_events(self, events: list[ClusterEvent]) -> list[ClusterEvent]:

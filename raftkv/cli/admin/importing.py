@@ -1,4 +1,7 @@
-"""``raftkv import``: copy etcd's data into a new cluster, or keys from a file into any cluster."""
+"""``raftkv import``: copy etcd's data into a new cluster, or keys from a file into any cluster.
+
+The modules of ``raftkv.etcd`` are imported lazily, because they need optional dependencies (a pip extra).
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,7 @@ def import_etcd_snapshot(*, file: Path, only_users: bool, client: Client, output
 @_only_users_option
 @_client_options
 def import_etcd_cluster(
-    *, urls: tuple[str, ...], follow: bool, only_users: bool, client: Client, output: str, **etcd: Any
+    *, urls: tuple[str, ...], follow: bool, only_users: bool, client: Client, output: str, **etcd_options: Any
 ) -> None:
     """Copy a running etcd, and follow it until you switch over.
 
@@ -86,10 +89,10 @@ def import_etcd_cluster(
     """
     from raftkv.etcd.importing.source import EtcdSource  # noqa: PLC0415 - needs an extra
 
-    user, has_password, password = (etcd["etcd_user"] or "").partition(":")
-    if user and not has_password:
+    user, colon, password = (etcd_options["etcd_user"] or "").partition(":")
+    if user and not colon:
         password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
-    tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
+    tls = TlsSettings(*(str(etcd_options[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
     source = EtcdSource(urls, tls, user, password)
     switchover_requested = threading.Event()
     with _open_importer(client, output) as importer:
@@ -134,14 +137,15 @@ def _open_importer(client: Client, output: str) -> Iterator[EtcdImporter]:
         with translate_client_errors(client.endpoints, _RETRY_ADVICE, writes=True):
             yield EtcdImporter(
                 client,
-                lambda unit, total: show_progress_bar(unit, total, output),
-                partial(click.echo, err=True),
+                progress=lambda unit, total: show_progress_bar(unit, total, output),
+                notify=partial(click.echo, err=True),
             )
     except ImportFailed as error:
         raise CliError(str(error)) from None
 
 
 def _import_accounts(importer: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
+    """Import only the users and roles, and print the result. Raises ``CliError`` if any were skipped."""
     importer.copy_accounts(snapshot, may_exist=True)
     users = format_count(importer.user_count, "user")
     roles = format_count(importer.role_count, "role")
@@ -155,6 +159,7 @@ def _import_accounts(importer: EtcdImporter, snapshot: EtcdSnapshot, output: str
 
 
 def _print_import_summary(importer: EtcdImporter, output: str) -> None:
+    """Print what was imported, then raise ``CliError`` if anything was skipped."""
     counts = {
         "change": importer.change_count,
         "lease": len(importer.leases),

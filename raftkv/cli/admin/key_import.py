@@ -25,6 +25,10 @@ _EXPORT_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "conte
 
 # Maximum number of keys to list in a warning or an error.
 _MAX_SHOWN_KEYS = 5
+_MAX_SHOWN_KEY_BYTES = 100
+
+# How much of the file's beginning is checked for binary data.
+_BINARY_CHECK_CHARS = 100
 
 # Consul marks the keys of locks and of semaphores with these flags.
 _CONSUL_LOCK_FLAGS = (3304740253564472344, 16210313421097356768)
@@ -65,13 +69,14 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
     Raises ``CliError`` if the file is invalid.
     """
     entries: list[ExportEntry] = []
+    # The part being parsed, for error messages.
     location = "the file"
     try:
         text = decode_text(data)
     except UnicodeDecodeError:
         text = None
     # JSON never contains a NUL, so a NUL indicates a binary file.
-    if text is None or "\0" in text[:100]:
+    if text is None or "\0" in text[:_BINARY_CHECK_CHARS]:
         raise CliError(
             "nothing was imported: the file isn't text in UTF-8. Save it as UTF-8. If it is a backup, "
             "use: raftkv export --backup FILE | raftkv import keys -"
@@ -131,6 +136,7 @@ def _parse_raftkv_entry(fields: Any) -> ExportEntry:
 
 
 def _encode_string_field(fields: Any, name: str) -> bytes:
+    """Return the string ``fields[name]`` as UTF-8. Raises ``KeyError`` or ``TypeError``."""
     if not isinstance(fields, dict):
         raise TypeError("it must be a JSON object")
     if not isinstance(text := fields[name], str):
@@ -155,7 +161,7 @@ def _iter_flag_warnings(entries: Sequence[ExportEntry]) -> Iterator[str]:
 
 
 def _format_key_list(keys: Sequence[bytes]) -> str:
-    names = ", ".join(escape_bytes(key[:100]) for key in keys[:_MAX_SHOWN_KEYS])
+    names = ", ".join(escape_bytes(key[:_MAX_SHOWN_KEY_BYTES]) for key in keys[:_MAX_SHOWN_KEYS])
     return f"{format_count(len(keys), 'key')} ({names}{', ...' if len(keys) > _MAX_SHOWN_KEYS else ''})"
 
 
@@ -163,7 +169,7 @@ def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) 
     written = 0
     try:
         with (
-            translate_client_errors(client.endpoints, "Run the import again"),
+            translate_client_errors(client.endpoints, unknown_advice="Run the import again"),
             show_progress_bar("keys", len(entries), output) as advance,
         ):
             for puts in _split_into_batches(entries):

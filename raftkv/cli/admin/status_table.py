@@ -1,4 +1,9 @@
-"""Rendering of the ``raftkv status`` table, with ``rich`` on a terminal and as plain columns in a pipe."""
+"""Rendering of the ``raftkv status`` table, with ``rich`` on a terminal and as plain columns in a pipe.
+
+A *view* (``ObservedNode``) is the latest known state of one node. Its ``report`` is the node's status
+document, or None if the node is unreachable, and its ``links`` are its connections to peers. ``now_s`` is
+always a value of ``time.monotonic()``.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +63,7 @@ def format_plain_table(views: Sequence[ObservedNode], now_s: float) -> str:
 def render_live_view(
     views: Sequence[ObservedNode], events: Sequence[ClusterEvent], now_s: float, width: int, max_events: int
 ) -> RenderableType:
-    """Return the view of ``status --watch``: the table, a summary, and the latest events."""
+    """Return the screen of ``status --watch``: the table, a summary, and the latest events."""
     recent = list(events)[-max_events:] if max_events > 0 else []
     lines = [_render_event(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
     return Group(render_rich_table(views, now_s, width), Text(), *render_footer(views, now_s), Text(), *lines)
@@ -78,6 +83,7 @@ def render_rich_table(views: Sequence[ObservedNode], now_s: float, width: int) -
         row = [
             Text(cells[column] or "-", style=_choose_cell_style(column, cells, view)) for column in columns
         ]
+        # The last column, LINKS, has a separate color for each peer.
         row[-1] = _render_links(view)
         table.add_row(*row)
     return table
@@ -105,17 +111,24 @@ def render_summary(views: Sequence[ObservedNode]) -> Text:
     if leader is None:
         return Text(f"No leader. {responding_count} of {len(views)} nodes respond", style="bold red")
     members = {leader.name, *(node for node, _ in leader.links)}
-    linked = {leader.name, *(node for node, is_up in leader.links if is_up)}
-    # The number of connected voters beyond a majority. It is negative if there is no quorum.
-    margin = min(len(linked & voters) - (len(voters) // 2 + 1) for voters in leader.voter_sets or [members])
-    text = f"Leader {leader.name}, term {leader.get_int('term')}. {len(linked)} of {len(members)} nodes up. "
-    advice = f" Start or reconnect {', '.join(sorted(members - linked))}." if members - linked else ""
-    if margin < 0:
+    connected = {leader.name, *(node for node, is_up in leader.links if is_up)}
+    # The number of connected voters beyond a majority. It is negative if there is no quorum. During a
+    # membership change, there are two voter sets, and each needs a majority.
+    spare_voters = min(
+        len(connected & voters) - (len(voters) // 2 + 1) for voters in leader.voter_sets or [members]
+    )
+    text = (
+        f"Leader {leader.name}, term {leader.get_int('term')}. {len(connected)} of {len(members)} nodes up. "
+    )
+    advice = f" Start or reconnect {', '.join(sorted(members - connected))}." if members - connected else ""
+    if spare_voters < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")
     if leader.report is not None and leader.report.get("log_stuck"):
         return Text(f"{text}The log is stuck, and writes time out.{advice}", style="bold red")
-    tolerated = f"{format_count(margin, 'more node')} may fail." if margin else "No more nodes may fail."
-    return Text(text + tolerated + advice, style="green" if margin and not advice else "yellow")
+    tolerated = (
+        f"{format_count(spare_voters, 'more node')} may fail." if spare_voters else "No more nodes may fail."
+    )
+    return Text(text + tolerated + advice, style="green" if spare_voters and not advice else "yellow")
 
 
 def render_plain_footer(views: Sequence[ObservedNode]) -> list[Text]:
@@ -155,16 +168,19 @@ def _sort_by_name(views: Sequence[ObservedNode]) -> list[ObservedNode]:
 
 
 def _format_node_row(view: ObservedNode, leader: ObservedNode | None, now_s: float) -> list[str]:
+    """Return one cell for each of ``COLUMNS``."""
     if view.report is None:
-        return [view.name, "unreachable", *[""] * (len(COLUMNS) - 3), _format_unreachable_reason(view, now_s)]
-    numbers = [view.get_int(name) for name in ("commit_index", "last_applied", "last_index")]
+        # Only NODE and ROLE are known. The reason goes in the last column.
+        blanks = ["" for _ in COLUMNS[2:-1]]
+        return [view.name, "unreachable", *blanks, _format_unreachable_reason(view, now_s)]
+    log_indexes = [view.get_int(name) for name in ("commit_index", "last_applied", "last_index")]
     lag = compute_apply_lag(view, leader)
     return [
         view.name,
         _format_role(view, leader),
         _format_number(view.get_int("term")),
         str(view.report.get("leader") or ""),
-        *map(_format_number, numbers),
+        *map(_format_number, log_indexes),
         _format_number(lag),
         _format_number(view.get_int("revision")),
         str(view.report.get("consensus") or ""),
@@ -175,6 +191,7 @@ def _format_node_row(view: ObservedNode, leader: ObservedNode | None, now_s: flo
 
 
 def _format_history_age(archive: object) -> str:
+    """Format the UNDO column: how far back the node's archive (its on-disk history of keys) reaches."""
     reach_ms = archive.get("reach_ms") if isinstance(archive, Mapping) else None
     return format_rough_age(reach_ms) if isinstance(reach_ms, int) else ""
 

@@ -30,8 +30,10 @@ def translate_backup_errors() -> Iterator[None]:
 def show_progress_bars(output: str) -> Iterator[Progress]:
     """Yield a progress callback that draws a separate bar for each step of an operation.
 
-    A step is identified by its unit and total. ``show_progress_bar`` decides whether the bar is visible.
+    A step is identified by its unit and total. ``output`` is the ``--output`` format: "json" hides the bars.
     """
+    # Holds the current step's bar, if there is one. Closing the stack removes the bar.
+    bar_stack = ExitStack()
     advance: AdvanceCallback | None = None
     current_step: tuple[str, int | None] | None = None
     previous_done = 0
@@ -44,17 +46,15 @@ def show_progress_bars(output: str) -> Iterator[Progress]:
         if done == total:
             return
         if advance is None:
-            advance = bar_stack.enter_context(
-                show_progress_bar(
-                    unit, total, output, threshold=1 if unit == CHUNKS_UNIT else PROGRESS_THRESHOLD
-                )
-            )
+            # Steps with a total up to the threshold get no bar. Even a few chunks take long to download.
+            threshold = 1 if unit == CHUNKS_UNIT else PROGRESS_THRESHOLD
+            advance = bar_stack.enter_context(show_progress_bar(unit, total, output, threshold=threshold))
             current_step = (unit, total)
             previous_done = 0
         advance(done - previous_done)
         previous_done = done
 
-    with ExitStack() as bar_stack:
+    with bar_stack:
         yield report_progress
 
 
@@ -67,7 +67,7 @@ def print_warning(text: str) -> None:
 
 
 def format_group_lines(summary: dict[str, Any]) -> str:
-    """Format one line for each group in the summary of a sharded store's backup."""
+    """Format one line for each Raft group in the summary of a sharded store's backup."""
     return "\n".join(
         f"  {group['group']}: {format_count(group['shards'], 'shard')} at revision {group['revision']}, "
         f"from node {group['node']} of cluster {group['cluster_id']}"

@@ -43,7 +43,7 @@ source_options = combine_options(
 
 def check_restore_time_supported(source: str, moment: datetime | None) -> None:
     """Raise a usage error if ``--to`` is given but ``source`` isn't a continuous backup."""
-    from raftkv.backup.source import is_continuous  # noqa: PLC0415 - slow
+    from raftkv.backup.source import is_continuous  # noqa: PLC0415 - slow to import
 
     if moment is not None and not is_continuous(source):
         raise click.UsageError(

@@ -1,15 +1,17 @@
 """Child process supervision for the COMMAND of ``raftkv lock`` and similar commands.
 
 - The command runs in its own process group. Signals are forwarded only to the group leader (the command's
-  first process), which is responsible for stopping its workers. Terminal signals such as Ctrl-C are the
-  exception.
+  first process), which is responsible for stopping its workers. Terminal signals such as Ctrl-C go to the
+  whole group.
 - When the group leader exits, the rest of the group gets SIGTERM, followed by SIGKILL at the end of the grace
-  period. The command counts as finished only once the whole group has exited.
+  period (``--grace``). The command counts as finished only once the whole group has exited.
+- A *job* is a command that runs for a queue or a schedule. When this process gets SIGTERM, a job may use the
+  grace period to finish undisturbed. Only then does it get SIGTERM, and SIGKILL shortly afterwards.
 - A watchdog process (``watchdog.py``) stops the group before its lease expires, even if this process is
   killed or suspended.
 - On a terminal, the command behaves as if it ran in this process's group (``terminal.py``).
 
-The entry point is ``supervise_command``.
+The entry point is ``supervise_command``. Deadlines (``until_s``, ``..._at_s``) use ``time.monotonic()``.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ from raftkv.cli.coordination.orphans import spawn_tracked_process
 from raftkv.cli.coordination.terminal import TerminalJobControl, is_in_foreground
 from raftkv.cli.signals import has_seen_sigterm
 
+# The interval for polling a command. A wait starts with a shorter one, to notice a quick exit promptly.
 POLL_S = 0.05
+_INITIAL_POLL_S = 0.0005
+_POLL_GROWTH_FACTOR = 4
 
 # The command gets SIGTERM when only this fraction of the lease's TTL remains.
 SIGTERM_TTL_FRACTION = 1 / 3
@@ -48,6 +53,7 @@ _KILL_DELAY_S = 1.0
 
 _MAX_START_ERROR_BYTES = 1024
 
+# -I and -S make the interpreter ignore its environment variables and site-packages.
 _WATCHDOG_COMMAND = (sys.executable, "-I", "-S", watchdog.__file__)
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _OTHER_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
@@ -57,31 +63,32 @@ _TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 class Watchdog:
     """A handle to the watchdog process, which stops a process group on lease expiry or if this process dies.
 
-    The watchdog sends SIGTERM ``grace_s`` before the lease deadline, and SIGKILL ``margin_s`` before it.
+    The watchdog sends SIGTERM ``sigterm_lead_s`` before the lease deadline, and SIGKILL ``sigkill_lead_s``
+    before it.
 
     The watchdog and this process may be killed together, for example by ``pkill -9 -f raftkv``. To cover that
-    case, they hold the only write ends of a pipe, and the kernel kills the group when both ends are closed
-    (see ``watchdog.kill_group_when_closed``).
+    case, they hold the only write ends of a *liveness pipe*, and Linux kills the group when both ends are
+    closed (see ``watchdog.kill_group_when_closed``).
     """
 
-    def __init__(self, grace_s: float, margin_s: float) -> None:
-        self._timing_args = str(grace_s), str(margin_s)
+    def __init__(self, sigterm_lead_s: float, sigkill_lead_s: float) -> None:
+        self._timing_args = str(sigterm_lead_s), str(sigkill_lead_s)
         self._has_fired = False
         with ExitStack() as pipes:
-            self._pipe_reader, self._pipe_writer = pipes.enter_context(_open_pipe())
+            self._liveness_reader, self._liveness_writer = pipes.enter_context(_open_pipe())
             self._errors_reader, self._errors_writer = pipes.enter_context(_open_pipe())
             os.set_blocking(self._errors_reader, False)
-            self._spawn_process()
+            self._spawn_watchdog()
             self._pipes = pipes.pop_all()
 
-    def _spawn_process(self) -> None:
+    def _spawn_watchdog(self) -> None:
         self._process = spawn_tracked_process(
             lambda: subprocess.Popen(
                 [*_WATCHDOG_COMMAND, "watch", *self._timing_args],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 bufsize=0,
-                pass_fds=(self._pipe_writer,),
+                pass_fds=(self._liveness_writer,),
                 start_new_session=True,
             )
         )
@@ -94,11 +101,15 @@ class Watchdog:
     def spawn_command(
         self, command: tuple[str, ...], env: Mapping[str, str], until_s: float, stdin: IO[bytes] | None
     ) -> subprocess.Popen[bytes]:
-        """Start ``command`` in a new process group, which registers with the watchdog before the exec."""
+        """Start ``command`` in a new process group, which may run until ``until_s``.
+
+        The new process first runs ``watchdog.py start``, which reports its group id to the watchdog and then
+        execs ``command``.
+        """
         # Only this process may send deadlines, because a stale one from the child could overwrite a newer
         # one.
         self._input.write(_encode_deadline(until_s))
-        fds = self._input.fileno(), self._pipe_reader, self._errors_writer
+        fds = self._input.fileno(), self._liveness_reader, self._errors_writer
         argv = [*_WATCHDOG_COMMAND, "start", *map(str, fds), *command]
         return spawn_tracked_process(
             lambda: subprocess.Popen(argv, env=env, stdin=stdin, process_group=0, pass_fds=fds)
@@ -123,12 +134,12 @@ class Watchdog:
             # The watchdog was killed, or exited after killing the group. Record whether it fired before its
             # output pipe is replaced.
             self.has_fired()
-            self._kill()
-            self._spawn_process()
+            self._kill_watchdog()
+            self._spawn_watchdog()
             self._input.write(message)
 
     def has_fired(self) -> bool:
-        """Return whether the watchdog has started to stop the group."""
+        """Return whether the watchdog has started to stop the group. It reports that on its stdout."""
         if not self._output.closed and self._output.read():
             self._has_fired = True
         return self._has_fired
@@ -138,12 +149,13 @@ class Watchdog:
         self._process.poll()
 
     def close(self) -> None:
-        # Clear O_ASYNC first, so that closing the pipe doesn't make the kernel send SIGKILL.
-        fcntl.fcntl(self._pipe_reader, fcntl.F_SETFL, 0)
-        self._kill()
+        """Shut down the watchdog, without affecting the process group."""
+        # Disarm the liveness pipe first by clearing O_ASYNC. Otherwise, closing it would kill the group.
+        fcntl.fcntl(self._liveness_reader, fcntl.F_SETFL, 0)
+        self._kill_watchdog()
         self._pipes.close()
 
-    def _kill(self) -> None:
+    def _kill_watchdog(self) -> None:
         self._process.kill()
         self._process.wait()
         self._input.close()
@@ -162,8 +174,8 @@ def _open_pipe() -> Iterator[tuple[int, int]]:
 
 def _encode_deadline(until_s: float) -> bytes:
     """Encode a ``time.monotonic()`` deadline as a watchdog input line, converted to the watchdog's clock."""
-    suspended_s = watchdog.time_since_boot_s() - time.monotonic()
-    return f"until {until_s + suspended_s!r}\n".encode()
+    clock_offset_s = watchdog.time_since_boot_s() - time.monotonic()
+    return f"until {until_s + clock_offset_s!r}\n".encode()
 
 
 class ProcessGroup:
@@ -188,7 +200,10 @@ class ProcessGroup:
         return self._watchdog.read_start_error()
 
     def poll(self) -> int | None:
-        """Return the group leader's exit code (128 + N if killed by signal N), or None if it is alive."""
+        """Return the group leader's exit code (128 + N if killed by signal N), or None if it is alive.
+
+        This also performs terminal job control if the group leader was suspended or has exited.
+        """
         self._watchdog.reap()
         if self._process.returncode is None:
             pid, status = os.waitpid(self._process.pid, os.WNOHANG | os.WUNTRACED)
@@ -205,6 +220,7 @@ class ProcessGroup:
 
         Zombies count as exited, because PID 1 of a container may never reap them.
         """
+        # Signal 0 only tests whether the group exists.
         if not watchdog.signal_group(self._process.pid, 0):
             return True
         if set(self._read_process_states()) != {b"Z"}:
@@ -219,8 +235,12 @@ class ProcessGroup:
             with suppress(OSError):
                 if os.getpgid(int(path.name)) == self._process.pid:
                     # A process whose main thread has exited looks like a zombie, even if other threads run.
-                    has_threads = len(list((path / "task").iterdir())) > 1
-                    yield b"R" if has_threads else (path / "stat").read_bytes().rpartition(b") ")[2][:1]
+                    if len(list((path / "task").iterdir())) > 1:
+                        yield b"R"
+                    else:
+                        # The format is "PID (NAME) STATE ...".
+                        _, _, after_name = (path / "stat").read_bytes().rpartition(b") ")
+                        yield after_name[:1]
 
     def signal_group_leader(self, signum: int) -> None:
         if self._process.returncode is None:
@@ -232,7 +252,7 @@ class ProcessGroup:
 
 
 class ChildProcess:
-    """A running command, created by ``supervise_command``.
+    """A running command, created by ``supervise_command``. It is a job if ``on_stop`` isn't None.
 
     The time limit and the grace period are enforced only during calls to ``wait``.
     """
@@ -274,7 +294,7 @@ class ChildProcess:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the command's grace period has begun."""
+        """Whether SIGKILL is scheduled, because the command was told to stop or its group leader exited."""
         return self._kill_at_s < inf
 
     def set_deadline(self, until_s: float) -> None:
@@ -287,13 +307,13 @@ class ChildProcess:
     def wait(self, timeout_s: float) -> int | None:
         """Wait for the whole group to exit. Return ``exit_code``, or None if ``timeout_s`` elapses first."""
         deadline_s = time.monotonic() + timeout_s
-        poll_interval_s = 0.0005 if self.exit_code is None else POLL_S
+        poll_interval_s = _INITIAL_POLL_S if self.exit_code is None else POLL_S
         while not self._poll_exit():
             remaining_s = deadline_s - time.monotonic()
             if remaining_s <= 0:
                 return None
             time.sleep(min(poll_interval_s, remaining_s))
-            poll_interval_s = min(4 * poll_interval_s, POLL_S)
+            poll_interval_s = min(_POLL_GROWTH_FACTOR * poll_interval_s, POLL_S)
         return self.exit_code
 
     def stop(self) -> None:
@@ -345,13 +365,14 @@ class ChildProcess:
 
     def _schedule_kill(self, grace_s: float) -> None:
         """Schedule SIGKILL for at most ``grace_s`` from now. An earlier deadline is never postponed."""
-        latest_s = self._interrupt_at_s + _KILL_DELAY_S
-        self._kill_at_s = min(self._kill_at_s, time.monotonic() + grace_s, latest_s)
+        # A job whose grace period is already running must not get a second one.
+        job_kill_at_s = self._interrupt_at_s + _KILL_DELAY_S
+        self._kill_at_s = min(self._kill_at_s, time.monotonic() + grace_s, job_kill_at_s)
 
     # -- signals to this process ---------------------------------------------------------------------------
 
     def forward_signal(self, signum: int, frame: FrameType | None = None) -> None:
-        """Forward a signal to the command.
+        """Forward a signal to the command. For a job, the first SIGTERM is deferred by the grace period.
 
         SIGTERM and SIGINT also start the grace period. Other signals don't, because they may only request a
         reload or a status report.
@@ -370,14 +391,15 @@ class ChildProcess:
                 # Give the job the grace period to finish before interrupting it.
                 self._interrupt_at_s = time.monotonic() + self._grace_s
                 return
-        self.was_interrupted |= self.exit_code is None
+        if self.exit_code is None:
+            self.was_interrupted = True
         self._signal_with_grace(signum, self._grace_s)
 
     def suspend(self, signum: int, frame: FrameType | None = None) -> None:
         """Suspend both the command and this process on Ctrl-Z. ``fg`` and ``bg`` resume both."""
         self._group.signal_all(signum)
         previous_handler = signal.signal(signum, signal.SIG_DFL)
-        os.kill(os.getpid(), signum)
+        os.kill(os.getpid(), signum)  # returns once this process is resumed
         signal.signal(signum, previous_handler)
         self._group.signal_all(signal.SIGCONT)
 
@@ -441,17 +463,17 @@ def spawn_process_group(
 ) -> Iterator[ProcessGroup]:
     """Start ``command`` in a new process group, guarded by a watchdog until the ``with`` block exits."""
     if lease is None:
-        watchdog = Watchdog(grace_s, 0)
+        # Without a deadline, the watchdog acts only if this process dies. It then allows ``grace_s``.
+        group_watchdog = Watchdog(sigterm_lead_s=grace_s, sigkill_lead_s=0)
         until_s = inf
     else:
         ttl_s, until_s = lease
-        watchdog = Watchdog(ttl_s * SIGTERM_TTL_FRACTION, ttl_s * SIGKILL_TTL_FRACTION)
+        group_watchdog = Watchdog(ttl_s * SIGTERM_TTL_FRACTION, ttl_s * SIGKILL_TTL_FRACTION)
     try:
-        yield ProcessGroup(
-            watchdog.spawn_command(command, {**os.environ, **variables}, until_s, stdin), watchdog, until_s
-        )
+        process = group_watchdog.spawn_command(command, {**os.environ, **variables}, until_s, stdin)
+        yield ProcessGroup(process, group_watchdog, until_s)
     finally:
-        watchdog.close()
+        group_watchdog.close()
 
 
 @contextmanager

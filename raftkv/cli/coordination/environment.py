@@ -25,8 +25,12 @@ from raftkv.client.encoding import to_directory_prefix
 # Linux can't start a program with an environment variable longer than this.
 _MAX_VARIABLE_BYTES = 128 << 10
 
+# A variable is stored as "NAME=VALUE\0". A pointer to it also counts toward the total limit, ARG_MAX.
+_DELIMITER_BYTES = len("=\0")
+_POINTER_BYTES = 8
+
 # Maximum restart delay, as a multiple of --settle, so that a constantly changing key can't prevent restarts.
-_MAX_SETTLE_TIMES = 10
+_MAX_DELAY_FACTOR = 10
 
 
 @click.command("exec", cls=SubprocessCommand)
@@ -99,7 +103,7 @@ def exec_command(
 
 
 class _WatchedPrefix:
-    """A copy of the keys under one prefix, as of the last ``refresh``."""
+    """A copy of the keys under one prefix. ``refresh`` updates it from ``view``, a live local cache."""
 
     def __init__(self, prefix: str, view: View) -> None:
         self.prefix = prefix
@@ -124,7 +128,11 @@ class _DebouncedEnvironment:
     def __init__(self, prefixes: Sequence[_WatchedPrefix], settle_s: float) -> None:
         self._prefixes = prefixes
         self._settle_s = settle_s
-        self._settles_at_s = self._overdue_at_s = inf
+
+        # Pending changes take effect at the earlier of these times. Each further change postpones only the
+        # first one. Both are ``inf`` while no change is pending.
+        self._settles_at_s = inf
+        self._overdue_at_s = inf
         self.variables = self._build_variables()
 
     def update(self) -> None:
@@ -133,7 +141,7 @@ class _DebouncedEnvironment:
             if watched_prefix.refresh():
                 self._settles_at_s = time.monotonic() + self._settle_s
                 self._overdue_at_s = min(
-                    self._overdue_at_s, time.monotonic() + _MAX_SETTLE_TIMES * self._settle_s
+                    self._overdue_at_s, time.monotonic() + _MAX_DELAY_FACTOR * self._settle_s
                 )
         if time.monotonic() >= min(self._settles_at_s, self._overdue_at_s):
             self._settles_at_s = self._overdue_at_s = inf
@@ -158,6 +166,7 @@ def _keys_to_variables(items: Mapping[str, Item], prefix: str) -> dict[str, byte
     """Map variable names to the keys' values. Raises ``CliError`` if a key can't be converted."""
     keys_by_name: dict[str, str] = {}
     for key in sorted(items.keys() - {prefix}):
+        # Skip the change descriptions that ``raftkv sync --message`` stores among the settings.
         if is_sync_message(items[key]):
             continue
         name = re.sub("[^A-Za-z0-9]", "_", key.removeprefix(prefix).lstrip("/")).upper()

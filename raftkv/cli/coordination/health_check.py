@@ -1,4 +1,7 @@
-"""HTTP, TCP and shell command health checks for ``raftkv service register``."""
+"""HTTP, TCP and shell command health checks for ``raftkv service register``.
+
+The ``make_*_probe`` functions are click callbacks. They return None if their option wasn't given.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ import urllib3
 
 from raftkv.base.threads import run_in_daemon_thread
 from raftkv.cli.coordination.orphans import spawn_tracked_process
+
+_MAX_PORT = 65535
 
 HealthProbe = Callable[[float], None]
 """A function that checks the instance once, given a timeout in seconds. It raises if the check fails."""
@@ -37,7 +42,7 @@ class HealthCheck:
     def _run_probe_loop(self, probe: HealthProbe, interval_s: float) -> None:
         was_healthy = None
         while True:
-            next_probe_s = time.monotonic() + interval_s
+            next_probe_at_s = time.monotonic() + interval_s
             try:
                 probe(interval_s)
                 self.is_healthy = True
@@ -51,7 +56,7 @@ class HealthCheck:
                     click.echo(message, err=True)
             was_healthy = self.is_healthy
             self._on_result()
-            time.sleep(max(0.0, next_probe_s - time.monotonic()))
+            time.sleep(max(0.0, next_probe_at_s - time.monotonic()))
 
 
 def make_http_probe(ctx: click.Context, parameter: click.Parameter, url: str | None) -> HealthProbe | None:
@@ -74,7 +79,7 @@ def make_tcp_probe(ctx: click.Context, parameter: click.Parameter, address: str 
     if address is None:
         return None
     host, _, port = address.rpartition(":")
-    if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
+    if not host or not port.isdecimal() or not 0 < int(port) <= _MAX_PORT:
         raise click.BadParameter("the address must be HOST:PORT")
     return lambda timeout_s: socket.create_connection((host.strip("[]"), int(port)), timeout_s).close()
 

@@ -1,4 +1,8 @@
-"""Table and JSON formatting of queue jobs, including recognition of Django tasks and their ids."""
+"""Table and JSON formatting of queue jobs, including recognition of Django tasks and their ids.
+
+A *task* is a job whose value is a function call in JSON. A *dead letter* is a job that has used up its
+attempts. Dead letters are grouped by task and error type.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +20,18 @@ JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error"
 DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
 GROUP_COLUMNS = ("jobs", "task", "error type", "example")
 _PREVIEW_CHARACTERS = 60
-_TASK_ID_PATTERN = re.compile(r"(.+)\.([0-9a-f]{24})", re.DOTALL)
+_TASK_ID_PATTERN = re.compile(r"(?P<queue>.+)\.(?P<job_id>[0-9a-f]{24})", re.DOTALL)
 
 
 def list_candidate_ids(queue_name: str, job_or_task_id: str) -> list[str]:
     """Return the job ids that a user-supplied id may refer to, in lookup order.
 
-    A Django task id has the form ``<queue>.<job id>``.
+    A Django task id has the form ``<queue>.<job id>``, where ``<queue>`` is Django's name for the queue.
+    raftkv's ``queue_name`` is that name, percent-encoded and prefixed with a namespace.
     """
     match = _TASK_ID_PATTERN.fullmatch(job_or_task_id)
-    if match and unquote(queue_name).endswith(f".{match[1]}"):
-        return [job_or_task_id, match[2]]
+    if match and unquote(queue_name).endswith(f".{match['queue']}"):
+        return [job_or_task_id, match["job_id"]]
     return [job_or_task_id]
 
 
@@ -42,11 +47,11 @@ def job_to_json(job: JobInfo | DeadLetter) -> dict[str, object]:
 def format_job_row(job: JobInfo) -> list[str]:
     """Return the cells for ``JOB_COLUMNS``. For a running job, the time column shows its start time."""
     time = _format_time(job.started if job.state == "running" else job.time)
-    numbers = str(job.priority), str(job.attempts)
     return [
         _escape_text(job.id),
         job.state,
-        *numbers,
+        str(job.priority),
+        str(job.attempts),
         time,
         _escape_text(job.worker),
         _escape_text(job.error),

@@ -23,7 +23,7 @@ def lease() -> None:
 @click.argument("ttl", callback=normalize_duration)
 @click.option(
     "--id",
-    "wanted",
+    "requested_id",
     type=click.IntRange(min=1),
     metavar="ID",
     help="Id of the lease. Default: chosen by the cluster.",
@@ -35,9 +35,9 @@ def lease() -> None:
     help="Only for a sharded store: create the lease in the shard of this key.",
 )
 @write_options
-def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, output: str) -> None:
+def grant(ttl: str, requested_id: int | None, key: bytes | None, client: Client, output: str) -> None:
     """Create a lease, and print its id. Without renewal, it expires after TTL (30s, 5m)."""
-    result = client.grant(ttl, id=wanted, key=key)
+    result = client.grant(ttl, id=requested_id, key=key)
     print_result(result.document, output, str(result.lease))
 
 

@@ -49,12 +49,13 @@ def lock(
 
     Returns the exit code of COMMAND, 124 after --time-limit, or 1 if the lock wasn't acquired or was lost.
     """
-    target = LockTarget(client.locks, "lock", name, limit)
-    if show == bool(command):
+    target = LockTarget(api=client.locks, label="lock", name=name, limit=limit)
+    if [bool(command), show].count(True) != 1:
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:
+        # ``write_options`` would report errors as those of a write, but this is only a read.
         with translate_client_errors(client.endpoints):
-            show_holder(target, client.lock_info(name), "holder", output)
+            show_holder(target, client.lock_info(name), title="holder", output=output)
     else:
         sys.exit(
             run_under_lock(

@@ -1,6 +1,9 @@
 """Code shared by ``raftkv lock`` and ``raftkv election``: acquire a lock and run a command under it.
 
 Locks and elections work the same way: clients wait in a FIFO queue, and the first is the holder or leader.
+Each client's queue entry is attached to a lease, and has a ``value`` that others can read.
+
+``wait_s`` limits the wait for the lock: 0 means don't wait, and ``inf`` means no limit.
 """
 
 from __future__ import annotations
@@ -121,12 +124,15 @@ def run_under_lock(
     init_supervisor()
     waiter = _LockWaiter(target, value, wait_s)
     while True:
+        # This lease is renewed in the background. In a sharded store, ``key`` puts it in the lock's shard.
         lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=target.name)
-        was_lost = False
+        lost_while_running = False
         try:
             lease.start()
             with show_client_warnings():
                 holder = waiter.acquire(lease)
+
+            # From now on, a forced release of the lock also counts as a loss of the lease.
             lease.track_lock(holder.fencing_token)
 
             variables = {
@@ -135,7 +141,7 @@ def run_under_lock(
             }
             child = run_under_lease(lease, command, variables, supervision, ttl_s=lease.ttl_s)
 
-            # Stop the client, so that it waits only briefly for the release below.
+            # Here and below, ``client.stop`` shortens the timeout of the release in the ``finally`` block.
             if child.stop_requested:
                 client.stop()
             return child.exit_code or 0
@@ -145,21 +151,23 @@ def run_under_lock(
         except CommandSpawnFailed as error:
             raise CliError(str(error)) from None
         except CommandNotStarted as aborted:
-            failure: RaftkvError = LockLost(f"{target} was lost, so {aborted}: {lease.why_lost}")
+            # ``aborted`` reads "the command was not started" here, and "the command was stopped" below.
+            retry_error: RaftkvError = LockLost(f"{target} was lost, so {aborted}: {lease.why_lost}")
         except CommandAborted as aborted:
-            was_lost = True
+            lost_while_running = True
             client.stop()
             reason = lease.why_lost if lease.lost else _LATE_RENEWAL_MESSAGE
             raise CliError(f"{target} was lost, so {aborted}: {reason}") from None
         except RaftkvError as error:
-            failure = error
+            retry_error = error
         finally:
             try:
+                # Revoking the lease releases the lock, or leaves its wait queue.
                 lease.end(client.timeout_s)
             except RaftkvError as error:
-                if not was_lost:
+                if not lost_while_running:
                     warn(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
-        waiter.backoff_or_raise(failure)
+        waiter.sleep_or_raise(retry_error)
 
 
 def acquire_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
@@ -181,37 +189,46 @@ def acquire_with_lease(target: LockTarget, lease: int, wait_s: float, value: byt
 
 
 class _LockWaiter:
-    """Lock acquisition across several attempts, each with a new lease, within a total time of ``wait_s``."""
+    """Lock acquisition across several attempts, each with a new lease, within a total time of ``wait_s``.
+
+    The retry policy has three stages:
+
+    - Until the first lease is granted, no error is retried.
+    - From then on, transient errors are retried (``retries_at_startup``).
+    - Once a lease was lost, all errors except permanent ones are retried (``has_started``).
+    """
 
     def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
         self._target = target
         self._value = value
         self._wait_s = wait_s
-        self._retry_state = RetryState(str(target), time.monotonic, {})
+        self._retry_state = RetryState(str(target), time.monotonic, background_errors={})
         self._retry_state.deadline = time.monotonic() + wait_s
 
     def acquire(self, lease: KeptLease) -> Holder:
         """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""
         self._retry_state.retries_at_startup = True
         if self._wait_s and sys.stderr.isatty():
+            # Try without waiting first, so that the notice appears only if the lock is held.
             with suppress(LockHeld):
-                return self._target.acquire(lease.id, self._value, 0)
+                return self._target.acquire(lease.id, self._value, wait_s=0)
             limit_text = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
             warn(f"Waiting for {self._target}{limit_text}")
         remaining_s = max(0.0, self._retry_state.deadline - time.monotonic())
+        # The request blocks, so it runs in another thread while this one checks the lease.
         future = run_in_daemon_thread(self._target.acquire, lease.id, self._value, remaining_s)
         while not (future.done() or lease.lost):
             wait([future], _POLL_S)
 
-        # If the lease is lost, even a successful response may be stale and must be ignored.
+        # If the lease is lost, a successful response may be stale and is ignored. If the request failed, its
+        # own error is raised instead.
         if lease.lost and not (future.done() and future.exception()):
             raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
         return future.result()
 
-    def backoff_or_raise(self, error: RaftkvError) -> None:
+    def sleep_or_raise(self, error: RaftkvError) -> None:
         """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
-        # These errors imply that the waiter had been accepted, so the stricter startup policy no longer
-        # applies.
+        # These errors imply that the cluster accepted an earlier request, so the configuration is valid.
         if isinstance(error, LockLost | NoSuchLease):
             self._retry_state.has_started = True
         with show_client_warnings():

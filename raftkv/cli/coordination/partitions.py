@@ -1,4 +1,9 @@
-"""``raftkv partitions NAME``: show or watch the assignment of work partitions to workers."""
+"""``raftkv partitions NAME``: show or watch the assignment of work partitions to workers.
+
+In a ``PartitionTable``, ``assigned`` lists the intended worker of every partition, and ``owners`` has only
+the partitions that a worker currently holds. ``workers`` maps each worker's lease id, as a string, to the
+value that describes the worker.
+"""
 
 from __future__ import annotations
 
@@ -88,22 +93,28 @@ def _format_owner_row(partition: int, owner: Holder) -> tuple[str, ...]:
 
 def _format_worker_rows(table: PartitionTable) -> Iterator[tuple[str, ...]]:
     """Yield a row for each worker, and a row for the partitions without an owner."""
-    # Workers are identified by their lease id. The key "" collects the unowned partitions.
-    by_worker = defaultdict[str, list[int]](list)
+    partitions_by_lease = defaultdict[str, list[int]](list)
+    unowned = []
     owners = table.owners
     for partition in range(len(table.assigned)):
-        by_worker[str(owners[partition].lease) if partition in owners else ""].append(partition)
-    for worker, value in sorted(table.workers.items(), key=lambda item: int(item[0])):
-        yield escape_bytes(value), worker, str(len(by_worker[worker])), format_ranges(by_worker[worker])
-    if by_worker[""]:
-        yield "", "", str(len(by_worker[""])), format_ranges(by_worker[""])
+        if partition in owners:
+            partitions_by_lease[str(owners[partition].lease)].append(partition)
+        else:
+            unowned.append(partition)
+    workers = table.workers
+    for lease_id in sorted(workers, key=int):
+        owned = partitions_by_lease[lease_id]
+        yield escape_bytes(workers[lease_id]), lease_id, str(len(owned)), format_ranges(owned)
+    if unowned:
+        yield "", "", str(len(unowned)), format_ranges(unowned)
 
 
 def _table_to_json(table: PartitionTable) -> dict[str, Any]:
     owners = table.owners
     return {
         "workers": [
-            {"lease": int(worker), **encode_field("value", value)} for worker, value in table.workers.items()
+            {"lease": int(lease_id), **encode_field("value", value)}
+            for lease_id, value in table.workers.items()
         ],
         "partitions": [
             _partition_to_json(partition, owners.get(partition)) for partition in range(len(table.assigned))
@@ -132,6 +143,7 @@ def _watch_partitions(client: Client, name: str, limit: int | None, output: str)
         client.view(build_recipe_prefix("partitions", name)) as view,
         view.changes() as states,
     ):
+        # Each state holds all keys under the prefix, not only the changed ones.
         tables = (PartitionTable(name, items) for items in states)
         if output == "json":
             for document in islice(map(_table_to_json, tables), limit):

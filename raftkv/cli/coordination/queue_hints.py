@@ -31,7 +31,8 @@ def warn_if_unknown(client: Client, name: str, *, may_be_new: bool = False) -> N
         # The command itself may still succeed, for example for a user with write-only permission.
         return
 
-    # An empty queue is listed if it has a worker or is paused. A paused one may itself stem from a typo.
+    # An empty queue is listed only if it has a worker or is paused. A worker confirms the name, but a pause
+    # doesn't, because ``queue pause`` may have been run with the same typo.
     if name in queues and not stats.paused:
         return
     similar = [escape_bytes(encode_key(other)) for other in queues if _is_similar(name, other)]
@@ -47,5 +48,6 @@ def _is_similar(name: str, other: str) -> bool:
     # Numbered queues, such as mail-1 and mail-2, are distinct on purpose.
     if re.split(r"\d+", name) == re.split(r"\d+", other):
         return False
+    # Compare the dot-separated parts from the right, ignoring any extra leading parts of the longer name.
     parts = zip(reversed(name.lower().split(".")), reversed(other.lower().split(".")), strict=False)
     return all(get_close_matches(part, [other_part], cutoff=_MIN_SIMILARITY) for part, other_part in parts)

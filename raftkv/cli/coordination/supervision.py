@@ -74,6 +74,7 @@ def init_supervisor(stop: Callable[[], object] | None = None) -> None:
     else:
         signal.signal(signal.SIGTERM, SigtermHandler(stop))
     start_orphan_reaper()
+    # The CLI starts with a raised garbage collection threshold, which only suits short-lived processes.
     restore_gc_threshold()
 
 
@@ -84,10 +85,12 @@ class LeasedResource(Protocol):
     """A lease, or a resource that is held through a lease, such as a job or a scheduled run."""
 
     @property
-    def lost(self) -> bool: ...
+    def lost(self) -> bool:
+        """Whether the lease has ended, or may have ended."""
 
     @property
-    def valid_until(self) -> float: ...
+    def valid_until(self) -> float:
+        """The ``time.monotonic()`` until which the lease is guaranteed. Each renewal advances it."""
 
 
 class CommandAborted(Exception):
@@ -125,12 +128,16 @@ def run_under_lease(
 ) -> ChildProcess:
     """Run ``command`` while ``lease`` is valid, and return once its whole process group has exited.
 
-    See ``supervise_command`` for the arguments. Raises ``CommandAborted`` if the lease was lost or about to
-    expire, and ``CommandSpawnFailed`` if no process can be created.
+    ``variables`` are added to the command's environment, and ``ttl_s`` is the lease's TTL. ``on_stop`` is
+    only for jobs: see ``run_job``.
+
+    Raises ``CommandAborted`` if the lease was lost or about to expire, and ``CommandSpawnFailed`` if no
+    process can be created. A failed exec doesn't raise: it sets the result's ``start_error``.
     """
     from raftkv.cli.coordination.child import POLL_S, SIGTERM_TTL_FRACTION, supervise_command  # noqa: PLC0415 - it needs Unix
 
-    # Wait for a renewal if the lease is so close to expiry that the command would be stopped immediately.
+    # A command gets SIGTERM when only ``SIGTERM_TTL_FRACTION`` of the TTL remains. If that is already the
+    # case, wait for a renewal. Stop waiting if the lease is lost, or if a job's worker has received SIGTERM.
     while lease.valid_until - time.monotonic() <= ttl_s * SIGTERM_TTL_FRACTION:
         if lease.lost or (on_stop is not None and has_seen_sigterm(signal.getsignal(signal.SIGTERM))):
             raise CommandNotStarted("the command was not started")
@@ -151,6 +158,8 @@ def run_under_lease(
             raise CommandSpawnFailed(command, error) from None
         while child.wait(POLL_S) is None:
             child.set_deadline(lease.valid_until)
+        # ``has_lost_lease`` is also true if the lease nearly expired, and was renewed too late for the
+        # command.
         if child.has_lost_lease or lease.lost:
             raise CommandAborted("the command was stopped")
         return child
@@ -179,7 +188,8 @@ def run_job(
         raise CommandFailed(f"time limit of {supervision.time_limit_s:g} s exceeded")
 
     # By default, systemd also sends SIGTERM directly to the command, which counts as an interruption too.
-    if child.was_interrupted or (child.stop_requested and child.exit_code == 128 + signal.SIGTERM):
+    died_of_sigterm = child.exit_code == 128 + signal.SIGTERM  # the shell's convention
+    if child.was_interrupted or (child.stop_requested and died_of_sigterm):
         raise CommandAborted("the command was stopped")
     if child.exit_code:
         raise CommandFailed(f"exit code {child.exit_code}")

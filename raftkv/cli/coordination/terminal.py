@@ -12,6 +12,9 @@ import os
 import signal
 from contextlib import suppress
 
+# For ``os.killpg``, 0 means the caller's process group.
+_OWN_GROUP = 0
+
 
 def is_in_foreground() -> bool:
     """Return whether this process is in a terminal's foreground group, and thus receives Ctrl-C."""
@@ -35,14 +38,16 @@ class TerminalJobControl:
             self._is_command_in_foreground = self._set_foreground_group(os.getpgrp(), self._group)
             if not self._is_command_in_foreground:
                 # This process is in the background, so suspend its group too, until the user runs ``fg``.
-                os.killpg(0, signum)
+                os.killpg(_OWN_GROUP, signum)
         elif self._is_command_in_foreground and signum == signal.SIGTSTP:
             # The user pressed Ctrl-Z. Suspend the whole shell job, as the terminal would.
             self.reclaim_terminal()
-            os.killpg(0, signum)
+            os.killpg(_OWN_GROUP, signum)
         else:
             # Another process suspended the command, and is responsible for resuming it.
             return
+
+        # Resume the command. If this process suspended itself above, it gets here after ``fg`` or ``bg``.
         with suppress(ProcessLookupError):
             os.killpg(self._group, signal.SIGCONT)
 

@@ -3,25 +3,27 @@
 ``child.py`` runs this file as a script. It must start quickly, so it imports only built-in modules. There are
 two modes.
 
-``watchdog.py watch GRACE_S MARGIN_S`` is the watchdog itself. It runs in its own session, so that signals
-from the terminal or to the shell job don't reach it.
+``watchdog.py watch SIGTERM_LEAD_S SIGKILL_LEAD_S`` is the watchdog itself. It runs in its own session, so
+that signals from the terminal or to the shell job don't reach it.
 
 - It reads ``group NUMBER`` and ``until SECONDS`` lines from stdin, and the latest of each kind wins.
   ``until`` is the deadline up to which the lease is guaranteed, on the system-wide ``time_since_boot_s``
   clock.
-- ``GRACE_S`` before the deadline, the group leader gets SIGTERM. The other processes get SIGTERM once the
-  leader has exited.
-- ``MARGIN_S`` before the deadline, the whole group gets SIGKILL.
-- EOF on stdin stops the group immediately: SIGTERM as above, and SIGKILL at most ``GRACE_S`` later.
+- ``SIGTERM_LEAD_S`` before the deadline, the group leader gets SIGTERM. The other processes get SIGTERM once
+  the leader has exited.
+- ``SIGKILL_LEAD_S`` before the deadline, the whole group gets SIGKILL.
+- EOF on stdin means that the parent, which renews the lease, has died. SIGTERM is then sent immediately, and
+  SIGKILL at most ``SIGTERM_LEAD_S`` later.
 - It writes a line to stdout before either signal, and exits once the group is gone.
 
-``watchdog.py start FD PIPE ERRORS COMMAND...`` is the launcher. It runs in a new process group, and its first
-three arguments are file descriptors.
+``watchdog.py start WATCHDOG_FD LIVENESS_FD ERRORS_FD COMMAND...`` is the launcher. It runs in a new process
+group.
 
-- It writes its group id to ``FD`` (the watchdog's stdin) and then execs COMMAND, so the command never runs
-  unwatched.
-- If the exec fails, it writes the reason to ``ERRORS``.
-- On Linux, the kernel kills the group when the last writer of ``PIPE`` closes it. See ``child.Watchdog``.
+- It writes its group id to ``WATCHDOG_FD`` (the watchdog's stdin) and then execs COMMAND, so the command
+  never runs unwatched.
+- If the exec fails, it writes the reason to ``ERRORS_FD``.
+- ``LIVENESS_FD`` is the read end of a pipe whose only writers are the parent and the watchdog. If both die,
+  Linux kills the group.
 """
 
 import fcntl
@@ -44,6 +46,14 @@ KILL_TIMEOUT_S = 1.0
 # A file descriptor number high enough that scripts won't reuse it.
 UNUSED_FD = 100
 
+STDIN_FD = 0
+STDOUT_FD = 1
+STDERR_FD = 2
+READ_BYTES = 65536
+
+# Sending this signal only tests whether its target exists.
+NULL_SIGNAL = 0
+
 
 def time_since_boot_s() -> float:
     """Read a monotonic clock that keeps running while the machine is suspended."""
@@ -52,7 +62,7 @@ def time_since_boot_s() -> float:
     return time.clock_gettime(time.CLOCK_MONOTONIC_RAW if sys.platform == "darwin" else time.CLOCK_MONOTONIC)
 
 
-def watch_process_group(grace_s: float, margin_s: float) -> None:
+def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
     """Run the main loop of ``watch`` mode, as described in the module docstring."""
     # 0 until the first ``group`` line arrives.
     group = 0
@@ -62,37 +72,41 @@ def watch_process_group(grace_s: float, margin_s: float) -> None:
     partial_line = b""
     group_signaled = False
     while True:
+        # Send the signals that are due.
         now_s = time_since_boot_s()
-        if group and now_s >= until_s - margin_s:
+        if group and now_s >= until_s - sigkill_lead_s:
             report_stopping()
             kill_deadline_s = now_s + KILL_TIMEOUT_S
             while signal_group(group, signal.SIGKILL) and time_since_boot_s() < kill_deadline_s:
                 time.sleep(POLL_S)
             return
-        if group and not leader_signaled and now_s >= until_s - grace_s:
+        if group and not leader_signaled and now_s >= until_s - sigterm_lead_s:
             leader_signaled = True
             report_stopping()
             signal_group_leader(group, signal.SIGTERM)
 
             # Resume the group, because a suspended process can't handle SIGTERM.
             signal_group(group, signal.SIGCONT)
-        if leader_signaled and not group_signaled and not signal_group_leader(group, 0):
+        if leader_signaled and not group_signaled and not signal_group_leader(group, NULL_SIGNAL):
+            # The leader has exited, so stop the remaining processes.
             group_signaled = True
             signal_group(group, signal.SIGTERM)
-        if leader_signaled and not signal_group(group, 0):
+        if leader_signaled and not signal_group(group, NULL_SIGNAL):
             return
+
+        # Wait for input, or until the next signal is due.
         if not group:
             wait_s = POLL_S
         elif leader_signaled:
-            wait_s = until_s - margin_s - now_s
+            wait_s = until_s - sigkill_lead_s - now_s
         else:
-            wait_s = until_s - grace_s - now_s
+            wait_s = until_s - sigterm_lead_s - now_s
 
         # Never use one long wait: on Linux, the timeout doesn't advance while the process is paused.
-        readable, _, _ = select.select([0] if is_stdin_open else [], [], [], min(wait_s, POLL_S))
+        readable, _, _ = select.select([STDIN_FD] if is_stdin_open else [], [], [], min(wait_s, POLL_S))
         if not readable:
             continue
-        chunk = os.read(0, 65536)
+        chunk = os.read(STDIN_FD, READ_BYTES)
         if chunk:
             *lines, partial_line = (partial_line + chunk).split(b"\n")
             updates = dict(map(bytes.split, lines))
@@ -101,22 +115,23 @@ def watch_process_group(grace_s: float, margin_s: float) -> None:
         elif group:
             # EOF: move the deadline up, so that SIGTERM is due now.
             is_stdin_open = False
-            until_s = min(until_s, time_since_boot_s() + grace_s)
+            until_s = min(until_s, time_since_boot_s() + sigterm_lead_s)
         else:
+            # EOF before a command was started: there is nothing to stop.
             return
 
 
 def report_stopping() -> None:
     """Notify the parent that the group is being stopped, so that it isn't mistaken for a normal exit."""
     try:  # noqa: SIM105  (contextlib takes long to import)
-        os.write(1, b"stopping\n")
+        os.write(STDOUT_FD, b"stopping\n")
     except BrokenPipeError:
         # The parent has already exited.
         pass
 
 
 def signal_group(group: int, signum: int) -> bool:
-    """Send a signal to a process group, and return whether the group exists."""
+    """Send a signal to a process group. Return False if the group is gone or can't be signaled."""
     try:
         os.killpg(group, signum)
     except ProcessLookupError:
@@ -128,7 +143,7 @@ def signal_group(group: int, signum: int) -> bool:
 
 
 def signal_group_leader(group: int, signum: int) -> bool:
-    """Send a signal to the group leader only, and return whether that process exists."""
+    """Send a signal to the group leader only. Return False if it is gone or can't be signaled."""
     try:
         os.kill(group, signum)
     except (ProcessLookupError, PermissionError):
@@ -142,9 +157,12 @@ def kill_group_when_closed(pipe: int) -> None:
     This works as long as any process keeps the read end open. See "Managing signals" in fcntl(2).
     """
     if sys.platform == "linux":
+        # With O_ASYNC, EOF on the pipe signals the pipe's owner. A negative owner is a process group.
         fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
         fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
+
+        # The command inherits this duplicate, which keeps the read end open.
         fcntl.fcntl(pipe, fcntl.F_DUPFD, UNUSED_FD)
     os.close(pipe)
 
@@ -163,14 +181,22 @@ def exec_command(watchdog_fd: int, errors_fd: int, command: list[str]) -> None:
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         os.write(errors_fd, reason.encode())
-        os.write(2, f"Error: {command[0]}: {reason}\n".encode())
+        os.write(STDERR_FD, f"Error: {command[0]}: {reason}\n".encode())
         sys.exit(EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE)
 
 
+def main() -> None:
+    mode, *arguments = sys.argv[1:]
+    if mode == "start":
+        watchdog_fd, liveness_fd, errors_fd, *command = arguments
+        kill_group_when_closed(int(liveness_fd))
+        exec_command(int(watchdog_fd), int(errors_fd), command)
+    else:
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(signum, signal.SIG_IGN)
+        sigterm_lead_s, sigkill_lead_s = map(float, arguments)
+        watch_process_group(sigterm_lead_s, sigkill_lead_s)
+
+
 if __name__ == "__main__":
-    if sys.argv[1] == "start":
-        kill_group_when_closed(int(sys.argv[3]))
-        exec_command(int(sys.argv[2]), int(sys.argv[4]), sys.argv[5:])
-    for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(ignored, signal.SIG_IGN)
-    watch_process_group(float(sys.argv[2]), float(sys.argv[3]))
+    main()

@@ -1,5 +1,7 @@
 """Key history annotated with ``raftkv sync --message`` texts, to show who changed a key and why.
 
+Each put or deletion of a key creates a *version* (``KeyVersion``). For a deletion, its ``item`` is None.
+
 A *sync message* is stored as an ordinary key. The key is the synced prefix itself, and has the content type
 ``SYNC_MESSAGE_TYPE``. The message describes the changes under that prefix made in the same transaction.
 """
@@ -21,7 +23,7 @@ SYNC_MESSAGE_TYPE = "text/x-sync-message"
 
 _PAGE_VERSIONS = 100
 
-# Revision and time. The revision alone isn't unique, because each group of a sharded store has its own
+# Revision and time. The revision alone isn't unique, because each Raft group of a sharded store has its own
 # counter.
 _TransactionId = tuple[int, datetime | None]
 
@@ -32,6 +34,7 @@ def is_sync_message(item: Item | None) -> bool:
 
 def is_in_one_shard(client: Client, prefix: bytes) -> bool:
     """Return whether a single transaction can cover the prefix. Always true in an unsharded store."""
+    # Probe with a read-only transaction.
     try:
         client.commit(Txn(then=(GetRange(prefix, limit=1, keys_only=True),)))
     except CrossShard:
@@ -49,6 +52,7 @@ class AnnotatedChange:
 
     @property
     def document(self) -> dict[str, Any]:
+        """The change as a JSON object."""
         message = {"message": None} if self.message is None else encode_field("message", self.message)
         return {**encode_field("key", encode_key(self.key)), **self.version.document, **message}
 
@@ -61,6 +65,7 @@ class ChangeHistoryReader:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        # A cache of the sync messages, by directory and transaction.
         self._messages: dict[str, dict[_TransactionId, bytes]] = {}
 
     def annotate_version(self, key: str, version: KeyVersion) -> AnnotatedChange:
@@ -74,24 +79,29 @@ class ChangeHistoryReader:
 
     def list_for_prefix(self, prefix: bytes, limit: int) -> list[AnnotatedChange]:
         """Return the newest ``limit`` changes to keys that start with ``prefix``."""
+        # Find the revision of each key's last change, for both deleted and existing keys.
         last_revisions = {deleted.key: deleted.revision for deleted in self._client.history.deleted(prefix)}
 
         # A keys-only scan won't do, because it omits the revisions along with the values.
         last_revisions |= {item.key: item.mod_revision for item in self._client.scan(prefix)}
 
         # Revisions of different groups aren't comparable, so sort by time if the prefix spans shards.
-        by_revision = is_in_one_shard(self._client, prefix)
+        revisions_are_comparable = is_in_one_shard(self._client, prefix)
 
         def newest_first(change: tuple[str, KeyVersion]) -> tuple[float, int, str]:
             key, version = change
-            time_s = 0 if by_revision or version.time is None else version.time.timestamp()
+            time_s = 0 if revisions_are_comparable or version.time is None else version.time.timestamp()
             return -time_s, -version.revision, key
 
         changes: list[tuple[str, KeyVersion]] = []
         messages: list[tuple[str, KeyVersion]] = []
+
+        # Visit the most recently changed keys first, and stop once no further key can be among the newest.
         for key in sorted(last_revisions, key=lambda key: (-last_revisions[key], key)):
-            if by_revision and len(changes) == limit and last_revisions[key] < changes[-1][1].revision:
-                break
+            if revisions_are_comparable and len(changes) == limit:
+                _, oldest_listed = changes[-1]
+                if last_revisions[key] < oldest_listed.revision:
+                    break
             for version in islice(self._iter_versions(key), limit):
                 if is_sync_message(version.item):
                     messages.append((key, version))
@@ -107,15 +117,19 @@ class ChangeHistoryReader:
         return [self.annotate_version(*change) for change in sorted(changes, key=newest_first)[:limit]]
 
     def list_for_diff(self, difference: Difference, limit: int, *, until_now: bool) -> list[AnnotatedChange]:
-        """Return the newest ``limit`` changes that led to ``difference``.
+        """Return up to ``limit`` changes that led to ``difference``, newest first.
 
-        ``difference`` must include its items, so it can't come from a keys-only diff. ``until_now`` means
-        that the diff ends at the present.
+        ``difference`` holds one key's items at the start and end of a diff, or None where the key didn't
+        exist. It can't come from a keys-only diff, which omits the items. ``until_now`` means that the diff
+        ends at the present.
         """
         before = difference.before
         after = difference.after
         if difference.change == "unknown":
+            # The history no longer has the necessary versions.
             return []
+
+        # Read backward in time, as far as the start of the diff.
         if before:
             first_revision = before.mod_revision + 1
         elif after:
@@ -125,18 +139,23 @@ class ChangeHistoryReader:
         versions = takewhile(
             lambda version: version.revision >= first_revision, self._iter_versions(difference.key)
         )
+
+        # Skip the versions that were written after the end of the diff.
         if after is not None:
-            selected = list(
-                islice(dropwhile(lambda version: version.revision > after.mod_revision, versions), limit)
-            )
+            in_range = dropwhile(lambda version: version.revision > after.mod_revision, versions)
+            selected = list(islice(in_range, limit))
         elif until_now:
-            selected = list(islice(dropwhile(lambda version: version.item is not None, versions), limit))
+            # The diff ends with a deletion, so any newer puts happened after it was computed.
+            in_range = dropwhile(lambda version: version.item is not None, versions)
+            selected = list(islice(in_range, limit))
         else:
-            # Only the oldest deletion is guaranteed to precede the end of the diff's time range.
+            # The key may have been recreated and deleted again since the end of the diff. Only the oldest
+            # deletion is certain to be in range, so list just that one.
             selected = [version for version in versions if version.item is None][-1:]
         return [self.annotate_version(difference.key, version) for version in selected]
 
     def _iter_versions(self, key: str) -> Iterator[KeyVersion]:
+        """Yield all retained versions of ``key``, newest first."""
         cursor = None
         while True:
             page = self._client.history.versions(key, limit=_PAGE_VERSIONS, cursor=cursor)

@@ -1,8 +1,15 @@
 """Parsing of ``raftkv sync`` sources (a directory, or a YAML, TOML or JSON file), and export to YAML.
 
-A source is flattened into a mapping from names such as ``db/port`` to values, in the encoding that
-``raftkv.settings`` reads. Ambiguous input raises an error instead of being skipped, because ``--prune`` would
-delete the skipped keys. See docs/guide/sync.md.
+A source is flattened into a mapping from names such as ``db/port`` to ``StoredSetting`` values: bytes with an
+optional content type, which tells ``raftkv.settings`` how to read them.
+
+- ``LITERAL_TYPE``: a number, a date, a time or JSON.
+- ``TEXT_TYPE``: text that could be mistaken for a JSON list or mapping.
+- ``BYTES_TYPE``: bytes that could be mistaken for text.
+- No content type: other text or bytes, and the contents of a directory's files.
+
+Ambiguous input raises an error instead of being skipped, because ``--prune`` would delete the skipped keys.
+See docs/guide/sync.md.
 """
 
 from __future__ import annotations
@@ -34,8 +41,10 @@ from raftkv.cli.output import CliError, escape_bytes
 from raftkv.client.encoding import decode_key, encode_value
 
 _DECIMAL = re.compile(r"[-+]?[0-9]*\.?[0-9]+([eE][-+]?[0-9]+)?")
+# The part of a YAML error that quotes an alias or tag, which may really be a secret starting with * or !.
 _ALIAS_OR_TAG = re.compile(r"""(alias|tag|tag handle) ['"].*""")
-# A single line of UTF-8 text (group 1), with an optional byte order mark and trailing newline.
+# A single line of UTF-8 text (group 1), with an optional byte order mark and trailing newline. The excluded
+# surrogates are what ``decode_key`` produces for bytes that aren't UTF-8.
 _ONE_LINE = re.compile(r"\ufeff?([^\0\r\n\udc80-\udcff]*)(\r?\n)?")
 
 
@@ -43,9 +52,11 @@ def read_source(path: Path) -> dict[bytes, StoredSetting]:
     """Return the values of a source by name. Raises ``CliError`` if it is missing, invalid or empty."""
     try:
         root = path.resolve(strict=True)
-        values = _build_unique_dict(
-            _read_directory(root, b"", (root,)) if root.is_dir() else _flatten_settings(_parse_file(path))
-        )
+        if root.is_dir():
+            pairs = _read_directory(root, name_prefix=b"", ancestors=(root,))
+        else:
+            pairs = _flatten_settings(_parse_file(path))
+        values = _build_unique_dict(pairs)
     except OSError as error:
         raise CliError(f"{error.filename or path}: {error.strerror}. Nothing was changed") from error
     except (ValueError, TypeError, LookupError, RuntimeError, YAMLError) as error:
@@ -61,7 +72,7 @@ def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
     Raises ``CliError`` if a name can't be represented in a source.
     """
     for name in values:
-        if is_hidden(name) or not all(name.split(b"/")) or isinstance(_decode_if_utf8(name), bytes):
+        if is_hidden(name) or b"" in name.split(b"/") or not _is_utf8(name):
             raise CliError(
                 f"raftkv sync can't read the name {escape_bytes(name)}: it must be UTF-8, and no part may be "
                 "empty or begin with a dot. Nothing was exported. --format jsonl can have any key"
@@ -124,11 +135,17 @@ def _normalize_file_value(data: bytes) -> bytes:
 class _NumberLiteral:
     """A number together with its source text, so that a version such as 3.10 doesn't become 3.1."""
 
-    written: str
-    value: float
+    source_text: str
+    value: int | float
 
     def __str__(self) -> str:
-        return self.written if _DECIMAL.fullmatch(self.written) else str(self.value)
+        """Return the text to store. Notations other than plain decimal, such as 0x1F, are converted."""
+        return self.source_text if _DECIMAL.fullmatch(self.source_text) else str(self.value)
+
+    @property
+    def is_ambiguous_octal(self) -> bool:
+        """Whether this is a YAML 1.1 octal such as 010, which means 8 but would be read back as 10."""
+        return isinstance(self.value, int) and int(str(self)) != self.value
 
 
 class _VerbatimScalar(str):
@@ -180,19 +197,16 @@ def _flatten_settings(mapping: Any, name_prefix: str = "") -> Iterator[tuple[byt
         name = name_prefix + part
         if is_hidden(name.encode()):
             continue
-        if not all(part.split("/")):
+        if "" in part.split("/"):
             raise ValueError(f"the name {name!r} has an empty part")
 
-        # ``raftkv.settings`` would misread the slash as another nesting level.
+        # Only top-level names may contain slashes. Inside a mapping, ``raftkv.settings`` would misread a
+        # slash as another nesting level.
         if name_prefix and "/" in part:
             raise ValueError(
                 f"the name {part!r} in {name_prefix} has a slash: write that mapping as JSON in quotes"
             )
-        if (
-            isinstance(value, _NumberLiteral)
-            and isinstance(value.value, int)
-            and int(str(value)) != value.value
-        ):
+        if isinstance(value, _NumberLiteral) and value.is_ambiguous_octal:
             raise ValueError(
                 f"{name!r} is an octal number of YAML 1.1, but programs would read it as a decimal one: "
                 "write it in decimal, or put it in quotes"
@@ -212,7 +226,10 @@ def _stringify_keys(mapping: dict[Any, Any]) -> dict[str, Any]:
     for name in mapping:
         if not isinstance(name, str | _NumberLiteral):
             raise ValueError(f"the name {name!r} isn't text: put it in quotes")
-    return _build_unique_dict((getattr(name, "written", name), value) for name, value in mapping.items())
+    return _build_unique_dict(
+        (name.source_text if isinstance(name, _NumberLiteral) else name, value)
+        for name, value in mapping.items()
+    )
 
 
 def _encode_setting(value: Any) -> StoredSetting:
@@ -221,14 +238,14 @@ def _encode_setting(value: Any) -> StoredSetting:
         case _NumberLiteral() | _VerbatimScalar():
             return StoredSetting(str(value).encode(), LITERAL_TYPE)
         case bytes():
-            return StoredSetting(value, BYTES_TYPE if isinstance(_decode_if_utf8(value), str) else None)
+            return StoredSetting(value, BYTES_TYPE if _is_utf8(value) else None)
         case str():
             return StoredSetting(encode_value(value), TEXT_TYPE if _is_json_container(value) else None)
     json_value = _to_json_value(value)
-    return StoredSetting(
-        encode_value(json_value if isinstance(json_value, str | list | dict) else json.dumps(json_value)),
-        LITERAL_TYPE,
-    )
+    if not isinstance(json_value, str | list | dict):
+        # ``encode_value`` serializes lists and dicts, but None, booleans and integers need converting first.
+        json_value = json.dumps(json_value)
+    return StoredSetting(encode_value(json_value), LITERAL_TYPE)
 
 
 def _is_json_container(text: str) -> bool:
@@ -263,7 +280,8 @@ class _YamlConstructor(SafeConstructor):
 
     def flatten_mapping(self, node: MappingNode) -> None:
         # ruamel.yaml doesn't check for duplicate keys in a mapping that uses a "<<" merge
-        # (findings/ruamel-yaml-merge-hides-duplicates.sh).
+        # (findings/ruamel-yaml-merge-hides-duplicates.sh), so let ``_build_unique_dict`` raise for them.
+        # Pairs that were already merged come first in ``node.value``, and may be overridden.
         explicit_pairs = node.value[len(node.merge or ()) :]
         _build_unique_dict((name.value, None) for name, _ in explicit_pairs if isinstance(name, ScalarNode))
         super().flatten_mapping(node)
@@ -281,6 +299,7 @@ for _tag in ("int", "float"):
     _YamlConstructor.add_constructor(f"tag:yaml.org,2002:{_tag}", _YamlConstructor.construct_number)
 for _tag in ("tag:yaml.org,2002:timestamp", "!literal"):
     _YamlConstructor.add_constructor(_tag, _YamlConstructor.construct_literal)
+# The parser gives this tag to a bare "=". Read it as ordinary text.
 _YamlConstructor.add_constructor("tag:yaml.org,2002:value", _YamlConstructor.construct_yaml_str)
 
 
@@ -292,6 +311,7 @@ class _YamlRepresenter(SafeRepresenter):
 
 
 _YamlRepresenter.add_representer(str, _YamlRepresenter.represent_text)
+# Emit the nodes that ``_to_yaml_value`` builds unchanged.
 _YamlRepresenter.add_representer(ScalarNode, lambda _, node: node)
 
 
@@ -300,7 +320,7 @@ def _dump_yaml(document: dict[str, Any]) -> str:
     out = StringIO()
     yaml.Representer = _YamlRepresenter
     yaml.default_flow_style = False
-    yaml.width = 1 << 30
+    yaml.width = 1 << 30  # never wrap lines
     yaml.representer.sort_base_mapping_type_on_output = False
     yaml.dump(document, out)
     return out.getvalue()
@@ -313,15 +333,22 @@ def _to_yaml_value(setting: StoredSetting) -> Any:
         return text
     with suppress(ValueError, YAMLError):
         value = setting.parse_value()
+
+        # An explicit node preserves the spelling of a number or date. Infinity and NaN need YAML's spelling.
         tag = {int: "int", float: "float", date: "timestamp", datetime: "timestamp"}.get(type(value))
         if tag and text not in ("inf", "-inf", "nan"):
             value = ScalarNode(f"tag:yaml.org,2002:{tag}", text)
         # Use the native YAML value only if it survives a round trip.
-        if list(_flatten_settings(_load_yaml(_dump_yaml({"a": value})))) == [(b"a", setting)]:
+        reloaded = _load_yaml(_dump_yaml({"a": value}))
+        if list(_flatten_settings(reloaded)) == [(b"a", setting)]:
             return value
 
     # Fall back to ``!literal``: YAML has no time-of-day type, and would lose the layout of hand-edited JSON.
     return ScalarNode("!literal", text, style='"')
+
+
+def _is_utf8(data: bytes) -> bool:
+    return isinstance(_decode_if_utf8(data), str)
 
 
 def _decode_if_utf8(data: bytes) -> str | bytes:

@@ -64,7 +64,7 @@ def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
         _print_results(response)
         click.echo(f"revision {response.get('revision')}")
 
-    # Without the results, any operation may have failed.
+    # The results can be missing after a retry (see ``_submit_request``). Then any operation may have failed.
     if response.get("results") is None:
         raise SystemExit(ExitCode.UNKNOWN)
     if any("error" in result for result in response["results"]):
@@ -77,6 +77,7 @@ def _print_results(response: Mapping[str, Any], indent: str = "") -> None:
     if "detail" in response:
         click.echo(response["detail"], err=True)
     for operation in response.get("results") or ():
+        # Each result is an object with one field, named after the operation, such as {"put": {...}}.
         for name, result in operation.items():
             click.echo(indent + _format_result(name, result))
             for item in _get_result_items(result):
@@ -118,7 +119,8 @@ def _submit_request(
 ) -> Mapping[str, Any]:
     """Send the request in ``file``, and return the node's response.
 
-    The response's ``results`` field is None if the results were too large to be retained for a retry.
+    The cluster responds to a retry of an applied request with the stored results of the first attempt. If
+    they were too large to store, the ``results`` field is None.
     """
     try:
         return call(read_text(file).encode(), **options).document

@@ -84,11 +84,12 @@ def _resolve_start_revision(client: Client, key: bytes | None, prefix: bytes, si
             raise click.UsageError("--from can't be 0: the first revision is 1.")
         return int(since)
 
-    # In a sharded store, a point-in-time read returns the revision of a single group, which may not have
+    # In a sharded store, a point-in-time read returns the revision of a single Raft group, which may not have
     # owned these keys at that time.
     if client.shards.table().version:
         raise CliError("in a sharded store, --from must be a revision. raftkv history shows those of a key")
     key_range: dict[str, Any] = {"prefix": prefix} if key is None else {"start": key, "end": key + b"\0"}
+    # Read at that time, only to learn which revision was current.
     return client.page(**key_range, limit=1, keys_only=True, at=since).revision + 1
 
 

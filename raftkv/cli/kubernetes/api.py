@@ -65,6 +65,6 @@ class InClusterClient:
             raise CliError(f"Kubernetes didn't answer {method} {path}: {error}. Try again") from error
         if response.status == (HTTPStatus.CONFLICT if method == "POST" else HTTPStatus.NOT_FOUND):
             return None
-        if response.status >= HTTPStatus.MULTIPLE_CHOICES:
+        if response.status >= HTTPStatus.MULTIPLE_CHOICES:  # not 2xx
             raise CliError(f"Kubernetes rejected {method} {path}: {document.get('message', response.reason)}")
         return document

@@ -21,7 +21,8 @@ _TIMEOUT_S = 30.0
 _ATTEMPT_TIMEOUT_S = 2.0
 _POLL_S = 1.0
 
-# The standard client options require the Secrets' files, which don't exist before installation.
+# This replaces the standard client options. Those require the token and certificate files, which are mounted
+# from Kubernetes Secrets that don't exist before installation.
 _endpoints_option = click.option(
     "--endpoints",
     required=True,
@@ -71,7 +72,10 @@ def prepare(
     hosts = certificate_for.split(",") if certificate_for else []
     with translate_client_errors(endpoints, "It is safe to run the upgrade again"):
         helm_release = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
-        helm_release.prepare_change(ReleaseChange(replicas, scale, restore, rollback, hosts))
+        change = ReleaseChange(
+            replicas, may_scale=scale, restore_digest=restore, is_rollback=rollback, hosts=hosts
+        )
+        helm_release.prepare_change(change)
 
 
 @kubernetes.command("verify-backup")
@@ -82,9 +86,9 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
     # Skip verification if the restore is already complete, because the backup may since have been deleted.
     # Ignore errors from this check, because the Secrets' files don't exist before installation.
     with suppress(click.ClickException, RaftkvError):
-        if not _explain_pending_restore(
-            endpoints, compute_restore_fingerprint(restore_from, restore_at, restore_name)
-        ):
+        fingerprint = compute_restore_fingerprint(restore_from, restore_at, restore_name)
+        pending_reason = _explain_pending_restore(endpoints, fingerprint)
+        if not pending_reason:
             click.echo("The cluster was already restored from this backup")
             return
     try:
@@ -117,7 +121,8 @@ def wait_for_restore(
 def _explain_pending_restore(endpoints: tuple[str, ...], fingerprint: str) -> str:
     """Return the reason why the restored cluster isn't serving yet, or "" if it is.
 
-    The restored cluster is recognized by its id, which starts with ``fingerprint``.
+    The restored cluster is recognized by its id, which starts with ``fingerprint``, a hash of the restore
+    options.
     """
     # A client stays bound to the first cluster that it reaches, so each attempt needs a new client.
     with connect(endpoints, _ATTEMPT_TIMEOUT_S) as client:

@@ -28,6 +28,7 @@ from raftkv.cli.kubernetes.api import KubernetesClient
 from raftkv.cli.output import CliError
 from raftkv.client.calls.cluster import Members
 
+# The StatefulSet annotation that holds the ``restore_digest`` of the currently deployed revision.
 _RESTORE_ANNOTATION = "raftkv/restore"
 _UNCHANGED = "Nothing was changed"
 
@@ -40,7 +41,7 @@ class ReleaseChange:
     may_scale: bool = False
     """Whether the user explicitly requested this member count."""
     restore_digest: str = ""
-    """A digest of the chart's restore values, or "" if there is nothing to restore."""
+    """A digest of the chart's ``restore.*`` values, or "" if unset. A new digest triggers a restore."""
     is_rollback: bool = False
     hosts: Sequence[str] = ()
     """Host names for a new cluster's certificate. If empty, no certificate is created."""
@@ -65,25 +66,27 @@ class HelmRelease:
         if stateful_set is None:
             self._prepare_installation(change)
             return
-        replicas = stateful_set["spec"]["replicas"]
+        current_replicas = stateful_set["spec"]["replicas"]
         applied_digest = stateful_set["metadata"].get("annotations", {}).get(_RESTORE_ANNOTATION, "")
         is_restore = change.restore_digest not in ("", applied_digest)
-        resize_reason = f"it would change the number of members from {replicas} to {change.replicas}"
+        resize_reason = f"it would change the number of members from {current_replicas} to {change.replicas}"
         if change.is_rollback:
             if is_restore:
                 raise self._make_rollback_error(
                     "that revision has other restore values, and would replace the data"
                 )
-            if change.replicas != replicas:
+            if change.replicas != current_replicas:
                 raise self._make_rollback_error(resize_reason)
-        elif change.replicas != replicas and not change.may_scale:
-            raise CliError(f"Upgrade refused: {resize_reason}. {_UNCHANGED}. Add --set members={replicas}")
+        elif change.replicas != current_replicas and not change.may_scale:
+            raise CliError(
+                f"Upgrade refused: {resize_reason}. {_UNCHANGED}. Add --set members={current_replicas}"
+            )
         elif not is_restore:
-            self._prepare_upgrade(change, replicas)
-        elif change.replicas < replicas:
+            self._prepare_upgrade(change, current_replicas)
+        elif change.replicas < current_replicas:
             raise CliError(
                 f"Restore refused: it can't remove members. {_UNCHANGED}. "
-                f"Restore with --set members={replicas}, and scale down afterwards"
+                f"Restore with --set members={current_replicas}, and scale down afterwards"
             )
 
     def _make_rollback_error(self, reason: str) -> CliError:
@@ -95,7 +98,8 @@ class HelmRelease:
 
     def _prepare_installation(self, change: ReleaseChange) -> None:
         # An earlier installation may have left volumes behind, and each of their members needs a pod.
-        min_replicas = max(self._list_member_resources("persistentvolumeclaims"), default=-1) + 1
+        highest_ordinal = max(self._list_member_resources("persistentvolumeclaims"), default=-1)
+        min_replicas = highest_ordinal + 1
         if min_replicas > change.replicas:
             raise CliError(
                 f"Installation refused: there are disks of {min_replicas} members, "
@@ -115,25 +119,31 @@ class HelmRelease:
         if self._kubernetes.request("POST", "secrets", {"metadata": {"name": name}, "stringData": files}):
             click.echo(f"Created the Secret {name}")
 
-    def _prepare_upgrade(self, change: ReleaseChange, replicas: int) -> None:
+    def _prepare_upgrade(self, change: ReleaseChange, current_replicas: int) -> None:
         """Check that the remaining members are healthy, then remove surplus members and their volumes."""
-        retained = range(min(replicas, change.replicas))
-        _require_no_blockers(list(self._describe_unready_pods(retained)))
+        # The pods with ordinals below this count exist both before and after the upgrade.
+        retained_count = min(current_replicas, change.replicas)
+        _require_no_blockers(list(self._describe_unready_pods(range(retained_count))))
         with self._connect() as client:
             try:
                 membership = client.members()
             except RaftkvError as error:
                 raise _make_upgrade_error([f"the cluster doesn't answer ({error})"]) from error
+            # A member's id is its pod's name. A member outside this release gets the ordinal -1, so it must
+            # be healthy, and is never removed.
             ordinals = {member.id: self._parse_ordinal(member.id) for member in membership.members}
-            leaving = [
-                node for node, ordinal in ordinals.items() if change.may_scale and ordinal >= change.replicas
-            ]
-            # With an explicit member count, a member whose pod was stopped manually isn't required, because
-            # this upgrade brings it back.
-            required = {
-                node for node, ordinal in ordinals.items() if not change.may_scale or ordinal < len(retained)
-            }
-            required |= {f"{self._name}-{ordinal}" for ordinal in retained}
+            if change.may_scale:
+                leaving = [node for node, ordinal in ordinals.items() if ordinal >= change.replicas]
+
+                # Members with higher ordinals needn't be healthy. Either they are leaving, or the StatefulSet
+                # was scaled down manually and this upgrade brings their pods back.
+                required = {node for node, ordinal in ordinals.items() if ordinal < retained_count}
+            else:
+                leaving = []
+                required = set(ordinals)
+
+            # Every retained pod must also be a member.
+            required |= {f"{self._name}-{ordinal}" for ordinal in range(retained_count)}
             _require_no_blockers(list(_describe_unready_members(membership, sorted(required))))
             # Remove unhealthy members first, so that the healthy ones remain a majority.
             for node in sorted(leaving, key=lambda node: membership[node].healthy):

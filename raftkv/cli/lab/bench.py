@@ -48,9 +48,9 @@ class BenchWorkload:
         for number in numbers:
             await client.put(f"{self.prefix}{number}", self.value)
 
-    async def run_client(self, client: AsyncClient, until_s: float) -> None:
-        """Send requests back to back until ``until_s`` (``time.perf_counter()``), and record the results."""
-        while (started_s := time.perf_counter()) < until_s:
+    async def run_client(self, client: AsyncClient, deadline_s: float) -> None:
+        """Send requests back to back until ``time.perf_counter()`` reaches the deadline. Record results."""
+        while (started_at_s := time.perf_counter()) < deadline_s:
             number = next(self.request_counter)
             key = f"{self.prefix}{number % self.key_count}"
             kind = "get" if number % 100 < self.read_percent else "put"
@@ -62,7 +62,7 @@ class BenchWorkload:
             except RaftkvError as error:
                 self.errors[error.code] += 1
             else:
-                self.latencies_s[kind].append(time.perf_counter() - started_s)
+                self.latencies_s[kind].append(time.perf_counter() - started_at_s)
 
 
 def _validate_value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
@@ -122,7 +122,11 @@ def bench(
     stay in the history.
     """
     workload = BenchWorkload(
-        f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency
+        prefix=f"raftkv-bench/{secrets.token_hex(4)}/",
+        read_percent=reads,
+        key_count=keys,
+        value=b"x" * value_bytes,
+        consistency=consistency,
     )
     endpoint_lists = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
     with translate_client_errors(endpoints):
@@ -150,28 +154,30 @@ async def _run_benchmark(
     endpoint_lists: Sequence[Sequence[str]],
     timeout_s: float,
     concurrency: int,
-    time_s: float,
+    duration_s: float,
 ) -> float:
     """Create the keys, run the workload, delete the keys, and return the measured duration in seconds.
 
     ``endpoint_lists`` holds every rotation of the endpoints, to spread the clients across the nodes. Raises
     ``RaftkvError`` if the keys can't be created.
     """
+    # ``learn=False`` turns off member discovery, so that only the given endpoints are used.
     clients = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in endpoint_lists]
     try:
         # Create a single key first, so that an unreachable cluster causes only one error.
         await workload.create_keys(clients[0], range(1))
         task_clients = [clients[i % len(clients)] for i in range(concurrency)]
+        # Divide the remaining keys, from number 1 on, among the tasks.
         await asyncio.gather(
             *(
                 workload.create_keys(client, range(i, workload.key_count, concurrency))
                 for i, client in enumerate(task_clients, 1)
             )
         )
-        started_s = time.perf_counter()
-        until_s = started_s + time_s
-        await asyncio.gather(*(workload.run_client(client, until_s) for client in task_clients))
-        elapsed_s = time.perf_counter() - started_s
+        started_at_s = time.perf_counter()
+        deadline_s = started_at_s + duration_s
+        await asyncio.gather(*(workload.run_client(client, deadline_s) for client in task_clients))
+        elapsed_s = time.perf_counter() - started_at_s
         await clients[0].delete_prefix(workload.prefix)
         return elapsed_s
     finally:

@@ -50,6 +50,7 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
     from raftkv.cli.lab.side_by_side import render_comparison  # noqa: PLC0415 - rich is slow to import
 
     console = make_console()
+    # Capture the output, to strip the trailing spaces with which rich pads each line.
     with console.capture() as capture:
         console.print(render_comparison(SCENARIOS[name], recordings, console.width))
     click.echo("\n".join(line.rstrip() for line in capture.get().rstrip().splitlines()))

@@ -43,7 +43,7 @@ def playground(*, nodes: int, consensus: str, port: int, trace: BinaryIO | None,
     Kill nodes, cut links and fill disks under load, follow guided stories, or play recorded simulations.
     Ctrl-C stops the nodes, and deletes their data.
     """
-    import raftkv.server  # noqa: F401, PLC0415 - raises if the nodes couldn't start
+    import raftkv.server  # noqa: F401, PLC0415 - fail early if the "server" extra isn't installed
     from raftkv.playground.cluster import PlaygroundError  # noqa: PLC0415
     from raftkv.playground.server import PlaygroundSettings  # noqa: PLC0415
 
@@ -81,4 +81,5 @@ async def _run_playground(settings: PlaygroundSettings, *, open_browser: bool) -
         if open_browser:
             # Opening the browser may block, so it gets its own thread.
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
+        # Run until a signal cancels this task.
         await asyncio.Event().wait()

@@ -49,7 +49,7 @@ def install_faults(data_dir: Path) -> None:
 
     def faulty_disk_usage(self: OsFileSystem, path: Path) -> DiskUsage:
         if is_full():
-            return DiskUsage(0, real_disk_usage(self, path).total_bytes)
+            return DiskUsage(free_bytes=0, total_bytes=real_disk_usage(self, path).total_bytes)
         return real_disk_usage(self, path)
 
     OsAppendFile.sync = faulty_sync  # type: ignore[method-assign]
@@ -68,6 +68,7 @@ if __name__ == "__main__":
         # Have the kernel kill the node when its parent dies, because a paused node can't run the polling
         # thread below.
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    threading.Thread(target=_exit_when_parent_dies, args=(int(sys.argv.pop(1)),), daemon=True).start()
+    playground_pid = int(sys.argv.pop(1))
+    threading.Thread(target=_exit_when_parent_dies, args=(playground_pid,), daemon=True).start()
     install_faults(Path(sys.argv[sys.argv.index("--data-dir") + 1]))
     main(prog_name="raftkv")

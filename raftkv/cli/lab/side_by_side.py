@@ -18,6 +18,8 @@ MAX_PROSE_WIDTH = 100  # characters in a line of prose
 
 # The minimum terminal width, in columns, at which two diagrams fit side by side.
 MIN_WIDTH = 76
+# The width of the vertical line between the two diagrams, including its padding.
+_DIVIDER_WIDTH = 3
 
 ELECTION_RULES = {
     "raft": "A node that lacks entries is denied the votes.",
@@ -43,7 +45,7 @@ STAT_FORMATTERS: Mapping[str, Callable[[ProtocolRecording], str]] = {
 def render_comparison(
     scenario: ComparisonScenario, recordings: Mapping[str, ProtocolRecording], width: int
 ) -> RenderableType:
-    """Render the complete comparison for a terminal that is ``width`` columns wide."""
+    """Render the comparison for a terminal ``width`` columns wide. ``recordings`` is keyed by algorithm."""
     parts = (
         Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_PROSE_WIDTH),
         _render_legend(),
@@ -51,6 +53,7 @@ def render_comparison(
         _render_stats(recordings),
         Constrain(Text.assemble(("Explanation: ", "bold"), scenario.explanation), MAX_PROSE_WIDTH),
     )
+    # Follow each part with a blank line.
     return Group(*(line for part in parts for line in (part, "")))
 
 
@@ -67,7 +70,7 @@ def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) ->
     table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
     headings = [Text.assemble((name.upper(), "bold"), f"  {ELECTION_RULES[name]}") for name in recordings]
     diagrams = [
-        SequenceDiagram(recording, (width - 3) // 2 if is_wide else width).render()
+        SequenceDiagram(recording, (width - _DIVIDER_WIDTH) // 2 if is_wide else width).render()
         for recording in recordings.values()
     ]
     if is_wide:

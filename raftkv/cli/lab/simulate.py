@@ -1,4 +1,8 @@
-"""``raftkv simulate``: run clusters in virtual time, inject faults, and check invariants after every step."""
+"""``raftkv simulate``: run clusters in virtual time, inject faults, and check invariants after every step.
+
+Each seed yields one run, whose faults are numbered. A *probe* counts how often the runs reach a rare case. A
+*story* is the step-by-step account of a run that ``--record`` writes.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ from raftkv.cli.output import CliError, is_stdout_terminal
 if TYPE_CHECKING:
     from raftkv.sim.report import SimulationReport
 
+# How many failed runs are printed with their trace, and how many seeds the final error lists.
 MAX_SHOWN_FAILURES = 5
+_MAX_LISTED_SEEDS = 20
 
 
 @click.command()
@@ -104,13 +110,14 @@ def simulate(
         if missed_probes := find_missed_probes(totals.probe_hits):
             raise CliError("rare cases that never occurred: " + ", ".join(missed_probes))
     if totals.failed_seeds:
-        seed_list = ", ".join(map(str, totals.failed_seeds[:20]))
-        if len(totals.failed_seeds) > 20:
+        seed_list = ", ".join(map(str, totals.failed_seeds[:_MAX_LISTED_SEEDS]))
+        if len(totals.failed_seeds) > _MAX_LISTED_SEEDS:
             seed_list += ", ..."
         raise CliError(f"failing seeds: {seed_list}")
 
 
 def _parse_fault_numbers(only: str | None) -> frozenset[int] | None:
+    """Parse the value of ``--only``. None means all faults, and an empty set means no faults."""
     try:
         return None if only is None else frozenset(int(number) for number in only.split(",") if number)
     except ValueError:
@@ -151,7 +158,8 @@ def _simulate_seeds(
 ) -> _SimulationTotals:
     """Run the seeds with a progress bar, print the first few failures, and return the totals.
 
-    Unless ``only`` selects the faults, the first failing run is also shrunk to the faults that it needs.
+    The keyword arguments are the command's options of the same name. Unless ``only`` selects the faults, the
+    first failing run is also *shrunk*: rerun with fewer and fewer faults, as long as it still fails.
     """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
@@ -159,6 +167,7 @@ def _simulate_seeds(
     from raftkv.sim.shrink import shrink  # noqa: PLC0415
 
     play_seed = partial(play, consensus=consensus, groups=groups, history=history)
+    # The non-default options, which the command that reproduces a failure must repeat.
     repeat_options = ""
     if consensus != "raft":
         repeat_options += f" --consensus {consensus}"
@@ -193,7 +202,7 @@ def _show_minimized_failure(
 ) -> None:
     """Print a failing run that was shrunk from ``original_count`` faults, and the command to reproduce it.
 
-    ``repeat_options`` holds the additional command-line options that this command needs.
+    ``repeat_options`` is appended to the printed command.
     """
     echo(f"seed {report.seed} also fails with only {len(report.faults)} of its {original_count} faults:")
     for fault in report.faults:

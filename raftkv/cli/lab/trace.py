@@ -1,4 +1,7 @@
-"""``raftkv trace``: show a recorded simulation."""
+"""``raftkv trace``: show a recorded simulation.
+
+A trace file contains one or more *stories*. Each is the step-by-step account of one simulated run.
+"""
 
 from __future__ import annotations
 

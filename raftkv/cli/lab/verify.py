@@ -1,4 +1,4 @@
-"""``raftkv verify``: check a recorded history for linearizability.
+"""``raftkv verify``: check a history (the recorded requests and responses of clients) for linearizability.
 
 The exit code is 0 if the history is linearizable, 1 if it isn't or the check times out, and 2 if the file is
 invalid.
@@ -39,11 +39,13 @@ def verify(history: BinaryIO, model: str, html: Path | None, timeout_s: float) -
 
     try:
         operations = checks.read_history(read_text(history).split("\n"))
+        # None selects the default model, "kv".
         specification = checks.Register() if model == "register" else None
         verdict = checks.check(operations, specification, timeout_s=timeout_s)
     except ValueError as error:
         # The history is malformed, or contains an operation that the model doesn't support.
         raise click.BadParameter(str(error), param_hint="HISTORY.jsonl") from error
+    # A verdict is truthy only if the history is linearizable.
     if verdict:
         click.echo(f"{len(operations):,} operations: linearizable")
         return

@@ -1,4 +1,8 @@
-"""Support for ``raftkv local --groups``: lay out the group directories, and form a sharded store."""
+"""Support for ``raftkv local --groups``: lay out the group directories, and form a sharded store.
+
+Each *group* is a cluster that owns some of the shards. The first group, the *home cluster*, also holds the
+table that assigns shards to groups.
+"""
 
 from __future__ import annotations
 
@@ -18,33 +22,36 @@ PORTS_PER_GROUP = 10
 REQUEST_TIMEOUT_S = 30.0
 
 
-def resolve_group_directories(data_dir: Path, groups: int, nodes: int) -> dict[str, Path]:
+def resolve_group_directories(data_dir: Path, group_count: int, node_count: int) -> dict[str, Path]:
     """Map each group name to its data directory. The name is "" for a single group stored in ``data_dir``.
 
     Raises ``CliError`` if the existing data in ``data_dir`` has a different node count, or more groups.
     """
+    # The number of groups that already have a directory.
     existing = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
-    if existing > groups:
+    if existing > group_count:
         raise CliError(
             f"{data_dir} has the data of {existing} groups: use --groups {existing}, or another --data-dir"
         )
-    if groups > 1 and _count_node_directories(data_dir):
+    if group_count > 1 and _count_node_directories(data_dir):
         raise CliError(
             f"{data_dir} has the data of a single group. To make it the first one of several, move it: "
             f"mkdir {data_dir}/g1 && mv {data_dir}/n* {data_dir}/g1"
         )
-    directories = {"": data_dir} if groups == 1 and not existing else _build_group_paths(data_dir, groups)
+    directories = (
+        {"": data_dir} if group_count == 1 and not existing else _build_group_paths(data_dir, group_count)
+    )
     for directory in directories.values():
         # If the node count changed, majorities of the old and the new cluster might not overlap.
-        if (size := _count_node_directories(directory)) not in (0, nodes):
+        if (size := _count_node_directories(directory)) not in (0, node_count):
             raise CliError(
                 f"{directory} has the data of {size} nodes: use --nodes {size}, or another --data-dir"
             )
     return directories
 
 
-def _build_group_paths(data_dir: Path, groups: int) -> dict[str, Path]:
-    return {f"g{number}": data_dir / f"g{number}" for number in range(1, groups + 1)}
+def _build_group_paths(data_dir: Path, group_count: int) -> dict[str, Path]:
+    return {f"g{number}": data_dir / f"g{number}" for number in range(1, group_count + 1)}
 
 
 def _count_node_directories(directory: Path) -> int:
@@ -69,5 +76,9 @@ def add_groups_and_rebalance(groups: Mapping[str, Sequence[str]], stopping: thre
         if not all(group.shards for group in table.groups):
             table = client.shards.rebalance()
             wait_for_moves(
-                client, table, lambda table: 0 if stopping.is_set() else count_moving_shards(table), "table"
+                client,
+                table,
+                # Reporting 0 ends the wait early.
+                count_remaining=lambda latest: 0 if stopping.is_set() else count_moving_shards(latest),
+                output="table",
             )

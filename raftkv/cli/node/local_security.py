@@ -37,9 +37,10 @@ NOT_SECURED = SecuritySetup()
 
 
 def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup:
-    """Create certificates and a root token in ``directory``.
+    """Create certificates and a root token in ``directory``, reusing an existing CA and token.
 
-    Their paths are also exported to ``os.environ``, so that clients in this process use them.
+    With ``client_cert_auth``, the nodes also require a client certificate, so one is issued. The paths that
+    clients need are exported to ``os.environ``, so that clients in this process use them.
     """
     ca = load_or_create_ca(directory)
     node_cert = ca.issue_node_cert([HOST])

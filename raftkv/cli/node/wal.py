@@ -72,6 +72,7 @@ def verify(directory: Path, output: str) -> None:
         print_json(report)
     else:
         _print_report(report)
+    # Both fields hold the description of a problem, or None. A repairable problem sets both.
     if report["repairable"] is not None:
         raise CliError(f"the node would repair this at its next start. {report['repairable']}")
     if report["damage"] is not None:
@@ -79,6 +80,8 @@ def verify(directory: Path, output: str) -> None:
 
 
 def _print_report(report: Mapping[str, Any]) -> None:
+    """Print a report from ``storage.inspect.verify_data_dir`` as text."""
+    # A node's incarnation is the number of times that it has started.
     starts = format_count(report["incarnation"], "time")
     click.echo(f"node {report['node']}, cluster {report['cluster_id']}, started {starts}")
     sizes = (
@@ -102,6 +105,7 @@ def _print_report(report: Mapping[str, Any]) -> None:
         size = f"{format_count(snapshot['chunks'], 'chunk')}, {format_size(snapshot['size_bytes'])}"
         usage_note = "; a start restores it" if snapshot["used"] else ""
         click.echo(f"snapshot up to {snapshot['index']} of term {snapshot['term']}: {size}{usage_note}")
+    # A torn tail is an incomplete write at the end of the log, as left by a crash.
     if report["torn_tail"]:
         tail = f"{format_size(report['torn_tail_bytes'])} at the end were never acknowledged"
         click.echo(f"{tail}; the next start drops them: {report['torn_tail']}")

@@ -1,4 +1,9 @@
-"""JSON and text formatting of WAL records and their commands, for ``raftkv wal dump``."""
+"""JSON and text formatting of WAL records and their commands, for ``raftkv wal dump``.
+
+A record's ``detail`` holds its fields. For a log entry, ``detail["data"]`` is the payload: the cluster's
+membership if the entry's kind is CONFIG, and otherwise a batch of commands. That batch is unrelated to
+``record.batch``, which numbers the WAL's disk writes.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from raftkv.consensus.membership import decode_membership, encode_membership
 from raftkv.state_machine.commands.commands import decode, decode_batch
 
 MAX_SHOWN_COMMANDS = 4
+# Fields that hold a list of commands: a transaction's two branches, and the contents of a batch request.
 _NESTED_COMMAND_FIELDS = ("then", "otherwise", "commands")
 
 # The maximum number of bytes shown of an undecodable command.
@@ -55,13 +61,18 @@ def format_record(detail: Mapping[str, Any]) -> str:
 def _format_membership(data: bytes) -> list[str] | None:
     """Return the lines of a membership entry (docs/internals/protocol.md), or None if it is undecodable."""
     try:
+        # The round trip validates the data. The first line is dropped, because it only names the format.
         return encode_membership(decode_membership(data)).decode().splitlines()[1:]
     except ValueError:
         return None
 
 
 def describe_batch(data: bytes) -> tuple[str | None, list[dict[str, Any]] | None]:
-    """Return a batch's id (node.incarnation.sequence) and commands, or (None, None) if it is undecodable."""
+    """Decode a batch into ``(id, commands as JSON objects)``.
+
+    The id has the form ``node.incarnation.sequence``, where the incarnation counts the node's starts. The
+    result is ``(None, [])`` for an empty payload, and ``(None, None)`` for an undecodable one.
+    """
     if not data:
         return None, []
     try:
@@ -107,12 +118,14 @@ def format_commands(commands: list[dict[str, Any]]) -> str:
 
 
 def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the words and phrases that summarize a command from ``command_to_json``."""
     op = command["op"]
     if op == "unknown":
         yield f"unknown {command['command']}"
         return
 
-    # A wrapper that only adds a user or an idempotency key is shown as a prefix of the wrapped command.
+    # A wrapper that only adds a user ("as NAME") or an idempotency key ("once") is shown as a prefix of the
+    # wrapped command.
     if "command" in command:
         wrapper = f"as {escape_bytes(str(command['user']).encode())}" if "user" in command else "once"
         yield f"{wrapper}: {format_commands([command['command']])}"
@@ -125,8 +138,10 @@ def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
         yield f"({len(decode_field(command, 'value'))} B)"
     if condition := command.get("condition"):
         yield f"if {condition['kind']} {','.join(map(str, condition['revisions']))}".rstrip()
+    # An import from etcd is split into parts, and each command wraps one of them.
     if "part" in command:
         yield f"[{format_commands([command['part']])}]"
+    # Show all non-zero integer fields. The exact type check excludes booleans.
     yield from (f"{name}={value}" for name, value in command.items() if type(value) is int and value)
     if "compares" in command:
         yield f"if {format_count(len(command['compares']), 'comparison')}"
