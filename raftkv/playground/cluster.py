@@ -51,7 +51,8 @@ class PlaygroundCluster:
     ) -> None:
         self.nodes: dict[str, NodeProcess] = {}
         self.load = WriteLoadGenerator(http, [])
-        # A diagram that the page draws instead of the nodes (stories.js). Set by stories about clients.
+        # A diagram of clients that the page (stories.js) draws instead of the nodes. Only set by some of the
+        # guided tutorials in ``stories.py``.
         self.scene: dict[str, Any] | None = None
         self._directory = directory
         self._port = port
@@ -59,12 +60,17 @@ class PlaygroundCluster:
         self._http = http
         # A random id that changes with each new cluster. Empty until the cluster has started.
         self._run_id = ""
+        # The nodes from ``start_group``. They aren't in ``nodes``, and their traffic isn't relayed.
         self._second_group: list[NodeProcess] = []
         self._relays: list[TcpRelay] = []
         self._paused: set[str] = set()
 
     async def start(self, size: int, consensus: str = "raft", *options: str) -> str:
-        """Replace the cluster with a new one, and return its leader. ``options`` go to ``raftkv serve``."""
+        """Replace the cluster with a new one of ``size`` nodes, and return the name of its leader.
+
+        ``consensus`` is "raft", "paxos", or "mixed" to alternate between them. ``options`` are passed to
+        ``raftkv serve``.
+        """
         await self.stop()
         nodes = self._plan_nodes("g1", size, self._port)
         self._relays = make_relays(nodes)
@@ -93,6 +99,7 @@ class PlaygroundCluster:
         options = ["--min-free-disk=1000000", *(f"--allow-origin={origin}" for origin in self._origins)]
         nodes = NodeProcess.plan_cluster(self._directory / group, size, first_port=port, options=options)
         for node in nodes:
+            # This entry point adds disk fault injection, and exits when the process with this PID does.
             node.program = (sys.executable, "-P", "-m", "raftkv.cli.lab.playground_node", str(os.getpid()))
         return nodes
 
@@ -173,6 +180,7 @@ class PlaygroundCluster:
         """Restore a node's links. Data that was sent while they were cut is lost."""
         for relay in self._relays:
             if name in (relay.source.name, relay.target.name) and relay.is_blocked:
+                # Abort both sides of each connection first, to discard the data that the relay held back.
                 relay.reset(relay.source)
                 relay.reset(relay.target)
                 relay.heal()
@@ -226,9 +234,10 @@ class PlaygroundCluster:
                 raise PlaygroundError(
                     f"{dead_node.name} isn't running. Its log ends: {dead_node.log_tail(1)}"
                 )
-            leader, *other_leaders = {
+            reported_leaders = {
                 (await self.request(node, "GET", "status")).body.get("leader") for node in nodes
             }
+            leader, *other_leaders = reported_leaders
             return leader if not other_leaders and leader in [node.name for node in nodes] else None
 
         return await poll_until(find_agreed_leader, "a leader")

@@ -19,7 +19,8 @@ _READ_TIMEOUT = aiohttp.ClientTimeout(total=3)
 class WriteLoadGenerator:
     """A load generator that writes to the nodes round-robin, and records each write's outcome.
 
-    Every write uses a new key, so the presence of a key shows whether its write was applied.
+    A write is "acknowledged", "failed" (certainly not applied) or "unknown" (possibly applied). Every write
+    uses a new key, so the presence of a key shows whether its write was applied.
     """
 
     def __init__(self, http: aiohttp.ClientSession, urls: Sequence[str]) -> None:
@@ -28,6 +29,7 @@ class WriteLoadGenerator:
         self._urls = urls
         self._key_numbers = count(1)
         self._task: asyncio.Task[None] | None = None
+        # The latest result of ``verify_writes``, as JSON for the web page.
         self._last_check: dict[str, Any] | None = None
 
     def get_state(self) -> dict[str, Any]:
@@ -54,8 +56,8 @@ class WriteLoadGenerator:
                 await asyncio.sleep(_WRITE_INTERVAL_S)
 
     async def _write_key(self, url: str, key: str) -> None:
-        # NB: this must be a POST. aiohttp would retry a PUT automatically and report only the retry's
-        # failure, hiding that the first attempt may have been applied.
+        # NB: write with a POST of an unconditional transaction. aiohttp would retry a PUT automatically and
+        # report only the retry's failure, hiding that the first attempt may have been applied.
         body = {"then": [{"put": {"key": key, "value": "written"}}]}
         try:
             async with self._http.post(
@@ -69,6 +71,7 @@ class WriteLoadGenerator:
                 else:
                     outcome = "unknown"
         except aiohttp.ClientConnectorError:
+            # No connection was established, so the request was never sent.
             outcome = "failed"
         except (aiohttp.ClientError, TimeoutError):
             outcome = "unknown"

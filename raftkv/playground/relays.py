@@ -39,6 +39,7 @@ class TcpRelay:
         self.source = source
         self.target = target
         self.port = port
+        # The delay added before each chunk of data is forwarded.
         self.delay_s = 0.0
         # The bandwidth limit per direction, shared by all connections.
         self.bytes_per_s = math.inf
@@ -48,6 +49,7 @@ class TcpRelay:
         self._forwarding.set()
         self._is_rejecting = False
         self._tasks: set[asyncio.Task[None]] = set()
+        # The open connections between the relay and each endpoint, by endpoint name.
         self._writers: dict[str, set[asyncio.StreamWriter]] = {source.name: set(), target.name: set()}
         self._server: asyncio.Server | None = None
 
@@ -77,6 +79,7 @@ class TcpRelay:
             writer.transport.abort()
 
     def heal(self) -> None:
+        """Undo ``block`` and ``reset``: accept connections and forward data again."""
         self._is_rejecting = False
         self._forwarding.set()
 
@@ -88,13 +91,12 @@ class TcpRelay:
         writers = {self.source.name: writer}
         try:
             if not self._is_rejecting:
-                target_reader, writers[self.target.name] = await asyncio.open_connection(
-                    HOST, self.target.peer_port
-                )
+                target_reader, target_writer = await asyncio.open_connection(HOST, self.target.peer_port)
+                writers[self.target.name] = target_writer
                 for name, stream in writers.items():
                     self._writers[name].add(stream)
                 await asyncio.gather(
-                    self._forward_stream(reader, writers[self.target.name], self.target),
+                    self._forward_stream(reader, target_writer, self.target),
                     self._forward_stream(target_reader, writer, self.source),
                 )
         except (OSError, asyncio.CancelledError):
@@ -127,8 +129,8 @@ class TcpRelay:
 
     def reserve_transfer_time_s(self, size_bytes: int, receiver: RelayEndpoint, now_s: float) -> float:
         """Reserve bandwidth to ``receiver``. Return the delay until this and all earlier data has arrived."""
-        start_s = max(now_s, self._idle_at_s[receiver.name])
-        self._idle_at_s[receiver.name] = start_s + size_bytes / self.bytes_per_s
+        start_at_s = max(now_s, self._idle_at_s[receiver.name])
+        self._idle_at_s[receiver.name] = start_at_s + size_bytes / self.bytes_per_s
         return self._idle_at_s[receiver.name] - now_s
 
 
@@ -139,7 +141,7 @@ def make_relays(nodes: Sequence[NodeProcess]) -> list[TcpRelay]:
     relays = [TcpRelay(source, target, port) for (source, target), port in zip(pairs, ports, strict=True)]
     for node in nodes:
         peer_ports = {relay.target.name: relay.port for relay in relays if relay.source is node}
-        # Give the node an unusable address for itself, so that no node can bypass the relays.
+        # Give the node an unusable address (port 1) for itself, so that no node can bypass the relays.
         peer_ports[node.name] = 1
         node.cluster = ",".join(f"{name}={HOST}:{port}" for name, port in sorted(peer_ports.items()))
     return relays

@@ -1,5 +1,10 @@
 """The playground's HTTP server, which serves the web page and executes its commands one at a time.
 
+The page offers two different kinds of story:
+
+- A *guided story* (``STORIES``) is a tutorial that runs step by step against the real cluster.
+- A *trace* (the simulator's ``Story`` class) is a recorded simulation, which the page only plays back.
+
 Requests from other origins are rejected.
 """
 
@@ -69,8 +74,10 @@ class _PlaygroundServer:
         self._command_lock = asyncio.Lock()
         # The progress of the current guided story, as the JSON object that is sent to the page.
         self._story: dict[str, Any] | None = None
+        # The remaining steps of that story: a generator that runs one step and yields its narration.
         self._steps: StorySteps | None = None
-        # Run the simulations up front: later, the event loop relays the nodes' heartbeats and must not block.
+        # Record the built-in traces, which compare Raft and Paxos, up front: later, the event loop relays the
+        # nodes' heartbeats and must not block.
         comparisons = [
             play_scenario(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS
         ]
@@ -98,6 +105,7 @@ class _PlaygroundServer:
             request.path.startswith("/playground/")
             and request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
         )
+        # Checking the host name prevents DNS rebinding.
         if is_cross_site or request.url.host not in (HOST, "localhost"):
             return web.json_response({"detail": "only the playground's own page may use it"}, status=403)
         try:
@@ -133,8 +141,8 @@ class _PlaygroundServer:
     async def _handle_trace_upload(self, request: web.Request) -> web.Response:
         """Validate an uploaded trace file, and send it back re-encoded for the page."""
         try:
-            stories = await asyncio.to_thread(decode_stories, await request.read())
-            return web.json_response(text=await asyncio.to_thread(encode_stories, stories))
+            traces = await asyncio.to_thread(decode_stories, await request.read())
+            return web.json_response(text=await asyncio.to_thread(encode_stories, traces))
         except ValueError as error:
             raise PlaygroundError(f"this file isn't a recorded trace: {error}") from None
 

@@ -74,6 +74,7 @@ class LocalCluster:
             RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
         """
         atexit.register(self._kill_nodes)
+        # Let clients reach these nodes even if the pytest plugin restricts them to test clusters.
         isolation.add_cluster(self.endpoints)
         for node in self.nodes:
             node.start()
@@ -128,6 +129,7 @@ class LocalCluster:
         with self.client() as client:
             while (name := client.cluster()["leader"]) is None and time.monotonic() < deadline:
                 time.sleep(_POLL_INTERVAL_S)
+        # After a timeout, ``name`` is None, so this lookup raises the documented KeyError.
         return self.node(str(name))
 
     def clear(self) -> None:

@@ -1,8 +1,9 @@
 """Test isolation: prevents clients in a test, or in its child processes, from reaching a real cluster.
 
 Environment variables point new clients at the test's cluster. That alone isn't enough, because a client may
-already exist, or may take its endpoints from the program's settings. An allowlist (``allowed_endpoints``)
-therefore blocks requests to all other endpoints.
+already exist, or may take its endpoints from the program's settings. An allowlist therefore blocks requests
+to all other endpoints. It is ``allowed_endpoints.current``: comma-separated URLs, or None while isolation is
+off.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _test_endpoints: set[str] = set()
 
 @contextmanager
 def isolate_clients(endpoints: str | None, inherited_env: Mapping[str, str]) -> Iterator[None]:
-    """Restrict clients to running ``LocalCluster`` instances, with ``endpoints`` as the default.
+    """Restrict clients to running ``LocalCluster`` instances. New clients default to ``endpoints``, if given.
 
     ``inherited_env`` is the environment at the start of the test session. A variable in ``_HIDDEN_VARIABLES``
     is unset only if it still has its inherited value, so values set by the tests are preserved.

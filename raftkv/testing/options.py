@@ -24,6 +24,7 @@ class ReplaySpec(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> ReplaySpec:
         """Parse a replay spec. Raise ``ValueError`` if it is malformed or from another Python version."""
+        # The format is SEED[:FAULTS][@pythonVERSION], where FAULTS is "none" or comma-separated numbers.
         match = re.fullmatch(r"([0-9]+)(?::(none|[0-9]+(?:,[0-9]+)*))?(?:@python([0-9.]+))?", text)
         if match is None:
             raise ValueError(
@@ -53,8 +54,10 @@ class ReplaySpec(NamedTuple):
 class SimulationOptions:
     """The ``--raftkv-*`` options of pytest, which take precedence over the arguments of ``simulate``."""
 
+    # The number of seeds to run per test.
     seeds: int | None = None
     replay: ReplaySpec | None = None
+    # The directory to which a run's trace and history are written.
     record: str | None = None
     # The pytest argument (``path::name``) that selects the running test. Empty unless that test is simulated.
     test: str = ""

@@ -27,8 +27,10 @@ _NOT_ISOLATED_MARKER = "raftkv_not_isolated"
 
 # The environment with which pytest was started.
 _INHERITED_ENV = pytest.StashKey[dict[str, str]]()
-# The latest value of the ``raftkv_cluster`` fixture, or else the cluster of an isolated session.
+# The cluster that new clients default to: the latest value of the ``raftkv_cluster`` fixture, or else
+# ``_SESSION_CLUSTER``.
 _CLUSTER = pytest.StashKey["LocalCluster"]()
+# The cluster that is started before test collection. Only set if ``raftkv_isolation`` is "session".
 _SESSION_CLUSTER = pytest.StashKey["LocalCluster"]()
 # An exit stack that closes when the running test ends. None if that test is exempt from isolation.
 _TEST_EXIT_STACK = pytest.StashKey[ExitStack | None]()
@@ -72,9 +74,9 @@ def _begin_session(config: pytest.Config) -> None:
         # Isolate twice: first so that the nodes don't inherit a real cluster's settings, and again to make
         # the new cluster the default for clients.
         _enter_isolation(config, session_stack)
-        config.stash[_SESSION_CLUSTER] = config.stash[_CLUSTER] = session_stack.enter_context(
-            _new_cluster(config)
-        )
+        cluster = session_stack.enter_context(_new_cluster(config))
+        config.stash[_SESSION_CLUSTER] = cluster
+        config.stash[_CLUSTER] = cluster
         _enter_isolation(config, session_stack)
 
 
@@ -150,6 +152,7 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any,
 
 
 def _is_simulated(item: pytest.Item) -> bool:
+    """Return whether the test is decorated with ``@simulate``, which sets this attribute."""
     return hasattr(getattr(item, "function", None), "is_simulated")
 
 
@@ -167,8 +170,10 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, An
     report = (yield).get_result()
     if report.failed and call.excinfo is not None and call.excinfo.typename == "SimulationFailed":
         report.longrepr = call.excinfo.getrepr(style="value", chain=False)
+        # pytest's one-line summary of the failure gets the first paragraph of the error message.
+        first_paragraph, _, _ = str(call.excinfo.value).partition("\n\n")
         report.longrepr.reprcrash = replace(
-            report.longrepr.reprcrash, message=" ".join(str(call.excinfo.value).partition("\n\n")[0].split())
+            report.longrepr.reprcrash, message=" ".join(first_paragraph.split())
         )
 
 

@@ -1,6 +1,7 @@
 """The ``@simulate`` decorator, which runs a test against a simulated cluster with many seeds.
 
-The first failing run is shrunk to the faults that it needs. Its report contains the *story* (a step-by-step
+Each seed yields one *run*, whose injected faults are numbered. The first failing run is *shrunk*: repeated
+with fewer and fewer faults, as long as it still fails. Its report contains the *story* (a step-by-step
 account of the run) and instructions for replaying it. See docs/guide/testing.md.
 """
 
@@ -42,11 +43,15 @@ __all__ = ["NotSimulated", "ServiceError", "Sim", "SimulationFailed", "simulate"
 AsyncTestFunction = Callable[..., Awaitable[object]]
 
 _REPORT_WIDTH = 100
-# A story longer than ``_MAX_STEPS`` is abridged to its last steps and the steps around each fault.
+# A story longer than ``_MAX_STEPS`` is abridged to its last steps, its first state changes (such as a process
+# going down), and the steps around each fault.
 _MAX_STEPS = 40
 _LAST_STEPS = 16
+_FIRST_STATE_CHANGES = 16
 _STEPS_BEFORE_FAULT = 4
 _STEPS_AFTER_FAULT = 8
+# A gap of up to this many steps between those parts is shown in full, instead of being summarized.
+_MAX_SHOWN_GAP = 2
 # Hints for common mistakes, keyed by a fragment of the exception message.
 _HINTS = {
     "takes 0 positional arguments but 1": "A process gets a client: write async def worker(client).",
@@ -125,7 +130,9 @@ def simulate(
             arguments = outer_signature.bind(*args, **kwargs).arguments
             cli_options = options.current
             runner = _SeedRunner(lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms)
+            # ``cli_options.test`` is pytest's ``path::name`` of the running test, or "" outside of pytest.
             title = cli_options.test.rpartition("/")[2] or function.__name__
+            # A replay takes precedence over a seed count, and the command line over the decorator.
             failure = runner.run_seeds(
                 cli_options.replay or replay_spec or cli_options.seeds or seeds,
                 cli_options.record or record,
@@ -134,7 +141,8 @@ def simulate(
             if failure is not None:
                 raise failure
 
-        # Hide the ``Sim`` parameter, which pytest would otherwise treat as a fixture.
+        # Hide the ``Sim`` parameter, which pytest would otherwise treat as a fixture. The pytest plugin
+        # recognizes simulated tests by ``is_simulated``.
         vars(run_seeds).update(__signature__=outer_signature, is_simulated=True)
         return run_seeds
 
@@ -157,22 +165,26 @@ class _SeedRunner:
         self._duration_ms = duration_ms
 
     def run_seeds(
-        self, seeds: int | ReplaySpec, record: str | os.PathLike[str] | None, title: str
+        self, count_or_replay: int | ReplaySpec, record_dir: str | os.PathLike[str] | None, title: str
     ) -> SimulationFailed | None:
         """Run a number of seeds, or one replay. Return the error to raise, or None if all runs pass."""
         __tracebackhide__ = True
+        # Patch the standard library to be deterministic, and the client to report its calls.
         with sandbox(), observe_client_calls():
-            if isinstance(seeds, ReplaySpec):
-                original_run = run = self._run_seed(seeds.seed, seeds.faults, show_variables=True)
+            if isinstance(count_or_replay, ReplaySpec):
+                original_run = run = self._run_seed(
+                    count_or_replay.seed, count_or_replay.faults, show_variables=True
+                )
             else:
-                original_run = self._find_first_failure(seeds)
+                original_run = self._find_first_failure(count_or_replay)
                 run = original_run if original_run.failure is None else self._minimize_faults(original_run)
+        # Shrinking reruns the seed. If that didn't reproduce the failure, report the original run.
         is_repeatable = _get_failure_kind(run) == _get_failure_kind(original_run)
         run = run if is_repeatable else original_run
-        if record is not None:
-            _save_run(run, Path(record), title)
+        if record_dir is not None:
+            _save_run(run, Path(record_dir), title)
         if run.failure is None:
-            for warning in _collect_warnings(run, seeds):
+            for warning in _collect_warnings(run, count_or_replay):
                 warnings.warn(warning, stacklevel=3)
             return None
         cause = run.failure.__cause__
@@ -186,27 +198,33 @@ class _SeedRunner:
     def _run_seed(
         self, seed: int, faults: frozenset[int] | None = None, *, show_variables: bool = False
     ) -> ProgramRun:
-        # NB: collect before creating the run. Survivors move to an older generation, which these collections
-        # never scan.
+        """Run the test once. ``faults`` are the numbers of the faults to inject, or None for all.
+
+        With ``show_variables``, the story also shows changes to the variables that the test's checked
+        conditions use.
+        """
+        # Free the previous run by collecting only the youngest generation. NB: do this before creating the
+        # new run, which would otherwise be promoted to an older generation, and never be freed here.
         gc.collect(0)
         run = ProgramRun(seed, self._duration_ms, faults, shows_variables=show_variables)
         run.play(lambda: self._test(Sim(run)))
         return run
 
-    def _find_first_failure(self, seeds: int) -> ProgramRun:
+    def _find_first_failure(self, seed_count: int) -> ProgramRun:
         """Return the first failing run, or the last run if all pass."""
         # With automatic GC off, ``_run_seed`` frees the previous run without scanning older objects.
         with gc_disabled():
-            for seed in range(seeds - 1):
+            for seed in range(seed_count - 1):
                 if (run := self._run_seed(seed)).failure is not None:
                     return run
                 del run
-            return self._run_seed(seeds - 1)
+            return self._run_seed(seed_count - 1)
 
     def _minimize_faults(self, failed_run: ProgramRun) -> ProgramRun:
         """Return a run that fails in the same way, with as few faults as possible."""
 
-        def fails_with(faults: frozenset[int]) -> list[int] | None:
+        def try_faults(faults: frozenset[int]) -> list[int] | None:
+            """Return the faults that were actually injected, or None unless the run fails in the same way."""
             run = self._run_seed(failed_run.seed, faults)
             return (
                 _get_fault_numbers(run) if _get_failure_kind(run) == _get_failure_kind(failed_run) else None
@@ -217,7 +235,7 @@ class _SeedRunner:
             return failed_run
         return self._run_seed(
             failed_run.seed,
-            frozenset(minimize_faults(_get_fault_numbers(failed_run), fails_with)),
+            frozenset(minimize_faults(_get_fault_numbers(failed_run), try_faults)),
             show_variables=True,
         )
 
@@ -239,6 +257,7 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
     parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", render_story(_abridge_story(run), console)]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
+        # Show only the frames of the user's code, unless there are none.
         error.stack[:] = [frame for frame in error.stack if is_user_file(frame.filename)] or error.stack
         parts.append("".join(error.format()).rstrip())
         parts += [hint for fragment, hint in _HINTS.items() if fragment in str(cause)]
@@ -259,13 +278,14 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
 
 def _abridge_story(run: ProgramRun) -> Story:
     """Return a run's story, reduced if long to its end, early state changes and the steps around faults."""
-    story = replace(run.build_story(""), failure="The test fails.")
+    story = replace(run.build_story(title=""), failure="The test fails.")
     steps = story.steps
     if len(steps) <= _MAX_STEPS:
         return story
     state_changes = [index for index, step in enumerate(steps) if step.state]
-    selected = {*range(len(steps) - _LAST_STEPS, len(steps)), *state_changes[:_LAST_STEPS]}
+    selected = {*range(len(steps) - _LAST_STEPS, len(steps)), *state_changes[:_FIRST_STATE_CHANGES]}
     for fault in run.faults.injected:
+        # The index of the first step at or after the fault.
         index = sum(step.at_ms < round(fault.at_ms) for step in steps)
         selected.update(
             range(max(0, index - _STEPS_BEFORE_FAULT), min(len(steps), index + _STEPS_AFTER_FAULT))
@@ -274,9 +294,9 @@ def _abridge_story(run: ProgramRun) -> Story:
     gap_start = 0
     for index in sorted(selected):
         gap = steps[gap_start:index]
-        if len(gap) > 2:
+        if len(gap) > _MAX_SHOWN_GAP:
             omitted = f"… {len(gap)} more steps (record the run to see all)"
-            story.steps.append(StoryStep(gap[0].at_ms, "", omitted))
+            story.steps.append(StoryStep(gap[0].at_ms, node="", text=omitted))
         else:
             story.steps += gap
         story.steps.append(steps[index])
@@ -293,11 +313,11 @@ def _save_run(run: ProgramRun, directory: Path, title: str) -> None:
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 
 
-def _collect_warnings(run: ProgramRun, seeds: int | ReplaySpec) -> list[str]:
+def _collect_warnings(run: ProgramRun, count_or_replay: int | ReplaySpec) -> list[str]:
     """Return the reasons why a passing run may prove nothing."""
     messages = [process.warning for process in run.processes.values() if process.warning]
-    if isinstance(seeds, ReplaySpec):
-        missed = sorted((seeds.faults or set()) - set(_get_fault_numbers(run)))
+    if isinstance(count_or_replay, ReplaySpec):
+        missed = sorted((count_or_replay.faults or set()) - set(_get_fault_numbers(run)))
         if missed:
             messages.append(
                 f"the faults {missed} didn't strike. If the program has changed, run all seeds instead"

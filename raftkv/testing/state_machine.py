@@ -1,4 +1,4 @@
-"""A determinism and snapshot check for custom state machines."""
+"""A determinism and snapshot check for custom state machines: user code that raftkv replicates."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ def check_state_machine(
         TypeError: A command isn't bytes.
         Exception: A method failed in a way that would stop a node. The original error is the ``__cause__``.
     """
+    # ``original`` and ``twin`` apply the same commands, so they may only differ through nondeterminism.
     original = factory()
     twin = factory()
+    # This instance applies the commands too, but is rebuilt from its own snapshot after each one.
     restored = factory()
     restore_custom_machine(restored, snapshot_custom_machine(original))
 
@@ -47,9 +49,10 @@ def check_state_machine(
         if not isinstance(command, bytes):
             raise TypeError(f"commands must be a list of bytes, but command {number} is {command!r:.200}")
         label = f"command {number} ({command!r:.200})"
+        # The messages for the three problems that the comparisons below can reveal.
         nondeterministic = f"{label}: two fresh instances differ, so the state machine isn't deterministic"
         incomplete = f"{label}: a round trip through snapshot() and restore() changes the state"
-        merged = f"{label}: restore() doesn't replace all earlier state"
+        leftover_state = f"{label}: restore() doesn't replace all earlier state"
 
         time_ms = 1000 * number
         result = apply_custom_command(original, time_ms, command)
@@ -59,23 +62,25 @@ def check_state_machine(
         _assert_equal(nondeterministic, "the snapshot", snapshot, snapshot_custom_machine(twin))
         _assert_equal(incomplete, "the result", result, apply_custom_command(restored, time_ms, command))
 
-        data = snapshot_custom_machine(restored)
+        restored_snapshot = snapshot_custom_machine(restored)
         restored = factory()
-        restore_custom_machine(restored, data)
-        restore_custom_machine(follower, data)
+        restore_custom_machine(restored, restored_snapshot)
+        restore_custom_machine(follower, restored_snapshot)
 
         # Attributes that differ even between identical runs, such as locks, can't be compared.
         state = {name: value for name, value in _get_attributes(original).items() if name not in ignore}
         comparable = [name for name in state if _is_equal(state[name], getattr(twin, name, None))]
-        for problem, instance in ((incomplete, restored), (merged, follower)):
+        for problem, instance in ((incomplete, restored), (leftover_state, follower)):
             for name in comparable:
                 _assert_equal(problem, f"attribute {name!r}", state[name], getattr(instance, name, "<unset>"))
 
-            # Snapshots are only the fallback, because pickle can encode equal states differently.
+            # Compare snapshots only if the attributes don't cover the whole state, because a format such as
+            # pickle can encode equal states differently.
             if not state or len(comparable) < len(state):
                 _assert_equal(problem, "the snapshot", snapshot, snapshot_custom_machine(instance))
 
-    # A typo in the commands can cause this, because ``JSONDecodeError`` is a ``ValueError``.
+    # A ``MalformedResult`` means that ``apply`` raised ``ValueError``. A typo in the commands can cause this,
+    # because ``JSONDecodeError`` is a ``ValueError``.
     if results and all(isinstance(result, MalformedResult) for result in results):
         raise AssertionError(f"apply() rejected all commands, so nothing was checked: {results[0]}")
 

@@ -35,15 +35,17 @@ def check(
     timeout_s: float = 60.0,
     others: Collection[int] = frozenset(),
 ) -> Verdict:
-    """Check whether a history is linearizable.
+    """Check whether a history is linearizable. The verdict is truthy only if it is.
 
-    The revision check runs first, because it is fast, covers all keys together and explains failures best. A
-    per-key search follows. With a custom ``model``, only the search runs. ``others`` are the revisions of
-    writes outside the history, which changed other keys.
+    Two checks run in turn. The first validates the order implied by the *revisions* in the responses (the
+    store's counter of changes). It is fast, covers all keys together and explains failures best. The second
+    searches for a valid order of each key's operations. With a custom ``model``, only the search runs.
+
+    ``others`` are the revisions of writes outside the history, which changed other keys.
 
     Raises ValueError if the model doesn't support an operation.
     """
-    started_s = time.monotonic()
+    started_at_s = time.monotonic()
     if model is None:
         verdict = revisions.check(history, others)
         if not verdict:
@@ -51,5 +53,5 @@ def check(
         used_revisions = {op.revision for op in history if op.has_changed_store and op.revision is not None}
         model = KeyValue(used_revisions.union(others))
     return linearizability.check(
-        history, model, timeout_s=max(0.0, timeout_s - (time.monotonic() - started_s))
+        history, model, timeout_s=max(0.0, timeout_s - (time.monotonic() - started_at_s))
     )

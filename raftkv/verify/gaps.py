@@ -1,4 +1,7 @@
-"""Matching of the gaps in a history's revisions to writes with an unknown outcome. Used by ``revisions``.
+"""Matching of the gaps in a history's revisions to writes with an unknown outcome. Used by ``revisions.py``.
+
+Every write that changes the store gets the next *revision*, and every response reports the store's revision.
+An operation's ``call`` and ``end`` are the times of its request and its response.
 
 - A *completed* operation has a response that reports its result.
 - An *unknown write* is a write whose client never learned whether it was applied.
@@ -6,8 +9,8 @@
 
 A write can only have produced a revision if it was called before every response that reports this revision or
 a later one. Each missing revision therefore has a *deadline* for the call, and deadlines never decrease as
-revisions grow. If a response shows a key whose ``mod_revision`` is missing, that revision must belong to a
-put of that key: an *observed put*.
+revisions grow. If a response shows a key whose ``mod_revision`` (the revision of its last change) is a
+missing revision, that revision must belong to a put of that key: an *observed put*.
 """
 
 from __future__ import annotations
@@ -75,25 +78,26 @@ def match_missing_revisions(
 ) -> RevisionGaps:
     """Match missing revisions to unknown writes, or raise ``LinearizabilityViolation`` if that fails.
 
-    ``writes`` holds the completed writes by revision. ``external_revisions`` belong to writes outside this
-    history.
+    ``writes`` holds the completed writes by revision. ``completed`` holds all completed operations, including
+    reads; each must have a revision. ``external_revisions`` belong to writes outside this history.
     """
     completed = sorted(completed, key=lambda op: op.revision or 0)
     revisions = [op.revision or 0 for op in completed]
-    # ``deadlines[i]`` is the earliest response time among ``completed[i:]``.
-    deadlines = [math.inf]
+    # ``earliest_ends[i]`` is the earliest response time among ``completed[i:]``.
+    earliest_ends = [math.inf]
     for operation in reversed(completed):
-        deadlines.append(min(deadlines[-1], operation.end))
-    deadlines.reverse()
+        earliest_ends.append(min(earliest_ends[-1], operation.end))
+    earliest_ends.reverse()
 
-    def deadline_s(revision: int) -> float:
-        return deadlines[bisect_left(revisions, revision)]
+    def find_deadline_s(revision: int) -> float:
+        return earliest_ends[bisect_left(revisions, revision)]
 
-    gaps = RevisionGaps({})
+    # Step 1: collect the observed puts, and match each to an unknown write.
+    gaps = RevisionGaps(puts={})
     for key, item, operation in _iter_observed_items(completed):
         mod_revision = item.mod_revision
         if mod_revision is None or mod_revision in writes:
-            # The ``revisions`` module checks this item against its write during replay.
+            # ``revisions.py`` checks this item when it replays the completed writes.
             continue
         if mod_revision in external_revisions:
             raise LinearizabilityViolation(
@@ -110,8 +114,10 @@ def match_missing_revisions(
             )
         merged_item = item if previous is None else previous.item.fill_missing_from(item)
         source = previous.source if previous else operation
-        gaps.puts[mod_revision] = ObservedPut(key, merged_item, source, deadline_s(mod_revision))
+        gaps.puts[mod_revision] = ObservedPut(key, merged_item, source, find_deadline_s(mod_revision))
     unmatched = _match_puts(gaps.puts, unknown_writes)
+
+    # Step 2: check that enough unknown writes are left for the other missing revisions.
     highest = revisions[-1] if revisions else 0
     external_count = sum(1 for revision in external_revisions if 1 <= revision <= highest)
     gap_count = highest - len(writes) - len(gaps.puts) - external_count
@@ -124,14 +130,16 @@ def match_missing_revisions(
     if gap_count:
         explained = {*writes, *gaps.puts, *external_revisions}
         gaps.missing = [revision for revision in range(1, highest + 1) if revision not in explained]
-    gaps.deadlines = [deadline_s(revision) for revision in gaps.missing]
-    # Each missing revision needs its own write. Pair the earliest calls with the earliest deadlines.
+    gaps.deadlines = [find_deadline_s(revision) for revision in gaps.missing]
+    # Step 3: check that those writes were called in time. Each missing revision needs its own write, so pair
+    # the earliest calls with the earliest deadlines.
     calls = sorted(op.call for op in unmatched)
     for revision, deadline, call in zip(gaps.missing, gaps.deadlines, calls, strict=False):
         if call > deadline:
             culprit = completed[bisect_left(revisions, revision)]
             reason = f"there was a response with revision {revision} before any write that may have it"
             raise LinearizabilityViolation(reason, culprit)
+    # Step 4: record which keys those writes may have changed, and from when on.
     for operation in sorted(unmatched, key=lambda op: op.call):
         gaps.first_write.setdefault(operation.key or b"", operation.call)
         if isinstance(operation.action, Delete):
@@ -145,8 +153,8 @@ def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, It
         match operation.result:
             case ReadResult(item) if item is not None:
                 yield operation.key or b"", item, operation
-            case ConditionNotMet(mod) if mod:
-                yield operation.key or b"", Item(mod_revision=mod), operation
+            case ConditionNotMet(mod_revision) if mod_revision:
+                yield operation.key or b"", Item(mod_revision=mod_revision), operation
             case ListResult(items):
                 yield from ((key, item, operation) for key, item in items)
 
@@ -155,7 +163,8 @@ def _match_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -
     """Match each observed put to an unknown put, and return the unmatched unknown writes.
 
     Each observed put takes the latest call that meets its deadline, because the earlier calls can explain
-    more of the other gaps. Puts whose value wasn't observed are matched last.
+    more of the other gaps. Observed puts are handled in revision order, except that those whose value wasn't
+    observed (None) come last, because they match any value.
     """
     puts_by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
     for operation in sorted(unknown_writes, key=lambda op: op.call):

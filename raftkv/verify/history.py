@@ -1,7 +1,11 @@
 """The data model of a history: the operations that clients performed, with their times and results.
 
 Times are in seconds, on a clock that all clients share. An operation takes effect at some instant between its
-call and its return, inclusive. A result field that is None was not observed and isn't checked.
+call and its return, inclusive. Unless documented otherwise, a result field that is None was not observed and
+isn't checked.
+
+The store's *revision* counts its changes. A key's ``create_revision`` and ``mod_revision`` are the revisions
+at which it was created and last changed.
 """
 
 from __future__ import annotations
@@ -154,6 +158,7 @@ class ListResult:
 
 Result = WriteResult | DeleteResult | ConditionNotMet | ReadResult | ListResult
 
+# The possible result types of each action. The first is the result if no condition fails.
 RESULT_TYPES: Mapping[type[Action], tuple[type[Result], ...]] = MappingProxyType(
     {
         Put: (WriteResult, ConditionNotMet),
@@ -183,6 +188,7 @@ class Operation:
     result: Result | None = None
 
     def __post_init__(self) -> None:
+        # Unlike ``end < call``, the negated comparison also rejects an ``end`` of NaN.
         if not math.isfinite(self.call) or not self.end >= self.call:
             raise ValueError(f"it returns at {self.end}, before its call at {self.call}")
         if (self.outcome is RecordedOutcome.OK) != (self.result is not None):
@@ -231,7 +237,7 @@ def split_keys_at_page_end(
     end = len(keys) if page.end is None else max(start, bisect_left(keys, page.end))
     if not result.items or len(result.items) < page.limit:
         return list(keys[start:end]), []
-    last_key = result.items[-1][0]
+    last_key, _ = result.items[-1]
     position = bisect_left(keys, last_key) if page.reverse else bisect_right(keys, last_key)
     split = min(max(start, position), end)
     before = list(keys[start:split])

@@ -31,7 +31,9 @@ from raftkv.verify.history import (
 )
 
 _NUMBER = (int, float)
+# Passed as a field's default to make the field mandatory.
 _REQUIRED = object()
+# The action classes, by their name in the "op" field.
 _ACTIONS = {cls.__name__.lower(): cls for cls in RESULT_TYPES}
 _LONE_SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -104,66 +106,68 @@ class _JsonFieldReader:
             raise ValueError(f"{self._description} has an unknown field {extra[0]!r}")
 
 
-def _parse_operation(fields: _JsonFieldReader) -> Operation:
-    client = fields.pop("client", str)
-    call = float(fields.pop("call", _NUMBER))
-    raw_outcome = fields.pop("outcome", str)
+def _parse_operation(reader: _JsonFieldReader) -> Operation:
+    client = reader.pop("client", str)
+    call = float(reader.pop("call", _NUMBER))
+    raw_outcome = reader.pop("outcome", str)
     if raw_outcome not in list(RecordedOutcome):
         raise ValueError(f"'outcome' can't be {raw_outcome!r}; it is one of {', '.join(RecordedOutcome)}")
     outcome = RecordedOutcome(raw_outcome)
-    end = float(fields.pop("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf))
-    op_name = fields.pop("op", str)
+    # An operation that got no response has no return time, which is represented as infinity.
+    end = float(reader.pop("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf))
+    op_name = reader.pop("op", str)
     if op_name not in _ACTIONS:
         raise ValueError(f"'op' can't be {op_name!r}; it is one of {', '.join(_ACTIONS)}")
-    action = _parse_dataclass(_ACTIONS[op_name], fields)
-    raw_result = fields.pop("result", dict, None)
+    action = _parse_dataclass(_ACTIONS[op_name], reader)
+    raw_result = reader.pop("result", dict, None)
     result = None
     if raw_result is not None:
         result = _parse_result(_ACTIONS[op_name], _JsonFieldReader(raw_result, "the result"))
-    fields.reject_unknown_fields()
+    reader.reject_unknown_fields()
     return Operation(client, action, call, end, outcome, result)
 
 
-def _parse_result(action_type: type[Action], fields: _JsonFieldReader) -> Result:
-    condition_failed = fields.pop("refused", bool, False)
-    result: Result = _parse_dataclass(
-        ConditionNotMet if condition_failed else RESULT_TYPES[action_type][0], fields
-    )
-    fields.reject_unknown_fields()
+def _parse_result(action_type: type[Action], reader: _JsonFieldReader) -> Result:
+    # In the file format, "refused" marks a write whose condition didn't hold.
+    condition_failed = reader.pop("refused", bool, default=False)
+    success_type = RESULT_TYPES[action_type][0]
+    result: Result = _parse_dataclass(ConditionNotMet if condition_failed else success_type, reader)
+    reader.reject_unknown_fields()
     if isinstance(result, DeleteResult) and result.deleted > 1:
         raise ValueError(f"'deleted' can't be {result.deleted}")
     return result
 
 
-def _parse_dataclass(cls: type, fields: _JsonFieldReader) -> Any:
+def _parse_dataclass(cls: type, reader: _JsonFieldReader) -> Any:
     """Build an instance of the dataclass ``cls``, parsing each field according to its annotation."""
-    return cls(**{field.name: _parse_field(field, fields) for field in dataclasses.fields(cls)})
+    return cls(**{field.name: _parse_field(field, reader) for field in dataclasses.fields(cls)})
 
 
-def _parse_field(field: dataclasses.Field[Any], fields: _JsonFieldReader) -> Any:
+def _parse_field(field: dataclasses.Field[Any], reader: _JsonFieldReader) -> Any:
+    """Pop a dataclass field's value. A ``Condition`` or ``Item`` is flattened into the same object."""
     default = _REQUIRED if field.default is dataclasses.MISSING else field.default
     match str(field.type).removesuffix(" | None"):
         case "bytes":
-            return fields.pop_bytes(field.name, default)
+            return reader.pop_bytes(field.name, default)
         case "int":
-            return fields.pop_non_negative_int(field.name, default)
+            return reader.pop_non_negative_int(field.name, default)
         case "bool":
-            return fields.pop(field.name, bool, default)
+            return reader.pop(field.name, bool, default)
         case "Condition":
-            return _parse_condition(fields)
+            return _parse_condition(reader)
         case "Item":
-            return _parse_dataclass(Item, fields) if fields.pop("found", bool) else None
+            return _parse_dataclass(Item, reader) if reader.pop("found", bool) else None
     # The only remaining field is ``ListResult.items``.
-    entries = [_JsonFieldReader(entry, "an item") for entry in fields.pop(field.name, list)]
+    entries = [_JsonFieldReader(entry, "an item") for entry in reader.pop(field.name, list)]
     items = tuple((entry.pop_bytes("key"), _parse_dataclass(Item, entry)) for entry in entries)
     for entry in entries:
         entry.reject_unknown_fields()
     return items
 
 
-def _parse_condition(fields: _JsonFieldReader) -> Condition | None:
-    kind = fields.pop("condition", str, None)
-    revisions = fields.pop("revisions", list, [])
+def _parse_condition(reader: _JsonFieldReader) -> Condition | None:
+    kind = reader.pop("condition", str, None)
+    revisions = reader.pop("revisions", list, [])
     if kind is None and not revisions:
         return None
     if kind is None or not all(type(revision) is int for revision in revisions):
@@ -209,7 +213,8 @@ def _dataclass_to_json(value: Any) -> dict[str, Any]:
 def _field_to_json(name: str, value: Any) -> dict[str, Any]:
     """Return the JSON fields for one dataclass field.
 
-    None and False are omitted, except for ``more=False``, which differs from "not observed".
+    None and False are omitted. The exception is False for ``ListResult.more`` (no more keys follow), which
+    must stay distinct from None (not observed).
     """
     match value:
         case None | False if name != "more":

@@ -5,14 +5,17 @@ is searched separately, because a history is linearizable if and only if each ke
 Wing's locality). A list page counts as a read of each key that it covers. The ``revisions`` module checks
 that those reads are from a single point in time, and that stale reads show a past state.
 
-A *completed* operation has a result. An *unknown write* may or may not have been applied.
+An operation's ``call`` and ``end`` are its call and return times. A *completed* operation has a result. An
+*unknown write* may or may not have been applied. A *model* specifies one key: its ``step`` returns the state
+after an operation, or None if the operation isn't possible in the given state.
 
-- Completed operations form a doubly linked list, sorted by return time. An operation can be linearized next
-  if it was called before the earliest remaining return. Linearizing unlinks it, and backtracking links it
-  again.
+- Completed operations form a doubly linked list, sorted by return time. An operation is *eligible* to be
+  linearized next if it was called before the earliest remaining return. Linearizing unlinks it, and
+  backtracking links it again.
 - An operation that changes nothing is linearized as soon as the model accepts it, without trying
   alternatives.
-- If the model orders operations by revision, the search follows that order, called the *chain*.
+- If the model orders operations by revision (the store's change counter, which responses report), the search
+  follows that order, called the *chain*.
 - Each combination of linearized operations (a bit set) and resulting state is cached, and never explored
   twice.
 - An unknown write has no return time. It is tried after the completed candidates, and never has to be
@@ -53,9 +56,9 @@ MAX_CACHE_BYTES = 256 * 2**20
 # The measured size of a cache entry, including its state but not its bit sets.
 _ENTRY_BYTES = 400
 _STEPS_PER_LIMIT_CHECK = 1024
-# Iterative deepening: how many consecutive unknown writes each successive search allows. The last search is
-# exact, but legal histories rarely need it. Without the bounded searches, one wrong guess would affect all
-# later guesses.
+# Iterative deepening: how many consecutive unknown writes each successive search allows. The last limit is
+# effectively infinite, so that search is exact, but legal histories rarely need it. Without the bounded
+# searches, one wrong guess about an unknown write would affect all later guesses.
 _CONSECUTIVE_UNKNOWN_LIMITS = (1, 3, 1 << 30)
 
 
@@ -80,11 +83,11 @@ def check(
     pairs_by_key = _partition_by_key(operations)
     for key in sorted(pairs_by_key, key=lambda key: len(pairs_by_key[key])):
         pairs = pairs_by_key[key]
-        resolved = _resolve_unknown_puts([pair[0] for pair in pairs])
+        resolved = _resolve_unknown_puts([single_key_op for single_key_op, _ in pairs])
         verdict = _check_key(key, _LinearizationSearch(resolved, model, deadline_s, cache_bytes))
         if not verdict:
             # Report the original operations, not the per-key reads and resolved puts derived from them.
-            originals = {derived: pair[1] for derived, pair in zip(resolved, pairs, strict=True)}
+            originals = {derived: original for derived, (_, original) in zip(resolved, pairs, strict=True)}
             culprits = tuple(originals[op] for op in verdict.culprits)
             order = tuple(originals[op] for op in verdict.order)
             return replace(verdict, culprits=culprits, order=order)
@@ -113,7 +116,8 @@ def _expand_page_to_reads(operation: Operation, keys: Sequence[bytes]) -> Iterat
     result = operation.result
     if isinstance(page, List) and isinstance(result, ListResult):
         items = dict(result.items)
-        for key in sorted({*items, *split_keys_at_page_end(page, result, keys)[0]}):
+        covered_keys, _ = split_keys_at_page_end(page, result, keys)
+        for key in sorted({*items, *covered_keys}):
             yield key, replace(operation, action=Get(key), result=ReadResult(items.get(key), result.revision))
 
 
@@ -135,8 +139,8 @@ def _resolve_unknown_puts(operations: list[Operation]) -> list[Operation]:
         if isinstance(op.action, Get) and not op.is_stale_read and isinstance(op.result, ReadResult):
             item = op.result.item
             if item is not None and item.value is not None and write_counts[item.value] == 1:
-                earliest = first_reads.get(item.value)
-                if earliest is None or op.end < earliest[0]:
+                earliest_end, _ = first_reads.get(item.value, (math.inf, None))
+                if op.end < earliest_end:
                     first_reads[item.value] = (op.end, item)
     resolved = []
     for op in operations:
@@ -208,6 +212,7 @@ class _LinearizationSearch:
         self.stuck: tuple[Operation, ...] = ()
         self._model = model
         self._deadline_s = deadline_s
+        # Each cache entry also needs one bit per unknown write.
         self._max_cached = max(1, cache_bytes // (_ENTRY_BYTES + len(self.unknown) // 8))
         # ``_earliest_call[i]`` is the earliest call time in ``completed[i:]``. A scan of the list can stop at
         # ``i`` if even that call is too late.
@@ -223,8 +228,8 @@ class _LinearizationSearch:
         self._chain = [self.completed[index] for *_, index in chain]
         # Each completed operation's position in the chain, or None if it isn't in the chain.
         self._rank: list[int | None] = [None] * len(self.completed)
-        for rank, (*_, index) in enumerate(chain):
-            self._rank[index] = rank
+        for position, (*_, index) in enumerate(chain):
+            self._rank[index] = position
         self._previous_equal = self._previous_equal_writes()
         # The circular linked list of remaining completed operations. ``len(completed)`` is its sentinel.
         self._next: list[int] = []
@@ -263,15 +268,17 @@ class _LinearizationSearch:
         self._previous[self._next[index]] = self._previous[index]
 
     def run_greedily(self) -> bool:
-        """Try to linearize a register without backtracking. False doesn't prove that no order exists.
+        """Try to linearize a register without backtracking, and return whether that succeeded.
 
-        Among the puts that can come next, choose one whose reads can all follow it immediately.
+        Among the puts that can come next, choose one whose reads can all follow it immediately. False doesn't
+        prove that no order exists, and is always the result for other models.
         """
         if not isinstance(self._model, Register):
             return False
         reads_by_state = defaultdict[Hashable, list[int]](list)
         for index, operation in enumerate(self.completed):
             if isinstance(operation.result, ReadResult) and operation.result.item is not None:
+                # ``Register`` represents an existing key as the tuple ``(value,)``.
                 observed_state = (operation.result.item.value,)
                 reads_by_state[observed_state].append(index)
         self._reset_linked_list()
@@ -290,10 +297,12 @@ class _LinearizationSearch:
         """Return whether no other operation must come between the one at ``index`` and its ``reads``."""
         if not self.completed[index].has_changed_store:
             return True
-        other = self._next[len(self.completed)]
+        # Find the remaining operation with the earliest return, apart from this write and its reads.
+        sentinel = len(self.completed)
+        other = self._next[sentinel]
         while other == index or other in reads:
             other = self._next[other]
-        return other == len(self.completed) or all(
+        return other == sentinel or all(
             self.completed[read].call <= self.completed[other].end for read in reads
         )
 
@@ -320,6 +329,7 @@ class _LinearizationSearch:
                     return False
                 index, state, linearized, unknown_streak, candidates = stack.pop()
                 if index < completed_count:
+                    # Link the operation again. It still points to its former neighbors.
                     self._next[self._previous[index]] = self._previous[self._next[index]] = index
                     remaining += 1
                 continue
@@ -363,6 +373,7 @@ class _LinearizationSearch:
         _, _, unknown_bits, chain_position = linearized
         state_changes = []
         for index in self._iter_eligible_operations():
+            # An operation of the chain may only be linearized when it is the next one in the chain.
             if self._rank[index] in (None, chain_position):
                 next_state = step(state, self.completed[index])
                 # An operation that writes nothing gains nothing from being postponed, so it is the only
@@ -387,6 +398,7 @@ class _LinearizationSearch:
             if (unknown_bits >> index) & 1 or (unknown_bits & previous_mask) != previous_mask:
                 continue
             next_state = step(state, operation)
+            # An applied write uses up a revision, which must not rule out the chain's next operation.
             if next_state is not None and (
                 next_in_chain is None or self._model.leaves_room(next_state, next_in_chain)
             ):
@@ -407,10 +419,10 @@ class _LinearizationSearch:
         if self.stuck and len(stack) <= len(self.longest_order):
             return
         operations = [*self.completed, *self.unknown]
-        self.longest_order = tuple(operations[frame[0]] for frame in stack)
+        self.longest_order = tuple(operations[index] for index, _, _, _, _ in stack)
         stuck = [self.completed[index] for index in self._iter_eligible_operations()]
         # Include the next operation of the chain, which may have been called too late to be eligible.
-        chain_position = linearized[3]
+        _, _, _, chain_position = linearized
         self.stuck = tuple(dict.fromkeys([*stuck, *self._chain[chain_position : chain_position + 1]]))
 
     def _check_limits(self, cache_size: int) -> None:

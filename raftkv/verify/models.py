@@ -1,10 +1,15 @@
 """Models for the linearizability search: sequential specifications of a single key.
 
 A model's ``step`` returns the state after an operation, or None if the operation's result is impossible in
-the given state. An operation with an unknown outcome has no result. If such an operation would have no
-effect, ``step`` also returns None, because the search already covers the case that it never happened.
+the given state. The ``_apply_*`` helpers follow the same convention.
 
-States are hashable and never None. Models know nothing about times or the order of operations.
+An *unknown write* is a write whose client never learned whether it was applied, so its result is None. If
+such a write would have no effect, ``step`` also returns None, because the search already covers the case that
+it never happened. Within a result, a value, version or revision of None wasn't observed, and matches
+anything.
+
+The store's *revision* counts the changes to all keys. States are hashable and never None. Models know nothing
+about times or the order of operations.
 """
 
 from __future__ import annotations
@@ -59,17 +64,18 @@ class Register:
 
     def step(self, state: tuple[bytes, ...], operation: Operation) -> tuple[bytes, ...] | None:
         match operation.action, operation.result:
-            case Put(_, value, None), WriteResult() | None:
+            case Put(value=value, condition=None), WriteResult() | None:
                 return (value,)
             case Cas(_, expected, value), result:
                 if state == (expected,):
                     return None if isinstance(result, ConditionNotMet) else (value,)
                 return state if isinstance(result, ConditionNotMet) else None
-            case Delete(_, None), None:
+            case Delete(condition=None), None:
                 return () if state else None
-            case Delete(_, None), DeleteResult(deleted):
+            case Delete(condition=None), DeleteResult(deleted):
+                # ``deleted`` must be 1 if the key existed, and 0 otherwise.
                 return () if deleted == len(state) else None
-            case Get(), ReadResult(None):
+            case Get(), ReadResult(item=None):
                 return state if not state else None
             case Get(), ReadResult(item) if item is not None:
                 return state if state and item.value in (None, state[0]) else None
@@ -82,9 +88,10 @@ class Register:
 class KeyState(NamedTuple):
     """The state of a key in a store with revisions.
 
-    ``create`` and ``mod`` are the key's create and mod revisions. They and ``version`` are 0 if the key
-    doesn't exist. A revision that was set by a write with an unknown outcome is stored as -n, meaning "n or
-    later", until a response reveals its exact value. ``floor`` is a lower bound for the store's revision.
+    ``create`` and ``mod`` are the revisions at which the key was created and last modified, and ``version``
+    counts its puts. All three are 0 if the key doesn't exist. A revision that was set by an unknown write is
+    stored as -n, meaning "n or later", until a response reveals its exact value. ``floor`` is a lower bound
+    for the store's revision.
     """
 
     value: bytes
@@ -98,25 +105,25 @@ class KeyState(NamedTuple):
         return self.version == 0
 
 
-_INITIAL_STATE = KeyState(b"", 0, 0, 0, 0)
+_INITIAL_STATE = KeyState(value=b"", create=0, mod=0, version=0, floor=0)
 
 
 class KeyValue:
     """A model of a raftkv key: conditional puts and deletes, and reads with revisions.
 
     All keys share the store's revision, so this model only requires it to grow with each change;
-    ``revisions`` checks that it grows by 1. ``taken`` are the revisions of completed writes to any key, which
-    no other write can have. ``Cas`` raises ValueError.
+    ``revisions.py`` checks that it grows by 1. ``used_revisions`` are the revisions of completed writes to
+    any key, which no other write can have. Compare-and-set (``Cas``) isn't supported, and raises ValueError.
     """
 
     by_revision = True
     initial = _INITIAL_STATE
 
-    def __init__(self, taken: Collection[int] = ()) -> None:
-        self._last_revision = max(taken, default=0)
-        taken = frozenset(taken)
+    def __init__(self, used_revisions: Collection[int] = ()) -> None:
+        self._last_revision = max(used_revisions, default=0)
+        used_revisions = frozenset(used_revisions)
         self._free_revisions = [
-            revision for revision in range(1, self._last_revision) if revision not in taken
+            revision for revision in range(1, self._last_revision) if revision not in used_revisions
         ]
 
     def _next_free_revision(self, floor: int) -> int:
@@ -167,6 +174,7 @@ def _apply_put(
     if revision is not None and revision <= state.floor:
         return None
     floor = next_free_revision(state.floor) if revision is None else revision
+    # If the put's revision wasn't observed, store "``floor`` or later" as a negative number.
     mod = -floor if revision is None else revision
     return KeyState(value, mod if state.is_absent else state.create, mod, version, floor)
 
@@ -192,6 +200,7 @@ def _apply_read(state: KeyState, read: ReadResult) -> KeyState | None:
     if refined is None or item.create_revision is None:
         return refined
     create = item.create_revision
+    # The key can't have been created after its last modification, if that revision is known exactly.
     if not _is_revision_compatible(refined.create, create) or (refined.mod >= 0 and create > refined.mod):
         return None
     return refined._replace(create=create)
@@ -215,11 +224,13 @@ def _assume_condition(state: KeyState, condition: Condition | None) -> KeyState 
     """Refine ``state`` with the knowledge that ``condition`` held. Return None if that is impossible."""
     if condition is None:
         return state
+    # The condition can be evaluated if the key's exact revision is known, or only its existence matters.
     if state.mod >= 0 or condition.kind in (ConditionKind.EXISTS, ConditionKind.ABSENT):
         return state if condition.holds(state.mod) else None
     if condition.kind is ConditionKind.REVISION_NOT_IN:
         # Be lenient and leave the state unchanged, because it can't represent excluded revisions.
         return state
+    # REVISION_IN: if only one of the listed revisions is possible, it is the key's exact revision.
     possible = [revision for revision in condition.revisions if _is_revision_compatible(state.mod, revision)]
     if len(possible) == 1:
         return _observe_mod_revision(state, possible[0], None)
@@ -235,6 +246,7 @@ def _observe_mod_revision(state: KeyState, mod: int | None, revision: int | None
         return _raise_revision_floor(state, revision)
     if not _is_revision_compatible(state.mod, mod) or (revision is not None and mod > revision):
         return None
+    # A key at version 1 was created by its last modification.
     create = mod if state.version == 1 else state.create
     return _raise_revision_floor(
         state._replace(mod=mod, create=create, floor=max(state.floor, mod)), revision

@@ -30,7 +30,9 @@ from raftkv.verify.history import (
 from raftkv.verify.verdict import Verdict
 
 MAX_SHOWN_OPERATIONS = 24
+# How many operations are shown from the end of ``Verdict.order``, the longest valid order that was found.
 MAX_ORDER_OPERATIONS = 8
+_MAX_LISTED_KEYS = 4
 _MAX_VALUE_CHARS = 24
 _BAR_COLUMNS = 60
 _REASON_COLUMNS = 110
@@ -44,6 +46,7 @@ def render_text(history: Iterable[Operation], verdict: Verdict) -> str:
     """
     operations = select_relevant_operations(history, verdict)
     layout = _TimelineLayout(operations)
+    # Each row is ``(labels, bar, is_culprit)``.
     rows = [
         ((op.client, format_operation(op), format_result(op)), layout.render_bar(op), op in verdict.culprits)
         for op in operations
@@ -104,6 +107,7 @@ def select_relevant_operations(history: Iterable[Operation], verdict: Verdict) -
     if not culprits:
         return []
     keys = {op.key for op in culprits}
+    # ``call`` and ``end`` are the request and response times. ``end`` is infinite without a response.
     window_start = min(op.call for op in culprits)
     window_end = max(op.call if math.isinf(op.end) else op.end for op in culprits)
     # A key of None stands for a list operation, which may involve any key.
@@ -165,6 +169,10 @@ def format_operation(operation: Operation) -> str:
 
 
 def format_result(operation: Operation) -> str:
+    """Format an operation's result, such as ``done v2 @7``, or its outcome if it has no result.
+
+    ``v`` is the key's version, ``mod`` the revision of its last change, and ``@`` the store's revision.
+    """
     match operation.result:
         case None:
             return f"{operation.outcome.value}"
@@ -177,9 +185,9 @@ def format_result(operation: Operation) -> str:
         case ReadResult(item, revision):
             words = ["none"] if item is None else [_format_item(item)]
         case ListResult(items, more, revision):
-            first_keys = " ".join(_format_bytes(key) for key, _ in items[:4])
+            first_keys = " ".join(_format_bytes(key) for key, _ in items[:_MAX_LISTED_KEYS])
             words = [f"{len(items)} keys: {first_keys}"]
-            if len(items) > 4:
+            if len(items) > _MAX_LISTED_KEYS:
                 words.append("...")
             if more:
                 words.append("more")
@@ -187,6 +195,7 @@ def format_result(operation: Operation) -> str:
 
 
 def _format_item(item: Item) -> str:
+    # "there" means that the key exists, but its value wasn't observed.
     value = "there" if item.value is None else _format_bytes(item.value)
     mod_revision = _format_labeled_number("mod", item.mod_revision)
     version = _format_labeled_number("v", item.version)
@@ -205,5 +214,6 @@ def _format_condition(condition: Condition | None) -> str:
 
 def _format_bytes(raw: bytes) -> str:
     """Format bytes as one line of escaped ASCII, truncated to ``_MAX_VALUE_CHARS``."""
+    # The slice removes the quotes that ``ascii`` adds.
     text = ascii(raw.decode("utf-8", "surrogateescape"))[1:-1]
     return text if len(text) <= _MAX_VALUE_CHARS else text[: _MAX_VALUE_CHARS - 3] + "..."

@@ -1,17 +1,18 @@
 """A fast, O(n log n) consistency check of a whole history, based on revisions.
 
-Every response carries the revision at which its operation took effect, so the order of operations is already
-known and only needs to be validated:
+The store's *revision* counts its changes. Every response carries the revision at which its operation took
+effect, so the order of operations is already known and only needs to be validated:
 
 1. No two writes have the same revision. Revisions start at 1, and a gap must belong to an *unknown write* (a
-   write with an unknown outcome; see ``gaps``).
+   write with an unknown outcome; see ``gaps.py``).
 2. Real-time order: an operation's revision is at least the highest revision returned before its call. A
    write's revision is strictly higher.
 3. Every response (reads, pages, failed and successful conditions, versions) matches the store after replaying
    all writes up to its revision. This includes stale reads, which show a past state.
 
-The store must start empty, and the history must include all writes. Operations without a revision aren't
-checked.
+The store must start empty, and the history must include all writes, except those whose revisions are passed
+to ``check`` separately. Operations without a revision aren't checked, so ``revision or 0`` below only
+satisfies the type checker. An ``Item`` is a key's value and metadata; a field that is None wasn't observed.
 
 A legal history is never rejected, but an illegal one may pass. If a revision is missing between two responses
 about a key, and an unknown write to that key was requested, there may be a *hidden write* between them. This
@@ -65,6 +66,7 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
             reason = f"a write has revision {revision}, which is another client's"
             raise LinearizabilityViolation(reason, writes[revision])
         gaps = match_missing_revisions(writes, completed, unknown_writes, others)
+        # Rule 3: replay the writes, and check each read after the last write that it should see.
         replayer = _HistoryReplayer(gaps)
         reads = deque(
             sorted((op for op in completed if not op.has_changed_store), key=lambda op: op.revision or 0)
@@ -137,7 +139,10 @@ class _HistoryReplayer:
         self._existing_keys: list[bytes] = []
 
     def apply_write(self, revision: int, operation: Operation | None) -> None:
-        """Apply the write at ``revision``. ``operation`` is None for an ``ObservedPut``."""
+        """Check and apply the write at ``revision``.
+
+        ``operation`` is None for an unknown put whose effect another response revealed (see ``gaps.puts``).
+        """
         if operation is None:
             put = self._gaps.puts[revision]
             item = self._check_and_complete_item(put.key, put.item, revision, put.source)
@@ -156,7 +161,7 @@ class _HistoryReplayer:
                 raise self._make_violation(operation, state, "a delete removed a key that didn't exist")
             self._set_key_state(action.key, None, revision, operation)
         elif isinstance(result, WriteResult):
-            item = Item(action.value, None, revision, result.version)
+            item = Item(action.value, create_revision=None, mod_revision=revision, version=result.version)
             item = self._check_and_complete_item(action.key, item, revision, operation)
             self._set_key_state(action.key, item, revision, operation)
 
@@ -167,16 +172,16 @@ class _HistoryReplayer:
         version = item.version
         create_revision = item.create_revision
         if not self._gaps.may_hide_write(key, state.since, revision - 1):
-            expected: int | None = None
+            expected_version: int | None = None
             if previous is None:
-                expected = 1
+                expected_version = 1
             elif previous.version is not None:
-                expected = previous.version + 1
-            if None not in (version, expected) and version != expected:
-                reason = f"a put made version {version} of a key whose next version was {expected}"
+                expected_version = previous.version + 1
+            if None not in (version, expected_version) and version != expected_version:
+                reason = f"a put made version {version} of a key whose next version was {expected_version}"
                 raise self._make_violation(operation, state, reason)
             if version is None:
-                version = expected
+                version = expected_version
             if previous is not None and create_revision is None:
                 create_revision = previous.create_revision
         if version == 1:
@@ -193,10 +198,13 @@ class _HistoryReplayer:
                 self._observe_key(operation.key or b"", item, revision, operation)
             case DeleteResult():
                 self._observe_key(operation.key or b"", None, revision, operation)
-            case ConditionNotMet(mod):
+            case ConditionNotMet(mod_revision):
                 key = operation.key or b""
-                if mod is not None:
-                    self._observe_key(key, Item(mod_revision=mod) if mod else None, revision, operation)
+                # The response shows the key's mod revision: 0 if the key is absent, None if not observed.
+                if mod_revision is not None:
+                    self._observe_key(
+                        key, Item(mod_revision=mod_revision) if mod_revision else None, revision, operation
+                    )
                 state = self._get_key_state(key)
                 condition = getattr(action, "condition", None)
                 may_have_changed = self._gaps.may_hide_write(key, state.since, revision)
@@ -243,6 +251,7 @@ class _HistoryReplayer:
         for key in covered:
             if key not in listed_keys:
                 self._observe_key(key, None, revision, operation)
+        # If any revision is unaccounted for, a hidden write may have created a further key.
         if result.more and not beyond and not self._gaps.missing:
             raise LinearizabilityViolation(
                 "a page says that there are more keys, but there are none", operation
@@ -254,7 +263,7 @@ class _HistoryReplayer:
                 raise self._make_violation(operation, state, reason)
 
     def _get_key_state(self, key: bytes) -> _KnownKeyState:
-        return self._keys.get(key) or _KnownKeyState(None, 0, None)
+        return self._keys.get(key) or _KnownKeyState(item=None, since=0, source=None)
 
     def _set_key_state(self, key: bytes, item: Item | None, revision: int, source: Operation | None) -> None:
         existed = self._get_key_state(key).item is not None
@@ -267,6 +276,7 @@ class _HistoryReplayer:
     def _make_violation(
         self, operation: Operation, state: _KnownKeyState, reason: str
     ) -> LinearizabilityViolation:
+        """Build a violation that blames ``operation``, and the operation that established ``state``."""
         sources = [] if state.source is None or state.source is operation else [state.source]
         return LinearizabilityViolation(reason, *sources, operation)
 
