@@ -1,7 +1,8 @@
 """Coverage probes: the names of rare events that a long simulation must reach.
 
-A probe that is never hit means that its scenario went untested; ``find_missed_probes`` lists such probes.
-Some probes are log messages of the nodes, which ``record_logs`` counts and adds to the trace.
+The simulator counts an event with ``world.probes[name] += 1``, so search for a name to find its exact
+condition. A probe that is never hit means that its scenario went untested; ``find_missed_probes`` lists such
+probes. Some probes are log messages of the nodes, which ``record_logs`` counts and adds to the trace.
 """
 
 from __future__ import annotations
@@ -51,6 +52,9 @@ LOGGED_PROBES = frozenset(
     )
 )
 
+# The probes of ``HistorySimulation``. In these names, the "past" is the earlier versions of keys, an
+# "archive" is the file in which a node stores them, a "moment" is a point in time, and a "group" is one
+# cluster of a sharded store.
 HISTORY_PROBES = (
     *(f"fault {kind}" for kind in (*HISTORY_FAULTS, *TRANSIENT_FAULTS)),
     *(f"versions {state}" for state in ("whole", "cut off", "thinned", "purged")),
@@ -77,6 +81,12 @@ HISTORY_PROBES = (
     "watch forwarded",
 )
 
+# All probes. In these names:
+#
+# - a "slice" is one part of a large command that is applied incrementally;
+# - a "trial" tests a gray failure, such as a hung disk, after the random faults have ended;
+# - the "core" is the majority of nodes that is healed first;
+# - a "frame" is a message between nodes, a "stream" is a snapshot transfer, and a "segment" is a log file.
 PROBES = (
     *HISTORY_PROBES,
     *(
@@ -109,9 +119,9 @@ PROBES = (
     "conflicting suffix cut",
     "connection lost with notice",
     "connection lost without notice",
-    "copy from before a known start",
-    "copy from before an acknowledgement",
-    "damage refused",
+    "copy from before a known start",  # a node's disk is replaced with a copy that predates a restart
+    "copy from before an acknowledgement",  # ... or with a copy that lacks acknowledged entries
+    "damage refused",  # a node doesn't start, because its data is corrupt
     "damage repaired",
     "disk failure stopped a node",
     "duplicate batch dropped",
@@ -126,11 +136,11 @@ PROBES = (
     "frame encoded",
     "frame lost",
     "frame overtaken",
-    "installed snapshot sent on",
-    "late copy rejected",
+    "installed snapshot sent on",  # relayed to another node
+    "late copy rejected",  # a duplicate request arrives after its idempotency key was released
     "leader replaced",
     "leader with a full disk replaced",
-    "leader with a hung disk needed",
+    "leader with a hung disk needed",  # no other node can be elected
     "leader with a hung disk replaced",
     "lease ended",
     "lease read requested",
@@ -151,7 +161,7 @@ PROBES = (
     "read confirmed late",
     "read granted",
     "read under the lease",
-    "rejected by a majority",
+    "rejected by a majority",  # most voters reject a node whose disk was replaced
     "request not applied",
     "request unknown",
     "restart",
@@ -159,7 +169,7 @@ PROBES = (
     "room made on a full disk",
     "segment begun",
     "segment dropped",
-    "slot accepted",
+    "slot accepted",  # by a Paxos acceptor
     "snapshot installed",
     "snapshot matched the log",
     "snapshot not needed",
@@ -188,8 +198,9 @@ def find_missed_probes(probes: Mapping[str, int]) -> list[str]:
 def record_logs(world: SimWorld) -> AbstractContextManager[None]:
     """Return a context manager that redirects log messages to the trace, and counts the logged probes."""
 
-    def record_event(_logger: Any, method: str, values: EventDict) -> NoReturn:
-        if method != "debug":
+    def record_event(_logger: Any, level: str, values: EventDict) -> NoReturn:
+        """Act as a structlog processor that traces each message, and then drops it."""
+        if level != "debug":
             event = values.pop("event")
             values.pop("exc_info", None)
             if str(values.get("file")).endswith(ARCHIVE_NAME):

@@ -1,4 +1,7 @@
-"""Entry points that run simulator seeds, optionally in parallel processes, and report their results."""
+"""Entry points that run (*play*) simulator seeds, optionally in parallel processes, and report the results.
+
+A *group* is one cluster. A sharded store has several groups.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,16 @@ from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 
-# By default, one in this many single-group seeds runs a ``HistorySimulation``.
+# With ``history=None``, one in this many single-group seeds runs a ``HistorySimulation``.
 HISTORY_EVERY = 8
 
 # One in this many two-group seeds runs an ``InitialShardingSimulation``, which lists keys on lagging nodes
 # while the store is first sharded.
 FIRST_SHARDING_EVERY = 4
+
+# Seeds are sent to the processes in chunks, which are kept small to balance the load.
+_MAX_CHUNK_SEEDS = 16
+_CHUNKS_PER_PROCESS = 8
 
 AnySimulation = Simulation | ShardedSimulation | HistorySimulation
 
@@ -38,6 +45,7 @@ class SimulationReport:
 
     # Hash of the whole trace.
     digest: str
+    # The length of the run, in simulator events and in simulated time.
     events: int
     virtual_ms: float
     # The number of client requests, by outcome.
@@ -46,6 +54,7 @@ class SimulationReport:
 
     # The injected faults, in order of injection.
     faults: tuple[ScheduledFault, ...] = ()
+    # How often each coverage probe (a named rare event) was hit.
     probes: Counter[str] = field(default_factory=Counter)
 
     # The last lines of the trace, followed by the traceback if the run failed.
@@ -74,11 +83,12 @@ def play(
 
     Args:
         seed: Determines everything that happens in the run.
-        only: The numbers of the scheduled faults to inject, or None for all of them.
+        only: The ``number`` of each scheduled fault to inject, or None for all of them.
         consensus: "raft", "paxos" or "mixed".
         groups: The number of groups. With more than one, the store is sharded.
-        history: Whether to run a ``HistorySimulation``, which has archives and chooses its own number of
-            groups. None selects it for every eighth seed, provided that ``groups`` is 1.
+        history: Whether to run a ``HistorySimulation``, which tests the on-disk history of keys and chooses
+            its own number of groups. None selects it for one in ``HISTORY_EVERY`` seeds, provided that
+            ``groups`` is 1.
     """
     return play_and_report(_create_simulation(seed, only, consensus, groups, history))
 
@@ -86,7 +96,8 @@ def play(
 def _create_simulation(
     seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None
 ) -> AnySimulation:
-    if history or (history is None and groups == 1 and seed % HISTORY_EVERY == HISTORY_EVERY - 1):
+    is_history_seed = groups == 1 and seed % HISTORY_EVERY == HISTORY_EVERY - 1
+    if history or (history is None and is_history_seed):
         return HistorySimulation(seed, only, consensus)
     if groups == 2 and seed % FIRST_SHARDING_EVERY == FIRST_SHARDING_EVERY - 1:
         return InitialShardingSimulation(seed, groups, only, consensus)
@@ -128,11 +139,13 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
 def record_story(
     seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None = False
 ) -> Story:
-    """Run a seed like ``play``, and return its story, including all peer messages except heartbeats."""
+    """Run a seed like ``play``, and return its *story*: a step-by-step record of the run, for display."""
     sim = _create_simulation(seed, only, consensus, groups, history)
     world = sim.world
+    # Also record all peer messages except heartbeats.
     world.has_details = True
     failure = play_and_report(sim).failure or ""
+    # As in a sequence diagram, each participant gets a lane.
     lanes = sorted({name for step in world.steps for name in (step.node, *step.others) if name})
     return Story(f"Seed {sim.seed}", lanes, world.steps, failure=failure, end_ms=round(world.now_ms))
 
@@ -147,4 +160,5 @@ def play_seeds(
         return
     # Spawn new interpreters, because forking a multithreaded process can deadlock.
     with get_context("spawn").Pool(jobs) as pool:
-        yield from pool.imap(play_one, seeds, chunksize=max(1, min(16, len(seeds) // (8 * jobs))))
+        chunk_size = max(1, min(_MAX_CHUNK_SEEDS, len(seeds) // (_CHUNKS_PER_PROCESS * jobs)))
+        yield from pool.imap(play_one, seeds, chunksize=chunk_size)

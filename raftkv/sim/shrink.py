@@ -16,38 +16,39 @@ def shrink(
 ) -> SimulationReport:
     """Search for a run with fewer faults that fails with the same exception type, and return the smallest.
 
-    ``play_only`` runs a seed with only the given faults.
+    Faults are identified by their ``number``. ``play_only`` runs a seed with only the given faults.
     """
     best = report
 
-    def fails_with(faults: frozenset[int]) -> list[int] | None:
+    def try_faults(faults: frozenset[int]) -> list[int] | None:
+        """Run with ``faults``. Return the injected faults if this is the new best run, or else None."""
         nonlocal best
         candidate = play_only(report.seed, faults)
-        if _get_failure_type(candidate) != _get_failure_type(report) or len(candidate.faults) >= len(
-            best.faults
-        ):
+        fails_the_same_way = _get_failure_type(candidate) == _get_failure_type(report)
+        if not fails_the_same_way or len(candidate.faults) >= len(best.faults):
             return None
         best = candidate
         return [fault.number for fault in candidate.faults]
 
-    minimize_faults([fault.number for fault in report.faults], fails_with, max_runs)
+    minimize_faults([fault.number for fault in report.faults], try_faults, max_runs)
     return best
 
 
 def minimize_faults(
-    faults: list[int], fails_with: Callable[[frozenset[int]], list[int] | None], max_runs: int = MAX_RUNS
+    faults: list[int], try_faults: Callable[[frozenset[int]], list[int] | None], max_runs: int = MAX_RUNS
 ) -> list[int]:
     """Remove ever smaller chunks of ``faults`` while the run still fails, and return the remaining faults.
 
     This is Zeller and Hildebrandt's ddmin (2002), testing only the complements and not the subsets.
-    ``fails_with`` runs with the given fault numbers. It returns the numbers of the faults that were actually
+    ``try_faults`` runs with the given fault numbers. It returns the numbers of the faults that were actually
     injected, or None if the run doesn't fail.
     """
+    runs_left = max_runs
     chunk_size = max(1, len(faults) // 2)
     while faults and chunk_size:
-        for complement in _build_complements(faults, chunk_size)[:max_runs]:
-            max_runs -= 1
-            if (injected := fails_with(frozenset(complement))) is not None:
+        for complement in _build_complements(faults, chunk_size)[:runs_left]:
+            runs_left -= 1
+            if (injected := try_faults(frozenset(complement))) is not None:
                 faults = injected
                 chunk_size = min(chunk_size, max(1, len(injected) // 2))
                 break

@@ -1,4 +1,13 @@
-"""Random command generation for simulated clients: transactions, batches, leases, counters and retries."""
+"""Random command generation for simulated clients: transactions, batches, leases, counters and retries.
+
+The commands use three sets of keys: ``k0``, ``k1``, ... for ordinary values, ``n0`` and ``n1`` for counters,
+and ``r00`` to ``r29`` for *expensive* operations, which come close to the limit on one command's work.
+
+An idempotency key is either chosen by the user (``Once``), or *numbered* (``OnceForClient``): generated from
+a client's id and a sequence number.
+
+A value that is repeated in the argument of ``random.choice`` is meant to be drawn more often.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +51,15 @@ from raftkv.state_machine.idempotency.numbered_keys import make_idempotent
 # A fixed lease id that clients request again and again.
 REUSED_LEASE = 77
 
-# Maximum length of the retry queue.
-_MAX_RETRIES = 8
+# In a grant, this id lets the state machine choose one.
+_ANY_LEASE = 0
+
+_MAX_QUEUED_RETRIES = 8
+_MAX_ATTEMPTS = 4
+_MAX_TXN_DEPTH = 3
+_INCREMENT = 3
+
+# The relative frequency of each kind of command. "once" has an idempotency key.
 _COMMAND_WEIGHTS = {
     "txn": 6,
     "batch": 2,
@@ -56,6 +72,10 @@ _COMMAND_WEIGHTS = {
     "revoke": 1,
     "costly": 4,
 }
+
+# Range ends that cover some or all of the ordinary keys.
+_SOME_KEYS_END = b"k3"
+_ALL_KEYS_END = b"l"
 
 _EXPENSIVE_KEYS = tuple(b"r%02d" % number for number in range(30))
 _EXPENSIVE_RANGE_END = b"s"
@@ -73,7 +93,8 @@ class GeneratedCommand:
     # When the command was first sent.
     started_ms: float
 
-    # A unique value that is written if and only if the command is applied.
+    # A unique value that is written if and only if the command is applied. Only a single put without an
+    # idempotency key has one.
     value: bytes | None = None
     idempotency_key: str | None = None
 
@@ -100,9 +121,10 @@ class CommandGenerator:
         # The ids of the most recently granted or renewed leases.
         self.recent_leases = deque([REUSED_LEASE], maxlen=8)
 
-        # The first result received for each idempotency key.
+        # The first result received for each idempotency key. The simulated clients fill this in.
         self.first_results: dict[str, Any] = {}
         self._retries: deque[GeneratedCommand] = deque()
+        # Recent commands whose numbered keys were released. Delayed duplicates are drawn from these.
         self._released: deque[GeneratedCommand] = deque(maxlen=20)
         # Simulate two client programs, each with several concurrent writes.
         self._key_generators = [self._new_key_generator() for _ in range(2)]
@@ -129,6 +151,7 @@ class CommandGenerator:
             command = replace(random.choice(self._released), release_key=None, is_late=True)
         else:
             kind = random.choices(list(_COMMAND_WEIGHTS), list(_COMMAND_WEIGHTS.values()))[0]
+            # ``Tick`` is a placeholder. The calls below replace it, and fill in the other fields.
             command = GeneratedCommand(Tick(), min_revision, self._world.now_ms)
             if kind == "once":
                 self._draw_idempotent_command(command, mod_revisions)
@@ -145,10 +168,11 @@ class CommandGenerator:
         if command.idempotency_key is None or command.is_late:
             return
         retry_probability = 0.9 if outcome != "ok" else 0.4
-        if command.attempts < 4 and self._random.random() < retry_probability:
+        if command.attempts < _MAX_ATTEMPTS and self._random.random() < retry_probability:
             self._retries.append(command)
-            if len(self._retries) <= _MAX_RETRIES:
+            if len(self._retries) <= _MAX_QUEUED_RETRIES:
                 return
+            # The queue is full, so evict its oldest command, and release that command's key instead.
             command = self._retries.popleft()
         if command.release_key is not None:
             command.release_key()
@@ -168,6 +192,7 @@ class CommandGenerator:
             if random.random() < 0.05:
                 # Simulate that the client program exits and a new one starts.
                 self._key_generators[client_index] = self._new_key_generator()
+            # The key stays allocated across retries, so a ``with`` block can't be used.
             key_context = self._key_generators[client_index].allocate_key()
             key = command.idempotency_key = key_context.__enter__()
             command.release_key = partial(key_context.__exit__, None, None, None)
@@ -177,7 +202,7 @@ class CommandGenerator:
         else:
             key = command.idempotency_key = f"t{self._count}"
         self._count += 1
-        command.data = make_idempotent(key, b"%d" % self._count, inner)
+        command.data = make_idempotent(key, fingerprint=b"%d" % self._count, command=inner)
 
     def _draw_single_or_batch(
         self, kind: str, mod_revisions: dict[bytes, int], command: GeneratedCommand
@@ -192,6 +217,7 @@ class CommandGenerator:
     def _draw_single(
         self, kind: str, mod_revisions: dict[bytes, int], command: GeneratedCommand
     ) -> BatchableCommand:
+        """Return a random command of the given kind. For a put, also record its value in ``command``."""
         random = self._random
         match kind:
             case "txn":
@@ -208,9 +234,9 @@ class CommandGenerator:
                 return self._draw_delete_range()
             case "grant":
                 self._count += 1
-                # The state machine assigns lease ids above the highest id so far. The gap keeps those ids
-                # from reaching the next id that a client chooses.
-                lease = random.choice((0, 0, 0, 1000 * self._count, REUSED_LEASE))
+                # The state machine assigns lease ids above the highest id so far. Client-chosen ids are at
+                # least 1000 apart, so that the assigned ids don't reach the next one.
+                lease = random.choice((_ANY_LEASE, _ANY_LEASE, _ANY_LEASE, 1000 * self._count, REUSED_LEASE))
                 return Grant(lease, random.choice(self._plan.features.ttl_ms))
             case "costly":
                 return self._draw_expensive_operation()
@@ -227,7 +253,7 @@ class CommandGenerator:
                 return self._draw_put(self._draw_unique_value())
             case 3:
                 condition = random.choice((None, None, None, Condition(ConditionKind.EXISTS)))
-                return Put(self.draw_key(), self._draw_unique_value(), None, condition)
+                return Put(self.draw_key(), self._draw_unique_value(), condition=condition)
             case 4:
                 return Delete(self.draw_key())
             case 5:
@@ -235,11 +261,13 @@ class CommandGenerator:
             case 6:
                 limit = random.choice((1, 2, 100))
                 flags = {"reverse": random.random() < 0.5, "keys_only": random.random() < 0.3}
-                return GetRange(self.draw_key(), random.choice((None, b"l", b"k3")), limit, **flags)
-            case 7 if depth < 3:
+                start = self.draw_key()
+                end = random.choice((None, _ALL_KEYS_END, _SOME_KEYS_END))
+                return GetRange(start, end, limit, **flags)
+            case 7 if depth < _MAX_TXN_DEPTH:
                 inner = [self._draw_operation(depth + 1) for _ in range(random.randint(0, 2))]
                 exists = Compare(self.draw_key(), CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
-                return Txn([exists], inner, inner[:1])
+                return Txn([exists], then=inner, otherwise=inner[:1])
             case 8 if random.random() < 0.3:
                 return self._draw_delete_range()
             case _:
@@ -258,11 +286,12 @@ class CommandGenerator:
     def _draw_increment(self) -> Operation:
         """Return an increment, usually of a key that only ever holds numbers."""
         is_number = self._random.random() < 0.85
-        return Increment(b"n%d" % self._random.randrange(2) if is_number else self.draw_key(), 3)
+        key = self._draw_counter_key() if is_number else self.draw_key()
+        return Increment(key, by=_INCREMENT)
 
     def _draw_delete_range(self) -> Operation:
         start = self.draw_key()
-        return DeleteRange(start, self._random.choice((start + b"\xff", b"k3", b"l", None)))
+        return DeleteRange(start, self._random.choice((start + b"\xff", _SOME_KEYS_END, _ALL_KEYS_END, None)))
 
     def _draw_compare(self, mod_revisions: dict[bytes, int]) -> Compare:
         random = self._random
@@ -271,11 +300,17 @@ class CommandGenerator:
         relation = random.choice((CompareOperator.EQUAL, *CompareOperator))
         operand: int | bytes = mod_revisions.get(key, 0) if random.random() < 0.7 else random.randrange(4)
         if target is CompareTarget.VALUE:
-            key = b"n%d" % random.randrange(2)
-            operand = b"%d" % (3 * random.randrange(9))
+            # Compare a counter with a value that it can actually reach.
+            key = self._draw_counter_key()
+            operand = b"%d" % (_INCREMENT * random.randrange(9))
         elif target is CompareTarget.EXISTS:
             operand = random.randrange(2)
-        return Compare(key, target, relation, operand, random.choice((None, None, None, b"", b"k3")))
+        # None compares a single key, and b"" a range without an upper bound.
+        end = random.choice((None, None, None, b"", _SOME_KEYS_END))
+        return Compare(key, target, relation, operand, end)
+
+    def _draw_counter_key(self) -> bytes:
+        return b"n%d" % self._random.randrange(2)
 
     def draw_key(self) -> bytes:
         return b"k%d" % self._random.randrange(self._plan.keys)
@@ -290,29 +325,28 @@ class CommandGenerator:
         lease = self._random.choice(self.recent_leases)
         match random.randrange(5):
             case 0 | 1:
-                return Txn([], self._draw_expensive_puts(lease), [])
+                return Txn(compares=[], then=self._draw_expensive_puts(lease), otherwise=[])
             case 2:
                 start = random.choice(_EXPENSIVE_KEYS)
-                limit = random.choice((0, 3, 10))
+                limit = random.choice((0, 3, 10))  # 0 means no limit
                 return DeleteRange(start, _EXPENSIVE_RANGE_END, limit)
             case 3:
                 compares = [self._draw_expensive_compare() for _ in range(random.randint(1, 4))]
                 put = Put(_EXPENSIVE_KEYS[0], self._draw_unique_value())
                 return Txn(compares, [put], [Get(_EXPENSIVE_KEYS[1])])
-            # The puts must be rolled back if the later operations exceed the work budget.
+            # The puts must be rolled back if the later operations exceed the work limit.
             case _:
                 later_operations: list[Operation] = [
                     DeleteRange(random.choice(_EXPENSIVE_KEYS), _EXPENSIVE_RANGE_END),
                     GetRange(_EXPENSIVE_KEYS[0], _EXPENSIVE_RANGE_END, random.choice((5, 100))),
-                    Increment(b"n0", 3),
+                    Increment(b"n0", by=_INCREMENT),
                 ]
-                return Txn(
-                    [], [*self._draw_expensive_puts(lease)[:3], *random.sample(later_operations, 2)], []
-                )
+                puts = self._draw_expensive_puts(lease)[:3]
+                return Txn(compares=[], then=[*puts, *random.sample(later_operations, 2)], otherwise=[])
 
     def _draw_expensive_puts(self, lease: int) -> list[Operation]:
         keys = self._random.sample(_EXPENSIVE_KEYS, self._random.randint(1, 12))
-        shared_lease = self._random.choice((0, lease))
+        shared_lease = self._random.choice((0, lease))  # 0 means no lease
         return [Put(key, self._draw_unique_value(), lease=shared_lease) for key in keys]
 
     def _draw_expensive_compare(self) -> Compare:

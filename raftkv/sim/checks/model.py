@@ -3,6 +3,10 @@
 The model uses plain dicts and full copies, and no encodings. It follows the rules documented in
 ``state_machine/commands``, but is independent of the real implementation: it uses only the fields of the
 command and result classes, and none of their methods.
+
+A log entry contains several commands, and a *work limit* for each of them. Work is measured in abstract
+units, which the ``*_COST`` constants assign to operations and to *rows* (the keys that a range visits). A
+command's *budget* is the work that it has left. A lease id of 0 means no lease.
 """
 
 from __future__ import annotations
@@ -91,6 +95,20 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
+# An entry stops revoking expired leases at 1/8 of its work limit, and postpones commands beyond 1/4. For both
+# thresholds, the limit is capped at ``SHORT_WORK``, an amount that other clients hardly notice.
+_EXPIRY_WORK_DIVISOR = 8
+_POSTPONE_WORK_DIVISOR = 4
+
+# Reading a range costs one extra unit of work per this many keys that the command has already changed.
+_PENDING_KEYS_PER_WORK_UNIT = 8
+
+# Counters are signed 64-bit integers, stored as decimal text.
+_MAX_NUMBER_CHARACTERS = 20
+_NUMBER_LIMIT = 1 << 63
+
+_MAX_RECEIPT_BYTES = 2048
+
 _UNLIMITED = ModelWorkBudget(float("inf"))
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
     CompareOperator.EQUAL: operator.eq,
@@ -102,7 +120,7 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 
 class ModelLease(NamedTuple):
     ttl_ms: int
-    expires_ms: int
+    expires_ms: int  # a point in cluster time, the clock that log entries carry
 
     # Whether a put with a TTL created the lease. An implicit lease is removed together with its key.
     is_implicit: bool
@@ -110,18 +128,19 @@ class ModelLease(NamedTuple):
 
 
 class ModelSummary(NamedTuple):
-    """The state after a batch, except for its keys and sessions."""
+    """The model's state after a log entry, without the keys, for comparison with the real state machine."""
 
     revision: int = 0
-    level: int = 1
+    level: int = 1  # the feature level, which determines the commands that the cluster supports
     time_ms: int = 0
-    compacted: int = 0
-    checksum: int = 0
+    compacted: int = 0  # the revision up to which history was discarded
+    checksum: int = 0  # of the keys
     next_lease: int = 1
     leases: Mapping[int, ModelLease] = {}
 
     # The number of stored idempotency keys.
     idempotency_keys: int = 0
+    # The results stored for clients' retries, by client.
     clients: Mapping[str, ClientResults] = {}
 
 
@@ -144,7 +163,6 @@ class StoreModel:
         self.on_lease_expired: Callable[[int], None] = lambda lease: None
         self._level = 1
         self._time_ms = 0
-        self._log_ms = 0
         self._compacted = 0
         self._next_lease = 1
 
@@ -154,10 +172,11 @@ class StoreModel:
         # Every value that was ever put, to detect a put that is applied twice.
         self._written_values: set[bytes] = set()
         # The remaining fields describe the current entry and command.
-        self._work_limit = 0  # steps per command
-        self._work_used = 0  # steps used by the entry
+        self._work_limit = 0  # per command
+        self._work_used = 0  # by the whole entry
         self._budget = _UNLIMITED
         self._user = ""
+        # The command's uncommitted changes (``ABSENT`` for a deletion), and the values that it has put.
         self._pending: dict[bytes, KeyVersion] = {}
         self._pending_values: list[bytes] = []
 
@@ -183,25 +202,26 @@ class StoreModel:
 
     def begin_entry(self, time_ms: int, work_limit: int) -> None:
         """Start a log entry with the cluster time ``time_ms``, and revoke expired leases."""
-        if time_ms < self._log_ms:
-            raise InvariantViolation(f"cluster time goes back from {self._log_ms} to {time_ms}")
-        self._log_ms = time_ms
+        if time_ms < self._time_ms:
+            raise InvariantViolation(f"cluster time goes back from {self._time_ms} to {time_ms}")
         self._work_limit = work_limit
         self._work_used = 0
         self._time_ms = time_ms
         expired = [
-            (row.expires_ms, lease) for lease, row in self._leases.items() if row.expires_ms <= time_ms
+            (lease.expires_ms, lease_id)
+            for lease_id, lease in self._leases.items()
+            if lease.expires_ms <= time_ms
         ]
-        for _, lease in sorted(expired):
-            if self._work_used >= min(work_limit, SHORT_WORK) // 8:
+        for _, lease_id in sorted(expired):
+            if self._work_used >= min(work_limit, SHORT_WORK) // _EXPIRY_WORK_DIVISOR:
                 break
             self._work_used += OPERATION_COST
-            self._revoke_lease(lease)
-            self.on_lease_expired(lease)
+            self._revoke_lease(lease_id)
+            self.on_lease_expired(lease_id)
 
     def _revoke_lease(self, lease: int) -> int:
         """Remove a lease and its keys, and return the number of deleted keys."""
-        self._leases = {lease_id: row for lease_id, row in self._leases.items() if lease_id != lease}
+        self._leases = {lease_id: state for lease_id, state in self._leases.items() if lease_id != lease}
         keys = sorted(key for key, version in self.keys.current.items() if version.lease == lease)
         self._pending = dict.fromkeys(keys, ABSENT)
         self._commit()
@@ -209,17 +229,21 @@ class StoreModel:
         return len(keys)
 
     def execute(self, command: Command) -> Result:
-        """Execute the next command of the current entry. ``ModelWorkBudget`` describes the cost rules."""
+        """Execute the next command of the current entry, or postpone it if the entry has done too much work.
+
+        ``ModelWorkBudget`` describes the cost rules.
+        """
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED)
-        if self._work_used > min(self._work_limit, SHORT_WORK) // 4 and not isinstance(command, KeepAlive):
+        postpone_threshold = min(self._work_limit, SHORT_WORK) // _POSTPONE_WORK_DIVISOR
+        if self._work_used > postpone_threshold and not isinstance(command, KeepAlive):
             return PostponedResult(command)
         budget = ModelWorkBudget(self._work_limit)
-        result = self._execute(command, budget)
+        result = self._dispatch(command, budget)
         self._work_used += int(self._work_limit - budget.remaining)
         return result
 
-    def _execute(self, command: Command, budget: ModelWorkBudget) -> Result:
+    def _dispatch(self, command: Command, budget: ModelWorkBudget) -> Result:
         revision = self.keys.revision
         match command:
             case Level(level):
@@ -242,6 +266,7 @@ class StoreModel:
                 return result
             case Purge():
                 self._compacted = self.keys.revision
+                # A purge consumes a revision that contains no changes.
                 self.keys.apply_changes({})
                 return EmptyResult(self.keys.revision)
             case Compact(target_revision) | Trim(target_revision):
@@ -266,14 +291,17 @@ class StoreModel:
     def _execute_in_batch(self, command: Command, budget: ModelWorkBudget) -> Result:
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED)
+        # The batch's fixed cost per command already covers a read of less than a KiB.
         if isinstance(command, Get) and not compute_read_cost([self._get_current_version(command.key)]):
             return self._execute_atomically(command, _UNLIMITED)
-        return self._execute(command, budget)
+        return self._dispatch(command, budget)
 
     def _execute_idempotent(self, command: Once | OnceForClient) -> Result:
+        """Execute a command that has an idempotency key, or return the stored result if this is a retry."""
         scoped_key = self.idempotency.resolve_scoped_key(command, self._user)
         stored = self.idempotency.lookup_result(scoped_key, command, self._time_ms)
         if stored is RELEASED:
+            # The client has declared that it won't retry this command, so this is a delayed duplicate.
             return self._make_rejection(RejectionCode.KEY_RELEASED)
         if stored is not None:
             stored_fingerprint, result = stored
@@ -313,12 +341,12 @@ class StoreModel:
         if pending:
             self.keys.apply_changes(pending)
         # An implicit lease is removed as soon as no key is attached to it.
-        if any(row.is_implicit for row in self._leases.values()):
+        if any(state.is_implicit for state in self._leases.values()):
             leases_in_use = {version.lease for version in self.keys.current.values()}
             self._leases = {
-                lease: row
-                for lease, row in self._leases.items()
-                if lease in leases_in_use or not row.is_implicit
+                lease: state
+                for lease, state in self._leases.items()
+                if lease in leases_in_use or not state.is_implicit
             }
 
     # -- operations (all changes of one command share a revision) ------------------------------------------
@@ -357,17 +385,21 @@ class StoreModel:
             case DeleteRange(start, end, limit):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
                 in_range = self._read_range(start, end)
+                # A limit of 0 means the whole range. With a limit, fewer keys may be deleted to fit the
+                # budget.
                 leases = [item.lease for _, item in in_range[: limit or None]]
                 removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
                 for key, _ in in_range[:removed]:
                     self._remove_key(key)
-                return DeleteResult(removed, self._current_revision, removed < len(in_range))
+                return DeleteResult(removed, self._current_revision, more=removed < len(in_range))
             case Increment(key, by):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
                 return self._increment(key, by)
             case Claim(start, end, lease, waiter):
+                # A claim changes two keys: the job and its claim key.
                 self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
-                self._budget.spend(RANGE_COST + CHANGE_COST if waiter or not lease else 0)
+                uses_waiters = waiter or not lease
+                self._budget.spend(RANGE_COST + CHANGE_COST if uses_waiters else 0)
                 if lease:
                     return self._claim_job(start, end, lease, waiter)
                 return self._assign_job_to_waiter(start, end)
@@ -401,17 +433,24 @@ class StoreModel:
         current = self._get_current_version(key)
         self._budget.spend(compute_read_cost([current]))
         digits = b"0" if current.value is None else current.value
-        if len(digits) > 20 or not digits.removeprefix(b"-").isdigit():
+        if len(digits) > _MAX_NUMBER_CHARACTERS or not digits.removeprefix(b"-").isdigit():
             raise self._make_abort_error(RejectionCode.NOT_A_NUMBER)
         value = int(digits) + by
-        if abs(value) >= 1 << 63:
+        if abs(value) >= _NUMBER_LIMIT:
             raise self._make_abort_error(RejectionCode.NUMBER_TOO_LARGE)
         return IncrementResult(
             value, self.keys.revision + 1, self._set_key(key, b"%d" % value, current.lease)
         )
 
     def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
-        """Claim the first unclaimed job for ``lease``. If there is none, register ``waiter``, if given."""
+        """Claim the first unclaimed job for ``lease``. If there is none, register ``waiter``, if given.
+
+        Every key in the range is a job, except for these markers, which are attached to a worker's lease:
+
+        - ``<job key>/claim``: the worker has claimed the job.
+        - ``<start>waiting/<waiter>``: the worker is waiting for a job.
+        - ``<start>handed/<lease id>``: a *receipt*, which tells a waiting worker the job assigned to it.
+        """
         if lease not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
         if (key := self._find_unclaimed_job(start, end)) is None:
@@ -425,17 +464,20 @@ class StoreModel:
     def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
         """Assign the first unclaimed job to the first waiter, unless the job has been claimed before.
 
-        See ``Claim`` for the key layout and the receipt format.
+        The receipt contains ``<key length>:<key><value>``, or nothing if the job is too large.
         """
+        # "0" is the character after "/", so this range covers the prefix "waiting/".
         waiters = self._read_range(start + b"waiting/", start + b"waiting0")
-        key = self._find_unclaimed_job(start, end) if waiters and waiters[0][1].lease else None
-        if key is None or self._get_current_version(key).version > 1:
+        if not waiters:
             return ClaimResult(None, self._current_revision)
         waiter_key, waiter = waiters[0]
+        key = self._find_unclaimed_job(start, end) if waiter.lease else None
+        if key is None or self._get_current_version(key).version > 1:
+            return ClaimResult(None, self._current_revision)
         self._remove_key(waiter_key)
         lease = waiter.lease
         item = self._set_claim(key, lease)
-        receipt = b"%d:" % len(key) + key + item.value if len(key + item.value) <= 2048 else b""
+        receipt = b"%d:" % len(key) + key + item.value if len(key + item.value) <= _MAX_RECEIPT_BYTES else b""
         self._set_key(start + b"handed/%d" % lease, receipt, lease)
         return ClaimResult((key, item._replace(value=b"")), self._current_revision)
 
@@ -447,7 +489,8 @@ class StoreModel:
             is_job = not (
                 key.endswith(b"/claim") or key.startswith((start + b"waiting/", start + b"handed/"))
             )
-            if is_job and claim_key not in rows and not (end and claim_key >= end):
+            is_claim_key_in_range = not end or claim_key < end
+            if is_job and is_claim_key_in_range and claim_key not in rows:
                 return key
         return None
 
@@ -457,6 +500,7 @@ class StoreModel:
         self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_full_kib(job.value or b""))
         self._set_key(key + b"/claim", b"", lease)
         version = self._set_key(key, job.value or b"", job.lease)
+        # Version 1 means never claimed, so use 2 even if the current command created the job.
         self._pending[key] = self._pending[key]._replace(version=max(2, version))
         return _to_item(self._pending[key])
 
@@ -479,6 +523,7 @@ class StoreModel:
             del self._pending[key]
 
     def _grant_lease(self, lease: int, ttl_ms: int, *, is_implicit: bool) -> int:
+        """Create a lease and return its id, which is the next free one if ``lease`` is 0."""
         lease = lease or self._next_lease
         self._next_lease = max(self._next_lease, lease + 1)
         self._leases = {
@@ -494,10 +539,11 @@ class StoreModel:
         return self.keys.revision + 1 if self._pending else self.keys.revision
 
     def _get_current_version(self, key: bytes) -> KeyVersion:
+        """Return the key's value and metadata, or ``ABSENT``. The ``version`` field counts writes."""
         return self._pending.get(key) or self.keys.current.get(key, ABSENT)
 
     def _read_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
-        self._budget.spend(len(self._pending) // 8)
+        self._budget.spend(len(self._pending) // _PENDING_KEYS_PER_WORK_UNIT)
         keys = sorted(key for key in {**self.keys.current, **self._pending} if key >= start)
         rows = [(key, self._get_current_version(key)) for key in keys if end is None or key < end]
         return [(key, version) for key, version in rows if version.value is not None]
@@ -566,4 +612,11 @@ def _is_condition_met(kind: int, revisions: Sequence[int], mod_revision: int) ->
 
 def _to_item(version: KeyVersion) -> Item:
     assert version.value is not None
-    return Item(version.value, version.created, version.modified, version.version, None, version.lease)
+    return Item(
+        version.value,
+        version.created,
+        version.modified,
+        version.version,
+        content_type=None,
+        lease=version.lease,
+    )

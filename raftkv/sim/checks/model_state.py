@@ -1,6 +1,9 @@
 """Data structures of the reference model (``model.py``): key history, idempotency results and work budgets.
 
-Old state is never discarded, so a node can be compared with the model at any earlier point.
+The key history is never compacted, so a node can be compared with the model at any earlier revision.
+
+A *row* is the encoded form of a key's version: a header, an optional lease id, and the value. Costs and
+budgets are measured in *steps*, an abstract unit of work.
 """
 
 from __future__ import annotations
@@ -17,11 +20,13 @@ from raftkv.state_machine.commands.operations import Delete, Put
 
 # The cost of returning or removing a row.
 ROW_COST = ROW_VISIT_COST + ROW_FETCH_COST
+
+# The sizes of a row's header and of its lease id.
 _HEADER_BYTES = 28
 _LEASE_BYTES = 8
-_STEP_BYTES = 1024
+_KIB = 1024
 
-# Set in an encoded row that has a lease.
+# Set in the last header field of a row that has a lease.
 LEASED_FLAG = 1 << 31
 
 # Sentinel for the result of a command whose client has released the idempotency key, and so won't retry.
@@ -53,8 +58,10 @@ class KeyHistory:
     def __init__(self) -> None:
         # ``changes[r - 1]`` maps each key that revision r changed to its versions (before, after).
         self.changes: list[dict[bytes, tuple[KeyVersion, KeyVersion]]] = []
+        # A running CRC of all changes, which must equal the real state machine's checksum.
         self.checksum = 0
         self.current: dict[bytes, KeyVersion] = {}
+        # Each key's versions, oldest first. A deletion is a version with a revision, but no value.
         self._history: dict[bytes, list[KeyVersion]] = {}
 
     @property
@@ -62,6 +69,7 @@ class KeyHistory:
         return len(self.changes)
 
     def version_at(self, key: bytes, revision: int) -> KeyVersion:
+        """Return the version of ``key`` at ``revision``, or ``ABSENT`` if the key didn't exist then."""
         history = self._history.get(key, [])
         position = bisect_right(history, revision, key=lambda version: version.modified)
         latest = history[position - 1] if position else ABSENT
@@ -100,16 +108,22 @@ class KeyHistory:
 
 
 class ClientResults(NamedTuple):
-    """The stored results of a client that uses numbered idempotency keys."""
+    """The stored results of a client that uses numbered idempotency keys: (client id, sequence number)."""
 
+    # The cluster time of the client's latest command.
     used_ms: int
-    # The client has released all sequence numbers below this one.
+    # The low watermark: the client has released all lower sequence numbers, and won't retry them.
     low: int
     results: Mapping[int, tuple[int, bytes, Any]]  # sequence number -> (time, fingerprint, result)
 
 
 class IdempotencyModel:
-    """Stored results by idempotency key. Expiry isn't modeled, as no run lasts an hour of cluster time."""
+    """Stored results by idempotency key. Expiry isn't modeled, as no run lasts an hour of cluster time.
+
+    ``Once`` wraps a command with a string key, and ``OnceForClient`` wraps a command with a numbered key.
+    Each result is stored with its request's fingerprint, a hash that reveals the reuse of a key for another
+    request.
+    """
 
     def __init__(self) -> None:
         self.idempotency_keys: list[tuple[str, int, bytes, Any]] = []  # (name, time, fingerprint, result)
@@ -123,13 +137,14 @@ class IdempotencyModel:
         Each user has a separate namespace, but a name without a user matches the same name of any user.
         """
         if isinstance(command, Once):
-            names = [record[0] for record in self.idempotency_keys]
+            names = [name for name, _, _, _ in self.idempotency_keys]
             key = command.idempotency_key
         else:
             names = list(self.clients)
             key = command.client
         exact_name = f"{user}\n{key}" if user else key
         matches = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
+        # The exact name takes precedence over other matches, and is also the name for a new key.
         return matches[0] if matches and exact_name not in names else exact_name
 
     def lookup_result(self, name: str, command: Once | OnceForClient, time_ms: int) -> Any:
@@ -139,7 +154,10 @@ class IdempotencyModel:
         the command's own key was released.
         """
         if isinstance(command, Once):
-            return next((record[2:] for record in self.idempotency_keys if record[0] == name), None)
+            for stored_name, _, fingerprint, result in self.idempotency_keys:
+                if stored_name == name:
+                    return fingerprint, result
+            return None
         seq = command.seq
         low = command.low
         if name not in self.clients:
@@ -149,7 +167,10 @@ class IdempotencyModel:
         self.clients = {**self.clients, name: ClientResults(time_ms, low, results)}
         if seq < low:
             return RELEASED
-        return results[seq][1:] if seq in results else None
+        if seq not in results:
+            return None
+        _, fingerprint, result = results[seq]
+        return fingerprint, result
 
     def store_result(self, name: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
         if isinstance(command, Once):
@@ -171,7 +192,7 @@ class ModelWorkBudget:
     """The work budget of one command, measured in steps.
 
     The model shares the cost constants of ``state_machine/commands/cost.py``, but implements the rules
-    independently:
+    independently, here and in ``model.py``:
 
     - Each operation, comparison and lease grant has a fixed cost. A range has a fixed cost, plus one step per
       8 keys that its transaction has changed, plus a cost per row that it visits or returns. Reading and
@@ -179,11 +200,11 @@ class ModelWorkBudget:
       operation starts.
     - Single puts and deletes are free, and so is a read of less than a KiB in a batch. A batch is also
       charged the cost of a plain put for each of its commands.
-    - A command that exceeds its entry's work limit changes nothing. A range that exceeds the limit consumes
-      the remaining budget.
+    - Each log entry carries a work limit. A command that exceeds it changes nothing. A range that exceeds the
+      limit consumes the remaining budget.
     - An entry revokes expired leases until it has used an eighth of the limit. Once it has used more than a
       quarter, further commands are postponed, except for free commands and lease renewals. For these two
-      thresholds, the limit is capped at ``SHORT_WORK``.
+      thresholds, the limit is capped at ``SHORT_WORK``, the steps that take about 10 ms.
     """
 
     def __init__(self, steps: float) -> None:
@@ -195,7 +216,7 @@ class ModelWorkBudget:
         self.remaining -= steps
 
     def spend_on_rows(self, steps: int) -> None:
-        """Charge ``steps`` like ``spend``, but consume the remaining budget if it is insufficient."""
+        """Charge ``steps`` like ``spend``, but if the budget is insufficient, empty it before raising."""
         if steps > self.remaining:
             self.remaining = 0
         self.spend(steps)
@@ -207,6 +228,7 @@ class ModelWorkBudget:
         budget also covers the extra cost of its leased rows.
         """
         costs = [ROW_COST + ROW_DELETE_COST + (GRANT_COST if lease else 0) for lease in leases]
+        # Too expensive even without leases. With an empty budget, the charge below fails despite any halving.
         if (ROW_COST + ROW_DELETE_COST) * len(costs) > self.remaining:
             self.remaining = 0
         while is_page and len(costs) > 1 and sum(costs) > self.remaining:
@@ -218,12 +240,12 @@ class ModelWorkBudget:
 def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
     """Return the total encoded size of ``rows`` in full KiB, each of which costs one step."""
     values = [(row.value, _LEASE_BYTES if row.lease else 0) for row in rows if row.value is not None]
-    return sum(_HEADER_BYTES + lease_bytes + len(value) for value, lease_bytes in values) // _STEP_BYTES
+    return sum(_HEADER_BYTES + lease_bytes + len(value) for value, lease_bytes in values) // _KIB
 
 
 def count_full_kib(value: bytes) -> int:
     """Return the size of ``value`` in full KiB, each of which costs ``WRITE_KIB_COST`` steps."""
-    return len(value) // _STEP_BYTES
+    return len(value) // _KIB
 
 
 def is_budget_exempt(command: Command) -> TypeGuard[Put | Delete]:

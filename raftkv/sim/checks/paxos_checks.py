@@ -29,6 +29,7 @@ class PaxosChecker:
         """
         self._world = world
         self._entries = entries
+        # The highest ballot that each acceptor has promised.
         self._promised: dict[NodeId, Term] = {}
 
         # The last accepted index, by (acceptor, ballot).
@@ -37,6 +38,7 @@ class PaxosChecker:
         # Acceptor state by (index, node), for the slots that aren't chosen yet.
         self._acceptors: dict[tuple[int, NodeId], Acceptor[int]] = {}
         self._learners: dict[int, PaxosLearner[int]] = {}
+        # All slots up to this index have been verified as chosen.
         self._last_chosen = 0
 
     def record_promise(self, acceptor: NodeId, ballot: Term) -> None:
@@ -53,6 +55,7 @@ class PaxosChecker:
         value: int = ballot
         for index in range(match_index, last_processed, -1):
             self._accept_slot(acceptor, ballot, index, value)
+            # The bootstrap entries aren't in ``_entries``, so the value stays the same for them.
             _, value = self._entries.get((index, value), (None, value))
 
     def _accept_slot(self, name: NodeId, ballot: Term, index: int, value: int) -> None:
@@ -73,7 +76,9 @@ class PaxosChecker:
     ) -> None:
         """Check that all entries up to ``commit_index`` were chosen.
 
-        ``leader_entries`` is the leader's durable log, which counts as the leader's own acknowledgement.
+        ``leader_entries`` is the leader's durable log from index 1, which counts as the leader's own
+        acknowledgement. ``voter_sets`` holds the voters, or both the old and the new voters during joint
+        consensus.
         """
         if leader_entries and leader_entries[-1].term == ballot:
             self.record_ack(leader, ballot, len(leader_entries))

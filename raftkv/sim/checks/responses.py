@@ -37,6 +37,16 @@ from raftkv.state_machine.store.range_reader import RangeReader
 # response may be sent one iteration of the node's loop late.
 LEASE_SLACK_MS = 3.0
 
+# Historical reads go back by at most this many revisions.
+_MAX_REVISIONS_BACK = 30
+
+# ``CommandGenerator.draw_key`` returns keys with this prefix, all of which sort before ``_KEY_PREFIX_END``.
+_KEY_PREFIX = b"k"
+_KEY_PREFIX_END = b"l"
+
+# More than the number of keys in a run, so that one page holds them all.
+_PAGE_LIMIT = 1000
+
 
 class ResponseChecker:
     """A checker for the responses to ``CommandGenerator``'s commands, and for reads of old revisions."""
@@ -51,12 +61,15 @@ class ResponseChecker:
 
         # The earliest time at which each lease may expire.
         self._lease_until_ms: dict[int, float] = {}
+        # When each lease actually expired.
         self._lease_expired_ms: dict[int, float] = {}
         reference.model.on_lease_expired = self._on_lease_expired
 
     def check(self, command: GeneratedCommand, result: Any) -> int:
         """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``."""
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
+            # A client releases an idempotency key when it stops retrying. Only a delayed duplicate of its
+            # request (``is_late``) can arrive after that.
             if not command.is_late:
                 raise InvariantViolation("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
@@ -66,8 +79,9 @@ class ResponseChecker:
             if not _are_results_equivalent(first_result, result):
                 raise InvariantViolation(f"the first result for the same idempotency key was {first_result}")
         sent = command.data
+        # These two types wrap a command with an idempotency key.
         if isinstance(sent, Once | OnceForClient):
-            # The generator leaves this field unset when it deliberately reuses another request's key.
+            # ``command.idempotency_key`` is None if the generator deliberately reused another request's key.
             if command.idempotency_key is None:
                 if not isinstance(result, RejectedResult) or result.reason is not RejectionCode.KEY_REUSED:
                     raise InvariantViolation("an idempotency key was accepted for another request")
@@ -76,10 +90,12 @@ class ResponseChecker:
             sent = sent.command
         self._record_lease(command, sent, result)
         revision = getattr(result, "revision", 0)
+        # Linearizability: ``min_revision`` is the highest revision acknowledged before the command was sent.
         if not isinstance(result, LeaseResult) and revision < command.min_revision:
             raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
         parts: Sequence[UserCommand] = sent.commands if isinstance(sent, Batch) else [sent]
         results = result.results if isinstance(sent, Batch) else (result,)
+        # ``results`` is None if this is a retry, and the results were too large to store.
         for part, part_result in zip(parts, results or (), strict=results is not None):
             self._check_changes(command, part, part_result)
         return int(revision)
@@ -106,6 +122,7 @@ class ResponseChecker:
 
     def _record_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
         """Record the earliest permitted expiry of the lease that ``result`` grants or renews, if any."""
+        # The patterns bind ``lease`` and ``ttl_ms``. A put with a TTL creates its own lease.
         match sent, result:
             case _, LeaseResult(lease=lease, ttl_ms=ttl_ms):
                 pass
@@ -114,6 +131,7 @@ class ResponseChecker:
             case _:
                 return
         self._commands.recent_leases.append(lease)
+        # Clients grant ``REUSED_LEASE`` repeatedly, so that id doesn't identify a single lease.
         if lease != REUSED_LEASE:
             # A lease must last for its TTL from the time of the request, as measured by the fastest clock.
             until_ms = command.started_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
@@ -139,14 +157,15 @@ class ResponseChecker:
             return
         random = self._world.random
         keys = self._reference.keys
-        revision = random.randint(max(0, current_revision - 30), current_revision)
+        revision = random.randint(max(0, current_revision - _MAX_REVISIONS_BACK), current_revision)
         key = self._commands.draw_key()
         try:
             item = machine.store.get_at(key, revision)
-            reader = RangeReader(machine.store, revision, b"k", random.choice((None, b"l")))
+            reader = RangeReader(machine.store, revision, _KEY_PREFIX, random.choice((None, _KEY_PREFIX_END)))
+            # Each call processes some of the changes since ``revision``.
             while not reader.catch_up():
                 pass
-            page = reader.read_page(1000)
+            page = reader.read_page(_PAGE_LIMIT)
         except CompactedError as compacted:
             if revision >= compacted.oldest:
                 raise InvariantViolation(
@@ -165,10 +184,10 @@ class ResponseChecker:
         expected_rows = {
             row_key: (row.modified, row.value)
             for row_key, row in keys.versions_at(revision).items()
-            if row_key.startswith(b"k")
+            if row_key.startswith(_KEY_PREFIX)
         }
         actual_rows = {
-            row_key: (row.mod_revision, row.value) for row_key, row in page.items if row_key < b"l"
+            row_key: (row.mod_revision, row.value) for row_key, row in page.items if row_key < _KEY_PREFIX_END
         }
         if actual_rows != expected_rows:
             raise InvariantViolation(

@@ -6,6 +6,15 @@ changes. A failed check raises ``InvariantViolation``.
 The checks are incremental: their cost depends on what has changed, not on the size of the logs. For example,
 log matching follows by induction from the check that an (index, term) pair always identifies the same entry
 and the same predecessor.
+
+Terms:
+
+- A *turn* is one iteration of a node's main loop. Its output, a ``Ready``, holds the messages to send, the
+  state to persist and the entries to apply.
+- An *incarnation* counts a node's starts. The membership *registers* each member's incarnation and data
+  directory id, so that a replaced disk can be detected.
+- A ``DurableState`` is the simulator's record of what a node's disk must contain.
+- ``world.probes`` counts rare events, to measure coverage.
 """
 
 from __future__ import annotations
@@ -45,6 +54,8 @@ from raftkv.storage.identity import NodeIdentity
 # Votes and acknowledgements, which a node may send only after persisting the state that they promise.
 PROMISE_MESSAGES = messages.AppendEntriesReply | messages.RequestVote | messages.RequestVoteReply
 
+_NO_BYTE_LIMIT = 1 << 62
+
 
 class SafetyChecker:
     """The safety checker of one cluster. Simulated nodes and disks call its methods at every step."""
@@ -69,7 +80,7 @@ class SafetyChecker:
         self.on_commit: Callable[[NodeId], None] = lambda node: None
         self.committed = committed
 
-        # ``batch_counts[i]`` is the number of batches in the log up to index i.
+        # ``batch_counts[i]`` is the number of command batches (``BATCH`` entries) in the log up to index i.
         self.batch_counts: list[int] = [0]
 
         # ``_commit_terms[i - 1]`` is the term of the node that first committed index i.
@@ -112,10 +123,12 @@ class SafetyChecker:
 
     def discard_votes(self, name: NodeId) -> None:
         """Discard the votes of a removed node, because a node added later under ``name`` is a new voter."""
-        self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[1] != name}
+        self._votes = {
+            (term, voter): candidate for (term, voter), candidate in self._votes.items() if voter != name
+        }
 
     def check_admission(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
-        """Check a node's identity when it first starts from a disk.
+        """Record and check a node's identity when it first starts from a disk.
 
         All disks must belong to the same cluster. Unless the node ``joins`` an existing cluster, its data
         directory id must match the id that the first log entry records for this member.
@@ -134,14 +147,17 @@ class SafetyChecker:
                     )
 
     def check_restart(self, name: NodeId, startup: StartupState, snapshot: SnapshotMeta | None) -> None:
-        """Check that a node has recovered all durable state, plus at most the batch it was writing."""
+        """Check that a node has recovered all durable state, plus at most its unsynced writes.
+
+        The recovered state then becomes the node's ``DurableState``. ``snapshot`` is the snapshot from which
+        the node started, if any.
+        """
         durable = self._disks[name]
         log = startup.log
         incarnation = startup.incarnation
         for boundary in (startup.wal_boundary, log.boundary):
             self._check_boundary(name, boundary)
-        boundary_index = log.boundary.index
-        entries = [*self.committed[:boundary_index], *log.slice(Index(boundary_index + 1), 1 << 62)]
+        entries = self._reconstruct_full_log(startup)
         recovered = startup.hard_state, entries
 
         # On first startup, accept the disk's contents: either the cluster's initial entries, or none.
@@ -172,15 +188,19 @@ class SafetyChecker:
         self._boundaries[name] = log.boundary
         self.on_entries_replaced()
 
+    def _reconstruct_full_log(self, startup: StartupState) -> list[Entry]:
+        """Return the recovered log from index 1, taking its compacted prefix from the committed entries."""
+        log = startup.log
+        boundary_index = log.boundary.index
+        return [*self.committed[:boundary_index], *log.slice(Index(boundary_index + 1), _NO_BYTE_LIMIT)]
+
     def check_repair(self, name: NodeId, startup: StartupState) -> None:
         """Check a startup that has detected corruption. Called before ``check_restart``.
 
         Either the node has lost nothing, or it must have moved to a later term and know where its log ended.
         """
         durable = self._disks[name]
-        log = startup.log
-        boundary_index = log.boundary.index
-        entries = [*self.committed[:boundary_index], *log.slice(Index(boundary_index + 1), 1 << 62)]
+        entries = self._reconstruct_full_log(startup)
         snapshot = startup.applied if startup.applied.index else None
         possible_states = durable, durable.with_unconfirmed_writes()
         if any(
@@ -191,6 +211,7 @@ class SafetyChecker:
             raise InvariantViolation(
                 f"repair: {name} continues in {startup.hard_state} after {durable.hard_state}"
             )
+        # ``lost_end`` is where the node believes that its log ended before the corruption.
         known_end = max(get_log_end(entries), startup.lost_end)
         if known_end < min(get_log_end(state.entries) for state in possible_states):
             raise InvariantViolation(
@@ -318,7 +339,8 @@ class SafetyChecker:
         previous_term = node.log.term_at(Index(entries[0].index - 1)) or 0
         for entry in entries:
             recorded = self._entries.setdefault((entry.index, entry.term), (entry, previous_term))
-            if (recorded[0] is not entry and recorded[0] != entry) or recorded[1] != previous_term:
+            known_entry, known_previous_term = recorded
+            if (known_entry is not entry and known_entry != entry) or known_previous_term != previous_term:
                 raise InvariantViolation(
                     f"log matching: {node.node_id} has {entry} after {previous_term}, not {recorded}"
                 )
@@ -340,7 +362,7 @@ class SafetyChecker:
         self._commit_indexes[name] = new_commit
         highest_commit = len(self.committed)
         start = max(old_commit, node.log.boundary.index)
-        for entry in node.log.slice(Index(start + 1), 1 << 62, new_commit):
+        for entry in node.log.slice(Index(start + 1), _NO_BYTE_LIMIT, new_commit):
             if entry.index > len(self.committed):
                 self.committed.append(entry)
                 new_batches = 1 if entry.kind is EntryKind.BATCH else 0
@@ -370,6 +392,7 @@ class SafetyChecker:
     def check_sent_messages(self, sender: NodeId, envelopes: Sequence[messages.Envelope]) -> None:
         """Check that the sender has persisted the state that its votes and acknowledgements promise."""
         for envelope in envelopes:
+            # A rejected vote promises nothing. The other two message types have no ``granted`` field.
             if isinstance(envelope.message, PROMISE_MESSAGES) and getattr(envelope.message, "granted", True):
                 self._check_promise(sender, envelope)
 
@@ -398,6 +421,7 @@ class SafetyChecker:
                 if message.transfer and sender not in self._timeout_now_targets.get(Term(term - 1), ()):
                     raise InvariantViolation(f"transfer: no leader asked {sender} to lead term {term}")
             case _:
+                # A granted ``RequestVoteReply``.
                 self._check_vote(term, sender, promise.receiver, on_disk)
 
     def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
@@ -440,7 +464,9 @@ def check_membership_changes(
         return
     first_uncommitted = Index(max(committed, node.log.boundary.index) + 1)
     pending = [
-        entry.index for entry in node.log.slice(first_uncommitted, 1 << 62) if entry.kind is EntryKind.CONFIG
+        entry.index
+        for entry in node.log.slice(first_uncommitted, _NO_BYTE_LIMIT)
+        if entry.kind is EntryKind.CONFIG
     ]
     if len(pending) > 1:
         raise InvariantViolation(f"{node.node_id} has membership changes at {pending}, after {committed}")

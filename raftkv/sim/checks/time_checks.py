@@ -1,5 +1,8 @@
 """Invariant checks for cluster time and leader leases.
 
+Three kinds of time occur here. *World time* is the simulation's true time. Each node has its own *clock*,
+which drifts from world time. *Cluster time* is replicated, and advances only while there is a working leader.
+
 The invariants of cluster time are explained in ``consensus/clock.py``:
 
 - Between two commits, cluster time never advances more than a real clock, even if the leader changes.
@@ -64,6 +67,7 @@ class _LeaderState:
     time_ms: int  # cluster time
     commit_index: Index
     last_index: Index
+    # When the latest heartbeat round that a quorum has confirmed started, by the leader's clock.
     confirmed_ms: float
 
 
@@ -83,7 +87,8 @@ class ClusterTimeChecker:
         # The term of the latest commit.
         self._term = Term(0)
 
-        # The minimum, over all commits so far, of cluster time minus the time of the fastest possible clock.
+        # How far cluster time was ahead of the fastest possible clock: the minimum over all commits so far.
+        # If a later commit is further ahead, cluster time has outrun that clock in between.
         self._ahead_ms = float("inf")
 
     def on_node_started(self, name: NodeId) -> None:
@@ -100,7 +105,8 @@ class ClusterTimeChecker:
             )
         elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
             voter_heartbeat = self._heartbeats.get(envelope.sender, _NO_HEARTBEAT)
-            if voter_heartbeat[0] < envelope.term == node.current_term:
+            heartbeat_term, _ = voter_heartbeat
+            if envelope.term == node.current_term and heartbeat_term < envelope.term:
                 candidacy = node.node_id, envelope.term
                 self._voters_heartbeats[candidacy] = max(
                     self._voters_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
@@ -127,7 +133,8 @@ class ClusterTimeChecker:
         if time_ms > previous.time_ms + min(at_ms - previous.at_ms, max_advance_ms) + SLACK_MS:
             raise InvariantViolation(f"cluster time: {node.node_id} advances it from {previous} to {current}")
         if has_committed:
-            self._check_rate(node, time_ms - leader.to_world_ms(at_ms) * self._max_rate)
+            fastest_clock_ms = leader.to_world_ms(at_ms) * self._max_rate
+            self._check_rate(node, ahead_ms=time_ms - fastest_clock_ms)
         # A leader with no uncommitted entries shows that it could commit by having its leadership confirmed.
         if has_committed or (
             current.confirmed_ms > previous.confirmed_ms and previous.commit_index == previous.last_index
@@ -143,6 +150,7 @@ class ClusterTimeChecker:
             self._heartbeats.get(name, _NO_HEARTBEAT),
             self._voters_heartbeats.get((name, term), _NO_HEARTBEAT),
         )
+        # The pairs are compared by term first, so the time from the newest term wins.
         _, latest_ms = max(*heartbeats, (entry.term, entry.time_ms))
         if time_ms < latest_ms:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
@@ -164,7 +172,11 @@ class ClusterTimeChecker:
 def check_leader_lease(
     leader: ClockedServer, node: ConsensusNode, role: Leader, checks: SafetyChecker
 ) -> None:
-    """Check the leader lease. Called when ``leader`` may have received a grant or may confirm a read."""
+    """Check the leader lease. Called when ``leader`` may have received a grant or may confirm a read.
+
+    A *grant*, or vote lease, is a voter's promise not to elect another leader for a while. Grants from a
+    majority form the leader lease, during which the leader serves reads without contacting the voters.
+    """
     servers = leader.servers
     clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
@@ -196,8 +208,8 @@ def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_ms: 
     """
     if voter.consensus is None:
         return
-    expected_ms = leader.to_world_ms(expires_ms)
-    excess_ms = expected_ms - voter.to_world_ms(voter.consensus.vote_lease_expires_ms)
+    relied_on_until_ms = leader.to_world_ms(expires_ms)
+    excess_ms = relied_on_until_ms - voter.to_world_ms(voter.consensus.vote_lease_expires_ms)
     if excess_ms > ROUNDING_MS:
         raise InvariantViolation(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
 

@@ -18,7 +18,8 @@ class NullSafetyChecker(SafetyChecker):
     check_admission = check_restart = check_repair = check_sent_messages = on_entries_replaced = _noop
 
     def __init__(self, world: SimWorld, membership: Membership) -> None:
-        super().__init__(world, {}, [], membership)
+        super().__init__(world, disks={}, committed=[], initial=membership)
+        # Stands in for a list by log index, so that looking up any index yields 0.
         self.batch_counts = defaultdict(int)  # type: ignore[assignment]
 
 

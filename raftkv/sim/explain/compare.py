@@ -1,4 +1,8 @@
-"""The scenarios of ``raftkv compare``, which show how Raft and Paxos elections differ."""
+"""The scenarios of ``raftkv compare``, which show how Raft and Paxos elections differ.
+
+In the scripts, ``connect_only(hub, *others)`` links its first argument to each of the others, and cuts all
+other links. ``elect`` commits entry 1, so the first proposed entry is entry 2.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ def _play_stale_hub(cluster: LockstepCluster) -> None:
     cluster.propose_entry()
     cluster.connect_only("n1")
     # Wait for the isolated leader n1 to step down.
-    cluster.run(1_000)
+    cluster.run(duration_ms=1_000)
     cluster.begin_recording()
     cluster.connect_only("n3", "n1", "n2", "n4", "n5")
     cluster.run_until_converged()

@@ -27,6 +27,9 @@ TIME_WIDTH = 5  # minimum, in characters
 # The total width of all lanes in a diagram that shows logs, in characters.
 LANES_WIDTH = 30
 
+# The minimum width of a lane in a diagram without logs.
+_MIN_LANE_WIDTH = 3
+
 # The minimum width for captions beside the lanes. With less space, they go on separate rows.
 TEXT_WIDTH = 36
 SUBSCRIPT_DIGITS = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
@@ -52,12 +55,15 @@ class SequenceDiagram:
 
     def __init__(self, story: Story, width: int) -> None:
         self._story = story
+        # ``first_logs`` holds each node's initial log. It is empty if the story doesn't show logs.
         self._lane_width = LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
+        # The character position of each lane.
         self._columns: dict[str, int] = {}
         self._header = ""
         for lane in story.lanes:
             self._columns[lane] = len(self._header)
-            self._header += f"{lane} ".ljust(self._lane_width or 3)
+            self._header += f"{lane} ".ljust(self._lane_width or _MIN_LANE_WIDTH)
+        # The state of each lane, such as "down", as of the last rendered step.
         self._states: dict[str, str] = {}
         self._in_seconds = any(step.at_ms >= 1000 for step in story.steps) and not story.first_logs
         time_width = max(TIME_WIDTH, len(self._format_time(story.end_ms)))
@@ -106,7 +112,7 @@ class SequenceDiagram:
         """Render each log as its entries' terms, in subscript unless the node knows they are committed."""
         line = Text()
         for node in self._columns:
-            log = logs.get(node, LogView((), 0))
+            log = logs.get(node, LogView(terms=(), committed=0))
             terms = "".join(map(str, log.terms))
             line.append(terms[: log.committed], style="green")
             line.append(terms[log.committed :].translate(SUBSCRIPT_DIGITS), style="yellow")
@@ -114,7 +120,11 @@ class SequenceDiagram:
         return line
 
     def _render_arrows(self, step: StoryStep) -> Text:
-        """Render the lanes for one step, with arrows for the requests or replies of ``step.node``."""
+        """Render the lanes for one step, with arrows for the requests or replies of ``step.node``.
+
+        ``step.others`` holds the peers that the node exchanges messages with, and is empty for a local event.
+        ``step.node`` is empty for an event that concerns no particular node.
+        """
         cells = [" "] * len(self._header)
         for node, column in self._columns.items():
             cells[column] = LANE_SYMBOLS.get(self._states.get(node, ""), "│")
@@ -125,7 +135,7 @@ class SequenceDiagram:
         cells[min(endpoints) : max(endpoints)] = "─" * (max(endpoints) - min(endpoints))
         for other, accepted in step.others.items():
             other_column = self._columns[other]
-            # None marks an outgoing request. True and False mark a reply.
+            # None marks an outgoing request. True and False mark a reply that accepts or rejects.
             if accepted is None:
                 cells[other_column] = "◀" if other_column < node_column else "▶"
             else:
@@ -144,6 +154,7 @@ class SequenceDiagram:
 def _render_caption(step: StoryStep) -> Text:
     if not step.others:
         return Text(step.text, style="bold")
-    if step.message and None in step.others.values():
+    is_request = None in step.others.values()
+    if step.message and is_request:
         return Text.assemble((f"{step.message}: ", "cyan"), step.text)
     return Text(step.text)

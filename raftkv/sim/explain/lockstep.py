@@ -38,10 +38,12 @@ class LockstepCluster:
 
         # The messages sent in the current millisecond.
         self._sent: list[Envelope] = []
+        # Node outputs whose disk writes complete in the next millisecond.
         self._pending_writes: list[tuple[ConsensusNode, Ready]] = []
         self.begin_recording()
 
     def begin_recording(self) -> None:
+        """Start a new recording, and discard everything recorded so far."""
         self._recorder = ProtocolRecorder(self._now_ms, self._nodes)
 
     def finish_recording(self) -> ProtocolRecording:
@@ -57,7 +59,7 @@ class LockstepCluster:
         leader = find_leader(self._nodes)
         assert leader is not None
         leader.propose([b"x"])
-        self.run(10)
+        self.run(duration_ms=10)
 
     def kill(self, name: str) -> None:
         """Kill the node ``name``, and notify the other nodes of their broken connections."""
@@ -96,7 +98,7 @@ class LockstepCluster:
                 next_ms = max(next_ms, ceil(min(node.due_ms for node in self._nodes.values())))
 
     def _step(self) -> None:
-        """Deliver the last millisecond's messages, complete its writes, and run a turn on each node."""
+        """Deliver the last millisecond's messages, complete its writes, and collect each node's output."""
         arrived, self._sent = self._sent, []
         written, self._pending_writes = self._pending_writes, []
         for envelope in arrived:
@@ -104,6 +106,8 @@ class LockstepCluster:
                 self._nodes[envelope.receiver].set_time(self._now_ms)
                 self._nodes[envelope.receiver].step(envelope)
         for node, ready in written:
+            # ``promises`` are votes and acknowledgements, which must wait for the write. ``mark`` tells the
+            # node which write has completed.
             self._send(ready.promises)
             if ready.write is not None:
                 node.on_persisted(ready.mark)

@@ -1,5 +1,7 @@
 """Recording of a cluster's activity as a short story, for readers who are learning the protocol.
 
+A *story* is a list of steps that is shown as a sequence diagram, with one *lane* per node.
+
 To keep the story short, a request sent to several nodes is a single step, and so are their replies.
 Heartbeats are only counted, and steps that repeat an earlier step are omitted.
 """
@@ -17,6 +19,8 @@ from raftkv.sim.world.story import LaneState, LogView, Story, StoryStep
 from raftkv.transport.wire.codec import encode_envelopes
 
 NodesById = Mapping[NodeId, ConsensusNode]
+
+_NO_BYTE_LIMIT = 1 << 62
 
 
 @dataclass(slots=True)
@@ -62,6 +66,7 @@ class ProtocolRecorder:
         self._leader = find_leader(nodes)
         name = node.node_id
         at_ms = self._now_ms - self._started_ms
+        # An empty state leaves the lane unchanged.
         state: LaneState = "" if name in nodes else "down"
         self._add_step(StoryStep(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state))
 
@@ -108,9 +113,9 @@ def find_leader(nodes: NodesById) -> ConsensusNode | None:
 def capture_logs(nodes: NodesById) -> dict[str, LogView]:
     return {
         name: LogView(
-            tuple(entry.term for entry in node.log.slice(Index(1), 1 << 62)),
-            node.commit_index,
-            isinstance(node.role, Leader),
+            terms=tuple(entry.term for entry in node.log.slice(Index(1), _NO_BYTE_LIMIT)),
+            committed=node.commit_index,
+            leads=isinstance(node.role, Leader),
         )
         for name, node in nodes.items()
     }
@@ -121,12 +126,14 @@ def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope])
     groups: dict[tuple[NodeId, type], list[Envelope]] = {}
     for envelope in sent:
         if not isinstance(envelope.message, messages.Heartbeat | messages.HeartbeatReply):
-            requester = envelope.sender if _classify_reply(envelope.message) is None else envelope.receiver
+            is_request = _classify_reply(envelope.message) is None
+            requester = envelope.sender if is_request else envelope.receiver
             groups.setdefault((requester, type(envelope.message)), []).append(envelope)
     steps = []
     for (requester, message_type), group in groups.items():
-        # The dict serves as an ordered set.
-        texts = dict.fromkeys(_describe_message(envelope, nodes) for envelope in group)
+        # The distinct descriptions, in order.
+        texts = list(dict.fromkeys(_describe_message(envelope, nodes) for envelope in group))
+        # For each peer: whether it accepted, or None if the message is a request.
         others: dict[str, bool | None] = {}
         for envelope in group:
             peer = envelope.receiver if envelope.sender == requester else envelope.sender
@@ -136,7 +143,7 @@ def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope])
 
             # The candidate votes for itself.
             votes = 1 + list(others.values()).count(True)
-            texts[f"{votes} of {voters} votes: {'a' if votes >= majority(voters) else 'no'} majority."] = None
+            texts.append(f"{votes} of {voters} votes: {'a' if votes >= majority(voters) else 'no'} majority.")
         steps.append(
             StoryStep(at_ms, requester, " ".join(texts), capture_logs(nodes), message_type.__name__, others)
         )
@@ -157,6 +164,10 @@ def _classify_reply(message: messages.Message) -> bool | None:
 
 
 def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
+    """Return a caption. Those of requests start in lowercase, because they follow the message's name.
+
+    ``Prepare`` and ``Promise`` are the Paxos variants of ``RequestVote`` and its reply.
+    """
     match message := envelope.message:
         case messages.PreVote():
             return f"poll for term {message.next_term}."
@@ -169,8 +180,10 @@ def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
         case messages.PreVoteReply(granted=True) | messages.RequestVoteReply(granted=True):
             return "Granted."
         case messages.PreVoteReply() | messages.RequestVoteReply():
-            log = nodes[envelope.receiver].log
-            is_behind = not nodes[envelope.sender].log.is_up_to_date(log.last_index, log.last_term)
+            candidate_log = nodes[envelope.receiver].log
+            voter_log = nodes[envelope.sender].log
+            # ``is_up_to_date`` tests whether the given log end is at least as recent as the voter's.
+            is_behind = not voter_log.is_up_to_date(candidate_log.last_index, candidate_log.last_term)
             return "Rejected: entries are missing." if is_behind else "Rejected."
         case messages.AppendEntries(entries=entries) if entries:
             return f"append {_format_entry_range(entries)}."

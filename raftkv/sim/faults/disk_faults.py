@@ -1,5 +1,9 @@
 """Disk faults, and failures while a snapshot is written or transferred.
 
+Each ``inject_<kind>`` method starts one kind of fault, or raises ``FaultNotApplicable``. Most durations are
+based on ``plan.outage_ms``, the mean length of a temporary fault. Values repeated in a ``choice`` are
+weights.
+
 Durable data is corrupted on fewer than half of the nodes, so the cluster can always recover.
 """
 
@@ -46,6 +50,7 @@ class DiskFaults:
         self._injector.slow_down_disk(server, fsync_delay_ms)
 
     def inject_hung_disk(self) -> None:
+        """Block a node's fsync calls for one or more election timeouts."""
         server = self._injector.random.choice(self._injector.servers)
         if server.fsync_gate.is_hanging:
             raise FaultNotApplicable
@@ -72,6 +77,7 @@ class DiskFaults:
         )
 
     def inject_fsync_error(self) -> None:
+        """Make a node's next fsync call fail, or its next three."""
         server = self._injector.random.choice(self._injector.servers)
         server.files.fail_syncs = self._injector.random.choice((1, 1, 3))
 
@@ -106,9 +112,11 @@ class DiskFaults:
 
     def _can_corrupt(self, server: SimServer) -> bool:
         """Return whether ``server`` has intact data that it can lose without endangering a majority."""
+        # With spare servers or replacements, the voters change, so corrupt disks could become a majority.
         changes_members = self._plan.spares or self._plan.replaces_members
         if changes_members or server.has_lost_data or server.durable.is_blank:
             return False
+        # Including this disk, the lost disks must remain a minority.
         return self._count_lost_disks() < (self._plan.size - 1) // 2
 
     def inject_shortened_segment(self) -> None:
@@ -152,10 +160,10 @@ class DiskFaults:
     def _truncate_last_segment(
         self, server: SimServer, random: Random, *, leaves_zeros: bool = False
     ) -> None:
-        """Truncate the last log segment at a random offset.
+        """Truncate the last log segment at a random offset, or zero its tail if ``leaves_zeros`` is set.
 
-        Records start at multiples of the COMMIT record size, so an aligned offset sometimes leaves only
-        complete batches.
+        Each batch of writes ends with a COMMIT record. Records start at multiples of that record's size, so
+        an aligned offset sometimes leaves only complete batches.
         """
         path, synced_bytes = server.files.last_segment
         alignment = random.choice((1, COMMIT_RECORD_BYTES))
@@ -164,7 +172,8 @@ class DiskFaults:
         server.files.lose_file_tail(path, offset, leaves_zeros=leaves_zeros)
 
     def _remove_last_segment(self, server: SimServer, random: Random) -> None:
-        self._world.trace(f"{server.name} disk loses {server.files.last_segment[0].name}")
+        path, _ = server.files.last_segment
+        self._world.trace(f"{server.name} disk loses {path.name}")
         server.files.lose_last_segment()
 
     def inject_snapshot(self) -> None:
@@ -181,7 +190,7 @@ class DiskFaults:
 
     def _drop_connections(self, server: SimServer) -> None:
         for other in self._injector.other_servers(server):
-            self._network.disconnect(server.name, other.name, [server.name])
+            self._network.disconnect(server.name, other.name, notified=[server.name])
 
     def inject_fail_in_snapshot(self) -> None:
         """Start a period in which ``on_snapshot_step`` injects failures."""
@@ -200,7 +209,7 @@ class DiskFaults:
             failures = self._injector.cut_power, self._injector.disconnect, SimServer.kill, flip_bit, flip_bit
             if self._injector.random.random() < (0.5 if is_transfer else self._snapshot_failure_rate):
                 self._injector.fail_soon(
-                    server, "fault during a snapshot", self._injector.random.choice(failures)
+                    server, probe="fault during a snapshot", fail=self._injector.random.choice(failures)
                 )
 
     def inject_isolate_long(self) -> None:
@@ -238,7 +247,7 @@ class DiskFaults:
 
         # The leader must notice the partition, because it retains its log for followers that appear
         # connected.
-        notify_leader = partial(self._network.disconnect, leader.name, follower.name, [leader.name])
+        notify_leader = partial(self._network.disconnect, leader.name, follower.name, notified=[leader.name])
         step_ms = self._plan.timing.election_timeout_max_ms / 2
         self._injector.call_later(step_ms, notify_leader)
         self._injector.call_later(2 * step_ms, self._take_snapshots)

@@ -6,10 +6,13 @@ write may be lost. A replaced disk is called *foreign* if every member can detec
 A majority of the disks always stays intact. An older copy is restored only in the two cases in which the
 other members can detect it (docs/reference/guarantees.md, "What raftkv doesn't guarantee"):
 
-- Every member's log registers a later incarnation of the node.
+- Every member's log registers a later incarnation (start count) of the node.
 - The leader knows that the node has acknowledged entries since the copy was made. The other members may still
   accept the copy, so this case also requires that they all have the entries that the copy lacks, and that the
   node hasn't voted since.
+
+During bootstrap, one of the *initial members* queries the others, and then creates the cluster. An initial
+member is *unjoined* as long as no node has started from its disk (``durable.is_blank``).
 """
 
 from __future__ import annotations
@@ -56,21 +59,22 @@ class DiskReplacementFaults:
         if server.durable.is_blank:
             self._world.probes["initial member lost its disk"] += 1
         is_before_bootstrap = not self._cluster_exists()
-        self._replace_disk(server, None, "an empty disk", is_foreign=True)
+        self._replace_disk(server, disk=None, description="an empty disk", is_foreign=True)
         if is_before_bootstrap:
-            # The wiped member counts as a new node, unless bootstrap is already under way (see
-            # ``on_log_created``).
+            # The wiped member counts as a new node, unless the cluster's creator has already queried it (see
+            # ``may_reject_initial_member``).
             server.is_replaced = server.is_foreign = False
             self._wiped_ms[server.name] = self._world.now_ms
 
     def _can_lose_disk(self, server: SimServer) -> bool:
         """Return whether a majority of the disks would stay intact if ``server`` lost its disk."""
-        # With spare servers, a forced membership change may depend on every disk.
+        # Plans with spare servers force random membership changes, after which any disk may be essential.
         max_lost = 0 if self._plan.spares else (self._plan.size - 1) // 2
         if self._plan.replaces_members:
             # The cluster has one member fewer during a replacement.
             max_lost = 1
         if not self._cluster_exists():
+            # A single node has nothing to lose before bootstrap.
             return self._plan.size == 1 or len(self._find_recently_wiped()) < max_lost
         return (
             self.operator.replacing is None
@@ -98,7 +102,10 @@ class DiskReplacementFaults:
     def _replace_disk(
         self, server: SimServer, disk: DiskCopy | None, description: str, *, is_foreign: bool
     ) -> None:
-        """Kill ``server`` and replace its disk with ``disk``, or with an empty disk if that is None."""
+        """Kill ``server`` and replace its disk with ``disk``, or with an empty disk if that is None.
+
+        If the plan has an operator who ``replaces_members``, also start to remove and re-add the member.
+        """
         server.kill()
         self._world.trace(f"{server.name} gets {description}")
         server.replace_disk(disk, is_foreign=is_foreign)
@@ -171,6 +178,7 @@ class DiskReplacementFaults:
         was queried during bootstrap.
         """
         if not self._plan.latest_start_ms:
+            # This plan starts with an already bootstrapped cluster.
             return False
         configs = [entry for entry in server.durable.committed if entry.kind is EntryKind.CONFIG]
         if any(server.name not in decode_membership(entry.data).members for entry in configs):
@@ -186,6 +194,7 @@ class DiskReplacementFaults:
 
     def _find_recently_wiped(self) -> list[SimServer]:
         """Return the initial members whose last response to the cluster's creator may predate a wipe."""
+        # A response can't be older than ``TIMEOUT_S``, the timeout of the bootstrap queries.
         earliest_query_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
         unjoined = [
             server for server in self._injector.servers if server.durable.is_blank and not server.is_replaced
@@ -226,6 +235,8 @@ class DiskReplacementFaults:
         else:
             has_voted = copy.durable.hard_state != server.durable.hard_state
             if has_voted and copy.durable.incarnation == server.durable.incarnation and server.node:
+                # The vote rules out the second case for this copy, and there has been no restart for the
+                # first case. Start over with a new copy.
                 copy = server.copy_disk()
             self._schedule_restore(server, copy)
 
@@ -233,6 +244,7 @@ class DiskReplacementFaults:
         """Return whether all logs register a later incarnation than ``copy``, or another data directory."""
         # The membership entry that made the copy outdated.
         outdated_by: Entry | None = None
+        # ``committed`` is the cluster's current committed log, which all disks and copies share.
         for entry in copy.committed:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)

@@ -1,4 +1,7 @@
-"""Wall clock and archive faults, for the history simulations in ``sim/history``."""
+"""Wall clock and archive faults, for the history simulations in ``sim/history``.
+
+A node's *archive* is the SQLite file in which it stores the past changes of keys.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,13 @@ from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import TOTAL_BYTES
 
+# Choices for how far a clock is set away from true time.
 _JUMPS_MS = (3_000.0, 15_000.0, 30_000.0, 3_600_000.0)
 _PAGE_BYTES = 4096
 
 # The disk space that a node keeps free. A nearly full disk has only slightly more.
 _RESERVED_BYTES = TOTAL_BYTES // 20
+# Choices for the free space of a full or nearly full disk.
 _FREE_BYTES = (0, 1_000_000, _RESERVED_BYTES + 60_000, _RESERVED_BYTES + 200_000)
 
 # In order: a locked file, no file descriptors, no memory, an exceeded disk quota, and an error that the node
@@ -54,6 +59,7 @@ class HistoryFaults:
         if any(server.clock_skew_ms for server in servers) and random.random() < 0.5:
             skew_ms = 0.0
         one_server = [random.choice(servers)]
+        # Two thirds of the jumps affect all servers.
         self.set_clock_skew(random.choice((one_server, servers, servers)), skew_ms)
 
     def set_clock_skew(self, servers: list[SimServer], skew_ms: float) -> None:
@@ -116,7 +122,7 @@ class HistoryFaults:
         server = self._injector.pick_from(self._injector.servers)
         self._world.record_step(server.name, "has a slow disk")
         server.archive.slow_ms = self._injector.random.choice((200.0, 1_500.0))
-        self._injector.slow_down_disk(server, 100.0)
+        self._injector.slow_down_disk(server, fsync_delay_ms=100.0)
         self._schedule_recovery(partial(setattr, server.archive, "slow_ms", 0.0))
 
     def _schedule_recovery(self, recover: Callable[[], object]) -> None:
@@ -131,8 +137,9 @@ class HistoryFaults:
         cut_links = injector.network.cut_links(injector.network.node_links(follower.name))
         duration_ms = injector.random.uniform(3_000, 8_000)
         self._world.record_step(follower.name, "is cut off for long")
-        for before_ms in (1_000, 500):
-            injector.call_later(duration_ms - before_ms, self._take_snapshots)
+        # Take two snapshots, because a node retains its log back to the older of its two newest snapshots.
+        for before_healing_ms in (1_000, 500):
+            injector.call_later(duration_ms - before_healing_ms, self._take_snapshots)
         injector.call_later(duration_ms, partial(injector.heal_links, cut_links))
 
     def _take_snapshots(self) -> None:

@@ -75,6 +75,7 @@ class FaultInjector:
         return self.random.choice(candidates)
 
     def pick_server_name(self) -> NodeId:
+        """Pick the name of a running server, or return the first name if all servers are down."""
         return self.pick_running_server().name if self.running_servers() else self.names[0]
 
     def pick_leader(self) -> SimServer:
@@ -90,18 +91,21 @@ class FaultInjector:
             server.start()
 
     def slow_down_disk(self, server: SimServer, fsync_delay_ms: float) -> None:
+        """Delay each of the server's fsync calls, for the duration of an outage."""
         server.fsync_delay_ms = fsync_delay_ms
         self.call_after_outage(partial(setattr, server, "fsync_delay_ms", 0.0))
 
     def request_transfer(self, server: SimServer, target: NodeId | None) -> None:
+        """Request a leadership transfer through ``server``. If ``target`` is None, the leader chooses."""
         if server.accepts_requests and not self.stopped:
             self.world.trace(f"{server.name} is asked to let {target or 'another'} lead")
             server.transfer_leadership(target, self.plan.timeout_ms)
 
     def fail_soon(self, server: SimServer, probe: str, fail: Callable[[SimServer], object]) -> None:
-        """Call ``fail`` right after the current event, before anything else can happen.
+        """Call ``fail`` right after the current event, without any simulated time passing.
 
-        The call is counted under ``probe``. It is skipped if the server's current process has exited by then.
+        The call increments the coverage counter named ``probe``. It is skipped if the server's current
+        process has exited by then.
         """
         process_number = server.process_number
 
@@ -113,7 +117,7 @@ class FaultInjector:
         self.call_later(0.0, fail_if_running)
 
     def cut_power(self, server: SimServer) -> None:
-        """Cut the server's power in such a way that most of its latest writes survive."""
+        """Cut the server's power. Its unsynced writes survive, either completely or in some sectors."""
         server.cut_power(self.random.choice((TornWriteMode.KEPT, TornWriteMode.SECTORS)))
 
     def disconnect(self, server: SimServer) -> None:
@@ -128,11 +132,12 @@ class FaultInjector:
         A random subset of the receivers is notified of the broken connection.
         """
         cut_links = self.network.cut_links(links)
+        # The empty name marks a step that concerns no particular node.
         self.world.record_step("", f"cut {format_links(cut_links)}")
         notify_probability = self.random.choice((0.0, 0.5, 1.0))
         for sender, receiver in cut_links:
             if self.random.random() < notify_probability:
-                self.network.disconnect(sender, receiver, [receiver])
+                self.network.disconnect(sender, receiver, notified=[receiver])
         self.call_after_outage(partial(self.heal_links, cut_links))
         return bool(cut_links)
 

@@ -26,6 +26,9 @@ POLL_MS = 2.0
 # The maximum number of entries that the "divergent_logs" fault makes the first leader append.
 FORK_ENTRIES = 12
 
+# How often the "reelect_leader" fault requests the transfer back to the old leader.
+_TRANSFER_ATTEMPTS = 5
+
 
 @dataclass(slots=True)
 class _LogFork:
@@ -43,22 +46,28 @@ class _LogFork:
 
 
 class LeaderFaults:
-    """Faults that crash or partition leaders, often triggered by an election or a commit."""
+    """Faults that crash or partition leaders, often triggered by an election or a commit.
+
+    A *link* is a (sender, receiver) pair. A *cut* link drops messages, and a *clogged* link delays them.
+    """
 
     def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
         self._world = injector.world
         self._plan = injector.plan
         self._network = injector.network
+        # When the "fail_on_progress" fault ends. *Progress* means winning an election or committing an entry.
         self._progress_fails_until_ms = float("-inf")
         self._current_fork: _LogFork | None = None
 
     def inject_leader_churn(self) -> None:
         """Make leaders fail soon after their election and then return, as in figure 8 of the Raft paper."""
         until_ms = self._world.now_ms + self._injector.random.uniform(1, 4) * self._plan.outage_ms
-        self._fail_leaders(until_ms, self._injector.random.choice((2.0, 10.0, 60.0)), self._injector.random)
+        mean_interval_ms = self._injector.random.choice((2.0, 10.0, 60.0))
+        self._fail_leaders(until_ms, mean_interval_ms, self._injector.random)
 
     def _fail_leaders(self, until_ms: float, mean_interval_ms: float, random: Random) -> None:
+        """Crash or disconnect all current leaders, and repeat at random intervals until ``until_ms``."""
         if self._world.now_ms > until_ms:
             return
         for server in self._injector.current_leaders():
@@ -90,7 +99,7 @@ class LeaderFaults:
     def _fail_after_progress(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
         if self._world.now_ms < self._progress_fails_until_ms:
             self._injector.fail_soon(
-                self._injector.servers_by_name[name], "fault after an election or commit", fail
+                self._injector.servers_by_name[name], probe="fault after an election or commit", fail=fail
             )
 
     def _cut_outgoing(self, server: SimServer) -> None:
@@ -101,7 +110,8 @@ class LeaderFaults:
     def inject_reelect_leader(self) -> None:
         """Partition a leader until another node is elected, and then transfer leadership back to it.
 
-        The time that it spent partitioned must not count as cluster time.
+        The time that it spent partitioned must not count as cluster time, the replicated clock that advances
+        only under a working leader.
         """
         leader = self._injector.pick_leader()
         cut_links = self._network.cut_links(self._list_bidirectional_links(leader))
@@ -118,7 +128,7 @@ class LeaderFaults:
             )
             return
         self._injector.heal_links(cut_links)
-        for attempt in range(1, 6):
+        for attempt in range(1, _TRANSFER_ATTEMPTS + 1):
             for server in successors:
                 self._injector.call_later(
                     attempt * POLL_MS, partial(self._injector.request_transfer, server, old_leader.name)
@@ -148,6 +158,8 @@ class LeaderFaults:
         cut_delay_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
         self._network.clog_links(incoming, now_ms + reply_delay_ms)
         self._cut_silently(cut_delay_ms, outgoing)
+        # Each "+ 1" orders an event just after another: the notification after the outgoing cut, and the
+        # incoming cut after the delayed replies.
         self._injector.call_later(
             cut_delay_ms + 1,
             partial(self._notify_leader_lost, leader, [follower for _, follower in outgoing]),
@@ -165,9 +177,9 @@ class LeaderFaults:
             )
             for server in self._injector.other_servers(leader):
                 self._injector.slow_down_disk(server, fsync_delay_ms)
-        self._cut_silently(0.0, self._list_bidirectional_links(leader))
+        self._cut_silently(delay_ms=0.0, links=self._list_bidirectional_links(leader))
         for other in self._injector.other_servers(leader):
-            self._network.disconnect(leader.name, other.name, [other.name])
+            self._network.disconnect(leader.name, other.name, notified=[other.name])
 
     def _restart_followers_during_lease(self, leader: SimServer) -> None:
         """Cut some followers' links to the leader until their lease grants expire, then restart the rest.
@@ -181,7 +193,10 @@ class LeaderFaults:
         delay_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
         links = self._list_bidirectional_links(leader)
         names = [server.name for server in partitioned]
-        self._cut_silently(0.0, [link for link in links if link[0] in names or link[1] in names], delay_ms)
+        partitioned_links = [
+            (sender, receiver) for sender, receiver in links if sender in names or receiver in names
+        ]
+        self._cut_silently(delay_ms=0.0, links=partitioned_links, duration_ms=delay_ms)
         self._cut_silently(delay_ms, links)
         to_restart = [server for server in others if server not in partitioned]
         self._injector.call_later(delay_ms, partial(self._kill_and_restart, to_restart))
@@ -202,6 +217,7 @@ class LeaderFaults:
         self._network.clog_links([(leader.name, target)], self._world.now_ms + delay_ms)
         self._injector.request_transfer(leader, target)
         if random.random() < 0.5:
+            # Meanwhile, request a competing transfer whose target is the leader itself.
             self._injector.call_later(
                 random.uniform(0, delay_ms), partial(self._injector.request_transfer, leader, leader.name)
             )
@@ -254,11 +270,13 @@ class LeaderFaults:
         if fork is None or self._injector.stopped:
             return
         if name == fork.hub.name:
-            # When the hub's first write completes, only the fork's two leaders have acknowledged its entries.
+            # Keep the partition for a few of the hub's slow fsyncs, so that only the fork's two leaders have
+            # acknowledged the hub's entries when its first write completes.
             self._injector.call_later(4 * fork.hub.fsync_delay_ms, partial(self._end_fork, fork))
         elif fork.second_leader is None:
             fork.second_leader = self._injector.servers_by_name[name]
-            self._connect_only(fork, ())
+            self._connect_only(fork, links=())
+            # Give the second leader time to write its first entry.
             self._injector.call_later(
                 3 * self._plan.fsync_ms, partial(self._connect_hub, fork, fork.second_leader)
             )

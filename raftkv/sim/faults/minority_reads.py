@@ -43,7 +43,7 @@ class MinorityReadFaults:
             return
         if self._plan.spares:
             spare = self._injector.pick_from([server for server in others if server not in members])
-            change = AddLearner(spare.name, f"{spare.name}:1", promote=False)
+            change = AddLearner(spare.name, address=f"{spare.name}:1", promote=False)
             self._world.trace(f"{leader.name} is asked for {change}")
             leader.change_members(change, force=False, timeout_ms=self._plan.timeout_ms)
         raise FaultNotApplicable
@@ -51,12 +51,14 @@ class MinorityReadFaults:
     def _partition(self, leader: SimServer, peer: SimServer) -> None:
         minority = (leader.name, peer.name)
         cut_links = self._network.cut_links(
-            link for link in self._network.links if (link[0] in minority) != (link[1] in minority)
+            (sender, receiver)
+            for sender, receiver in self._network.links
+            if (sender in minority) != (receiver in minority)
         )
         self._world.record_step("", f"cut {format_links(cut_links)}")
         for name in self._injector.names:
             if name not in minority:
-                self._network.disconnect(leader.name, name, [name])
+                self._network.disconnect(leader.name, name, notified=[name])
         duration_ms = self._plan.timing.election_timeout_max_ms
         for number in range(READS_PER_PARTITION):
             self._injector.call_later(
@@ -71,6 +73,8 @@ class MinorityReadFaults:
                 self._clients.send(ONE_SHOT_CLIENT, leader, self._plan.timeout_ms, is_read=False)
         read = self._clients.send(ONE_SHOT_CLIENT, peer, self._plan.timeout_ms, is_read=True)
         node = old_leader.consensus
+        # For coverage, count the reads that hit the window: the read is pending (it has no outcome), and the
+        # old leader still leads, but lacks commits that preceded the read.
         if (
             node is not None
             and old_leader.is_leader

@@ -21,6 +21,7 @@ class NetworkFaults:
         self._network = injector.network
 
     def _partition(self, links: Iterable[Link]) -> None:
+        """Cut ``links`` for a random time. Raises ``FaultNotApplicable`` if ``links`` is empty."""
         if not self._injector.cut_links(links):
             raise FaultNotApplicable
 
@@ -41,14 +42,20 @@ class NetworkFaults:
     def inject_split(self) -> None:
         """Partition the nodes into two sides."""
         side = self._pick_node_subset()
-        self._partition(link for link in self._network.links if (link[0] in side) != (link[1] in side))
+        self._partition(
+            (sender, receiver)
+            for sender, receiver in self._network.links
+            if (sender in side) != (receiver in side)
+        )
 
     def inject_bridge(self) -> None:
         """Partition the nodes into two sides, except for one node that stays connected to both."""
         side = self._pick_node_subset()
         bridge = self._injector.random.choice(self._injector.names)
         links = [link for link in self._network.links if bridge not in link]
-        self._partition(link for link in links if (link[0] in side) != (link[1] in side))
+        self._partition(
+            (sender, receiver) for sender, receiver in links if (sender in side) != (receiver in side)
+        )
 
     def _pick_link(self) -> Link:
         if len(self._injector.names) < 2:
@@ -89,6 +96,7 @@ class NetworkFaults:
                     delay_ms, partial(self._network.clog_links, self._network.node_links(name), until_ms)
                 )
         if len(self._injector.names) == 1:
+            # A single node has no links, so nothing was clogged.
             raise FaultNotApplicable
 
     def inject_limit_bandwidth(self) -> None:
@@ -96,10 +104,12 @@ class NetworkFaults:
         name = self._injector.pick_server_name()
         is_single_node = self._injector.random.random() < 0.7
         links = self._network.node_links(name) if is_single_node else list(self._network.links)
+        # Above 1, the links are slower than the minimum at which leadership must stay stable.
         slowdown = self._injector.random.choice((0.2, 1, 5))
         bytes_per_ms = min_bandwidth_bytes_per_ms(self._plan.limits, self._plan.timing) / slowdown
         self._world.trace(f"links of {name if is_single_node else 'all'} carry {bytes_per_ms:.3f} bytes/ms")
         self._network.limit_bandwidth(links, bytes_per_ms)
+        # A limit of 0 means unlimited.
         self._injector.call_after_outage(partial(self._network.limit_bandwidth, links, 0.0))
         if not links:
             raise FaultNotApplicable

@@ -26,25 +26,32 @@ POLL_MS = 10.0
 
 
 def draw_membership_change(random: Random, names: list[NodeId]) -> MembershipChange:
+    """Draw a random change among the servers ``names``. It need not be valid for the current membership."""
     node = random.choice(names)
     replaces = random.choice(names) if random.random() < 0.3 else None
     changes: list[MembershipChange] = [
-        AddLearner(node, f"{node}:1", random.random() < 0.8, replaces),
+        AddLearner(node, address=f"{node}:1", promote=random.random() < 0.8, replaces=replaces),
         PromoteLearner(node),
         RemoveMember(node),
         UpdateAddress(node, f"{node}:{random.randrange(1, 3)}"),
     ]
-    return random.choices(changes, (5, 1, 3, 1))[0]
+    return random.choices(changes, weights=(5, 1, 3, 1))[0]
 
 
 class MemberReplacer:
-    """A simulated operator that replaces one member at a time, even after fault injection has stopped."""
+    """A simulated operator that replaces one member at a time, even after fault injection has stopped.
+
+    ``server.joins`` (the equivalent of ``--join``) marks the phase: False while the old member is being
+    removed, and True while the new member is being added. ``server.is_replaced`` marks a server whose *disk*
+    was replaced, until it is a voter again.
+    """
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._checks = context.checks
         self._servers = servers
         self._world = context.world
         self._plan = context.plan
+        # A separate generator. ``outage_ms`` merely serves as a seed that varies from run to run.
         self._random = Random(context.plan.outage_ms)
         self.replacing: SimServer | None = None
         self._requested_change_type: type[MembershipChange] | None = None
@@ -67,6 +74,7 @@ class MemberReplacer:
         """Request the next membership change, and poll until the server is a voter again."""
         server = self.replacing
         assert server is not None
+        # The last committed membership.
         membership = self._checks.membership
         if server.joins and not membership.is_joint and server.name in membership.voters:
             self._world.probes["member replaced"] += 1
@@ -90,13 +98,14 @@ class MemberReplacer:
     def _next_change(self, server: SimServer, membership: Membership) -> MembershipChange | None:
         """Return the next change to request, or None while the new member waits for its promotion."""
         if server.name not in membership.members:
-            return AddLearner(server.name, f"{server.name}:1", promote=True)
+            return AddLearner(server.name, address=f"{server.name}:1", promote=True)
         return None if server.joins else RemoveMember(server.name)
 
     def _prepare_empty_disk(self, server: SimServer) -> None:
         """Give ``server`` an empty data directory, so that it joins as a new member."""
         server.kill()
-        server.replace_disk(None, is_foreign=False)
+        # A "foreign" disk is one that the members must reject, whereas they must accept this one.
+        server.replace_disk(disk=None, is_foreign=False)
         self._checks.discard_votes(server.name)
         server.joins = True
 

@@ -14,12 +14,15 @@ POLL_MS = 5.0
 
 
 class ProcessFaults:
+    """Each ``inject_<kind>`` method starts one kind of fault, or raises ``FaultNotApplicable``."""
+
     def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
         self._world = injector.world
         self._plan = injector.plan
 
-        # The number of faults that ``on_slice`` has yet to inject.
+        # The number of faults that ``on_slice`` has yet to inject. A node applies a large command in short
+        # *slices*, between which it does other work.
         self._pending_slice_faults = 0
 
     def inject_power_cut(self) -> None:
@@ -101,6 +104,7 @@ class ProcessFaults:
     def _restart_after_exit(
         self, server: SimServer, process_number: int, on_restarted: Callable[[], None]
     ) -> None:
+        """Poll until the server's process ``process_number`` has exited, and then start a new process."""
         if server.is_up and server.process_number == process_number:
             self._injector.call_later(
                 POLL_MS, partial(self._restart_after_exit, server, process_number, on_restarted)
@@ -136,6 +140,7 @@ class ProcessFaults:
         server.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
 
     def inject_compact(self) -> None:
+        """Compact the key history, retaining the latest ``features.keep`` revisions."""
         server = self._pick_serving_server()
         revision = server.machine.store.revision - self._plan.features.keep
         if revision > 0:

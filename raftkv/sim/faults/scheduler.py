@@ -38,6 +38,7 @@ class FaultScheduler:
     ) -> None:
         self._world = context.world
         injector = self._injector = FaultInjector(context, servers)
+        # The faults attempted so far, including those that weren't applicable.
         self.injected: tuple[ScheduledFault, ...] = ()
         self.operator = MemberReplacer(context, servers)
         self.replacements = DiskReplacementFaults(injector, self.operator)

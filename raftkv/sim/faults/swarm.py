@@ -1,11 +1,13 @@
 """Generation of a random ``SimulationPlan`` (cluster size, limits, faults and workload) from a seed.
 
 This is swarm testing (Groce et al., 2012): each run omits most kinds of faults and exaggerates the others, so
-that rare combinations occur.
+that rare combinations occur. A value that is repeated among the choices is more likely. ``plan.faults`` holds
+(kind, faults per second) pairs, and ``sim/world/plan.py`` documents the other fields.
 
 Each ``with_...`` function adds a feature to a fraction of the seeds, and otherwise returns the plan
-unchanged. Every feature has its own random generator, so that changing one feature leaves most runs
-unaffected, and few mutants need new seeds. This is only a convenience: a seed is valid for just one commit.
+unchanged. Every feature has its own random generator, seeded with an arbitrary label, so that changing one
+feature leaves most runs unaffected. Most of the seeds that are recorded for mutation tests then still find
+their bugs. This is only a convenience: a seed is valid for just one commit.
 """
 
 from __future__ import annotations
@@ -40,8 +42,9 @@ SLOW_MEMBER = "slow_member"
 # This much memory limits the log to 20 kB.
 LOW_MEMORY_BYTES = 480_000
 
-# Choices for ``FeaturesPlan.work_limits``, in work steps. In order, they allow: every command; few or no
-# range operations; one range operation; and a mix of a low and the maximum limit.
+# Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change. In order, they
+# allow: every command; few or no range operations; one range operation; and a mix of a low and the maximum
+# limit.
 WORK_LIMITS = (
     (MAX_WORK,),
     (50, RANGE_COST + 60),
@@ -54,6 +57,7 @@ WORK_LIMITS = (
 _MIN_DISK_TIMEOUT_FSYNCS = 15
 
 # The fraction of the followers' tolerance for a late heartbeat that sending urgent messages may use up.
+# *Urgent* messages, up to ``max_urgent_bytes``, share the heartbeats' connection, and so can delay them.
 _URGENT_SHARE = 0.4
 
 # Nodes are configured to expect links this many times slower than a bandwidth-limited link.
@@ -67,6 +71,7 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationP
     plan = with_disk_replacements(plan, Random(f"disks of {seed}"))
     plan = with_bootstrap(plan, Random(f"initial members of {seed}"))
     plan = with_gray_failures(plan, Random(f"gray failures of {seed}"))
+    # The interval between messages to followers that aren't needed for a quorum. 0 disables this pacing.
     pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
     # Clients use all nodes, so followers become idle only if the idle threshold is short.
     idle_after_ms = Random(f"idleness of {seed}").choice((1.0, 1.0, 100.0, plan.timing.idle_after_ms))
@@ -217,7 +222,7 @@ def with_spare_servers(plan: SimulationPlan, random: Random) -> SimulationPlan:
 
 
 def _exclude_corruption_faults(plan: SimulationPlan) -> tuple[tuple[str, float], ...]:
-    return tuple(fault for fault in plan.faults if fault[0] != "flipped_bit")
+    return tuple((kind, rate) for kind, rate in plan.faults if kind != "flipped_bit")
 
 
 def with_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -296,6 +301,7 @@ def with_corrupt_snapshots(plan: SimulationPlan, random: Random) -> SimulationPl
     if plan.spares or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
         return plan
     faults = ((CORRUPT_SNAPSHOT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
+    # With no margin, the leader retains no extra entries for slow followers, so they need the snapshot.
     return replace(plan, faults=faults, snapshots=replace(plan.snapshots, margin=0))
 
 
@@ -333,10 +339,10 @@ def with_gray_failures(plan: SimulationPlan, random: Random) -> SimulationPlan:
 def min_bandwidth_bytes_per_ms(limits: RaftLimits, timing: RaftTiming) -> float:
     """Return the lowest bandwidth per connection at which large messages must not cause an election.
 
-    The result is to the given limits what 10 Mbit/s is to the default limits.
+    The result scales with ``limits`` and ``timing``. For the defaults, it corresponds to a 10 Mbit/s link.
     """
-    wait_ms = timing.election_timeout_min_ms - timing.heartbeat_ms
-    return limits.max_urgent_bytes / (_URGENT_SHARE * wait_ms)
+    heartbeat_tolerance_ms = timing.election_timeout_min_ms - timing.heartbeat_ms
+    return limits.max_urgent_bytes / (_URGENT_SHARE * heartbeat_tolerance_ms)
 
 
 def with_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -355,6 +361,7 @@ def with_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
     compactions = "compact", _draw_fault_rate(random, plan.timing, 0.3, 3)
     faults = (*plan.faults, compactions)
     if random.random() < 0.4:
+        # Apply commands in tiny slices of one or two keys, and inject faults between the slices.
         features = replace(features, slice_rows=(1, 2, 1, SLICE_ROWS))
         faults += (("strike_in_slice", _draw_fault_rate(random, plan.timing, 0.3, 2)),)
     return replace(plan, features=features, faults=faults)
@@ -375,7 +382,8 @@ def with_divergent_logs(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """
     if random.random() >= 0.3:
         return plan
-    other_faults = [fault for fault in plan.faults if fault[0] in FAULTS][:2]
+    # Retain at most two of the basic faults.
+    other_faults = [(kind, rate) for kind, rate in plan.faults if kind in FAULTS][:2]
     return replace(
         plan,
         size=5,

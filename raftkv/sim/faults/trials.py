@@ -1,5 +1,7 @@
 """Trials: a late phase of some runs, in which a healthy cluster must keep serving despite one gray failure.
 
+In a gray failure, a disk or link works badly while the node stays up.
+
 Earlier in a run, faults overlap, so the recovery time can't be bounded. During a trial, nothing else fails,
 so a deadline is enforced. Each ``_run_..._trial`` function implements one trial.
 
@@ -30,9 +32,15 @@ REPLACEMENT_TIMEOUTS = 10
 
 # Duration of the low-bandwidth trial, in maximum election timeouts.
 LOW_BANDWIDTH_TIMEOUTS = 10
-# Size of a large value, as a multiple of ``max_urgent_bytes``.
+# Size of a large value, as a multiple of ``max_urgent_bytes``: the limit for entries on the *urgent*
+# connection, which also carries heartbeats. Larger messages use a separate *bulk* connection.
 LARGE_VALUE_FACTOR = 10
 POLL_MS = 5.0
+_MAX_PENDING_REQUESTS_PER_SERVER = 3
+
+# The number of the simulated client that sends the trials' requests.
+_CLIENT = 0
+_NO_BYTE_LIMIT = 1 << 62
 
 # The slow-member trial writes ``_WRITTEN_LOGS`` times the log's size limit, in values so large that
 # ``_VALUES_PER_LOG`` of them fill the log.
@@ -51,7 +59,12 @@ _SLOW_DISK_TIMEOUTS = 10
 
 
 class ClusterUnderTest(Protocol):
-    """The subset of ``Simulation`` that trials use. See that class for the methods."""
+    """The subset of ``Simulation`` that trials use.
+
+    ``run_until`` fails the run with ``error`` unless ``done()`` becomes true in time. ``check_availability``
+    requires a write and a read through each server to succeed. Its ``kinds`` selects these requests: False
+    for the write, and True for the read.
+    """
 
     world: SimWorld
     plan: SimulationPlan
@@ -102,7 +115,7 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
     working = [server for server in core if server not in hung]
     for server in hung:
         server.fsync_gate.hang()
-    write = sim.clients.send(0, leader, timing.disk_timeout_ms, is_read=False)
+    write = sim.clients.send(_CLIENT, leader, timeout_ms=timing.disk_timeout_ms, is_read=False)
     within_ms = timing.disk_timeout_ms + REPLACEMENT_TIMEOUTS * timing.election_timeout_max_ms
     if _are_majority(sim, working):
         sim.world.probes["leader with a hung disk replaced"] += 1
@@ -115,6 +128,7 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
         sim.check_availability(working)
     else:
         sim.world.probes["leader with a hung disk needed"] += 1
+        # Wait for as long as a replacement could take, and until the write has finished (has an outcome).
         end_ms = sim.world.now_ms + within_ms
         sim.run_until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), core)
         if not leader.is_leader:
@@ -136,12 +150,14 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -
     random = sim.world.random
     timing = sim.plan.timing
     leader = _find_leader(core)
+    # Live counters of rejected ``AppendEntries``, by node. A new rejection reveals reordered entries.
     rejections = sim.network.append_rejections
     elections_before = sim.checks.election_count
     rejections_before = sum(rejections[server.name] for server in core)
     bytes_per_ms = min_bandwidth_bytes_per_ms(sim.plan.limits, timing)
     sim.network.limit_bandwidth(sim.network.links, bytes_per_ms)
     value_bytes = sim.clients.value_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
+    # The number of large values that a link can carry within the recovery timeout.
     max_backlog = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
     end_ms = world.now_ms + LOW_BANDWIDTH_TIMEOUTS * timing.election_timeout_max_ms
     pending_requests: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
@@ -149,8 +165,12 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -
         for server, requests in pending_requests.items():
             requests[:] = [request for request in requests if not request.outcome]
             backlog = _max_lag(core) + sum(map(len, pending_requests.values()))
-            if len(requests) < 3 and backlog < max_backlog and random.random() < 0.1:
-                requests.append(sim.clients.send(0, server, sim.recovery_timeout_ms))
+            if (
+                len(requests) < _MAX_PENDING_REQUESTS_PER_SERVER
+                and backlog < max_backlog
+                and random.random() < 0.1
+            ):
+                requests.append(sim.clients.send(_CLIENT, server, sim.recovery_timeout_ms))
         world.run(world.now_ms + POLL_MS)
         if _has_duplicate_batches(leader):
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
@@ -167,6 +187,7 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -
         raise InvariantViolation(f"slow links caused an election: {leader.name} was the leader")
     if sum(rejections[server.name] for server in core) != rejections_before:
         raise InvariantViolation("entries overtook earlier ones on a slow link")
+    # A limit of 0 means unlimited.
     sim.network.limit_bandwidth(sim.network.links, 0.0)
 
 
@@ -192,10 +213,10 @@ def _run_full_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
             error="the leader's disk is full, and no node with space replaced it",
         )
     if _are_majority(sim, with_space):
-        checked_ms = sim.world.now_ms + _SPACE_CHECKED_MS
+        space_checked_at_ms = sim.world.now_ms + _SPACE_CHECKED_MS
         sim.run_until(
             _SPACE_CHECKED_MS + sim.recovery_timeout_ms,
-            lambda: sim.world.now_ms >= checked_ms and all(map(_accepts_writes, core)),
+            lambda: sim.world.now_ms >= space_checked_at_ms and all(map(_accepts_writes, core)),
             core,
             error="a majority has disk space, but writes are rejected",
         )
@@ -256,10 +277,11 @@ def _measure_log_bytes(server: SimServer) -> int:
     if server.consensus is None:
         return 0
     log = server.consensus.log
-    return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), 1 << 62))
+    return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), _NO_BYTE_LIMIT))
 
 
 def _has_log_capacity(server: SimServer) -> bool:
+    """Return whether ``server`` accepts the leader's entries, and knows of no member with a full log."""
     node = server.node
     return node is not None and not (node.replica.node.is_paused or node.database.quota.full_log_members)
 
@@ -280,14 +302,16 @@ def _max_lag(core: Sequence[SimServer]) -> int:
 
 
 def _has_duplicate_batches(leader: SimServer) -> bool:
-    """Return whether a batch occurs more than once in the uncommitted part of the log."""
+    """Return whether a batch of commands occurs more than once in the uncommitted part of the log."""
     node = leader.consensus
     assert node is not None
-    batches = [entry.data for entry in node.log.slice(Index(node.commit_index + 1), 1 << 62) if entry.data]
+    uncommitted = node.log.slice(Index(node.commit_index + 1), _NO_BYTE_LIMIT)
+    batches = [entry.data for entry in uncommitted if entry.data]
     return len(set(batches)) < len(batches)
 
 
 def _accepts_writes(server: SimServer) -> bool:
+    """Return whether the server's disk space budget admits a write, by consuming one byte of it."""
     return server.node is not None and server.node.database.disk_budget.try_consume(1)
 
 
@@ -307,7 +331,8 @@ def _wait_until_healthy(sim: ClusterUnderTest, core: Sequence[SimServer]) -> Non
             role = server.consensus.role if server.consensus is not None else None
             if isinstance(role, Leader):
                 followers = [progress for name, progress in role.progress.items() if name in names]
-                keeps_leadership = role.unhealthy_since_ms == float("inf") and role.transfer is None
+                is_leader_healthy = role.unhealthy_since_ms == float("inf")
+                keeps_leadership = is_leader_healthy and role.transfer is None
                 return keeps_leadership and not any(
                     progress.is_slow or progress.unhealthy_reason for progress in followers
                 )

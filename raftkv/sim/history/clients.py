@@ -1,6 +1,11 @@
 """REST clients for history reads, rollbacks and purges. Every response is checked against ``HistoryModel``.
 
 The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond.
+
+Instants such as ``requested_ms`` are in *virtual time*, the simulation's true time. A correct wall clock
+shows ``EPOCH_MS`` plus the virtual time, but faults make wall clocks jump. A ``QueriedPointInTime`` is the
+model's view of a point in time (a "moment" in the API): its ``text`` in requests, and the versions that may
+have been current then. A *group* is one of the clusters of a sharded store.
 """
 
 from __future__ import annotations
@@ -34,10 +39,12 @@ from raftkv.sim.node.rest import read_http_stream, send_http_request
 from raftkv.sim.node.server import EPOCH_MS, SimServer
 
 _TIMEOUT_S = 2.0
+# How long a watch stays open.
 _WATCH_S = 0.2
+# Tolerance for times in runs without clock jumps.
 _ROUNDING_MS = 2.0
 
-# Tolerance for times in runs with clock jumps. Nodes mistake a smaller backward jump for a delayed batch.
+# Tolerance for times in runs with clock jumps. Nodes can't tell a smaller backward jump from a delayed write.
 _JUMP_TOLERANCE_MS = 2_500.0
 _INTERNAL_ERROR = 500
 
@@ -50,8 +57,8 @@ class KeySelector(NamedTuple):
     kind: str  # "key" or "prefix"
     name: bytes
 
-    # Whether a full archive evicts the history of these keys first. If so, a key that a diff reports as
-    # unknown also stands for all later keys.
+    # Whether a full archive (a node's history file) evicts the history of these keys first. If so, a key that
+    # a diff reports as unknown also stands for all keys that sort after it.
     is_evictable: bool = False
 
     def covers(self, key: bytes) -> bool:
@@ -120,6 +127,7 @@ class HistoryClients:
         return response.json()
 
     async def _fetch_all_pages(self, server: SimServer, route: str, query: JsonObject) -> list[JsonObject]:
+        """Follow the cursor to the last page. A GET sometimes requests a tiny first page, to test paging."""
         query = {**query, "limit": self._world.random.choice((3, 1000, 1000))} if "GET" in route else query
         pages = [await self.send_request(server, route, query)]
         while cursor := pages[-1]["cursor"]:
@@ -148,7 +156,7 @@ class HistoryClients:
     ) -> tuple[float, float]:
         """Return the earliest and the latest virtual time that ``when`` may refer to.
 
-        Clock jumps widen this range.
+        Clock jumps widen this range. An infinite value means that there is no bound on that side.
         """
         jumps = self._clusters.clock_jumps
         if isinstance(when, WallClockReading):
@@ -158,8 +166,9 @@ class HistoryClients:
             latest_ms = responded_ms - when.ms
         if not jumps:
             return earliest_ms, latest_ms
-        # The timeline is unreliable with several groups, because each group uses its own clocks, or if a
-        # period without a leader may have hidden a backward jump.
+        # The timeline is the cluster's record of when each change happened. It is unreliable with several
+        # groups, because each group uses its own clocks, or if a period without a leader may have hidden a
+        # backward jump.
         is_timeline_reliable = (
             len(self._clusters.all_groups) == 1
             and self._clusters.jumps_hidden_until_ms < earliest_ms - _JUMP_TOLERANCE_MS
@@ -171,6 +180,7 @@ class HistoryClients:
         if isinstance(when, RelativeTime):
             # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
             return (earliest_ms if is_timeline_reliable else -inf), inf
+        # The reading may be interpreted with any skew that a clock has had.
         skews_ms = (0.0, *(jump.error_ms for jump in jumps))
         candidates_ms = [when.wall_ms - EPOCH_MS - skew_ms for skew_ms in skews_ms]
         return min(candidates_ms), max(candidates_ms)
@@ -186,6 +196,8 @@ class HistoryClients:
         """Read a key or list a prefix as of ``when``, and check the response."""
         requested_ms = self._world.now_ms
         observed = {}
+        # The revision that a list must match exactly. 0 skips that check: for a single key, and for several
+        # groups, which have separate revisions.
         revision = 0
         if keys.kind == "key":
             with suppress(NotFound):
@@ -246,6 +258,7 @@ class HistoryClients:
         since: QueriedPointInTime,
         requested_ms: float,
     ) -> DiffPreview:
+        """Check each key's reported change, or the absence of a change, against the model."""
         model = self._model
         member = server.name
         until = model.resolve_now(pages[0]["to_moment"], requested_ms, self._world.now_ms)
@@ -306,9 +319,11 @@ class HistoryClients:
             for page in pages
             for version in page["versions"]
         ]
+        # ``since``: the timestamp before which history was discarded. ``removed``: "purged" or "thinned" if
+        # later versions of this key were discarded too. Each is "" if it doesn't apply.
         since = max(page["since"] or "" for page in pages)
         removed = max(page["removed"] or "" for page in pages)
-        # The list must be complete after ``since_ms``.
+        # The list must be complete after ``since_ms``: inf allows any omission, and -inf allows none.
         if removed or (since and self._clusters.clock_jumps):
             since_ms = inf
         elif since:
@@ -325,6 +340,7 @@ class HistoryClients:
         listed = {
             deletion["key"].encode(): deletion["revision"] for page in pages for deletion in page["keys"]
         }
+        # A page has a ``since`` time if older history was discarded.
         is_complete = not any(page["since"] for page in pages)
         known_keys = self._list_known_keys(keys) if is_complete else []
         for key in (*listed, *known_keys):
@@ -360,7 +376,11 @@ class HistoryClients:
     async def roll_back(
         self, server: SimServer, keys: KeySelector, to: DiffPreview | QueriedPointInTime | WallClockReading
     ) -> list[bytes]:
-        """Roll keys back, check the result, and return the keys that were skipped."""
+        """Roll keys back, check the result, and return the keys that were skipped.
+
+        If ``to`` is a ``DiffPreview``, roll back to the diff's start, and skip keys that changed after its
+        end.
+        """
         requested_ms = self._world.now_ms
         model = self._model
         if isinstance(to, DiffPreview):
@@ -368,8 +388,11 @@ class HistoryClients:
             previewed = to.until
             query = {"unchanged_since": to.until.text}
         else:
-            target = self._resolve_point_in_time(to, _format_point_in_time(to), requested_ms, inf)
-            previewed = model.resolve_now("", requested_ms)
+            target = self._resolve_point_in_time(
+                to, _format_point_in_time(to), requested_ms, responded_ms=inf
+            )
+            # Without a preview, the reference point is the request itself. It is never sent, so has no text.
+            previewed = model.resolve_now(text="", requested_ms=requested_ms)
             query = {}
         rollback = PendingRollback(keys.covers, target, previewed, requested_ms)
         model.rollbacks.append(rollback)
@@ -384,6 +407,7 @@ class HistoryClients:
         return list(skipped)
 
     async def purge(self, server: SimServer, key: bytes) -> None:
+        """Erase the history of ``key``, and record that in the model."""
         requested_ms = self._world.now_ms
         await self.send_request(server, "POST /v1/purge", {"key": key})
         self._model.record_purge(key, requested_ms)

@@ -1,11 +1,12 @@
 """A reference model of the store's history, against which the members' responses are checked.
 
 The model retains every version of every key, in the order in which the versions were first applied by any
-node. It shares no code with the archive. A member may always respond that it lacks the requested history. Any
-other response must be correct, must agree with all earlier responses about the same point in time, and must
-not contain a purged version.
+node. It shares no code with the archive, the file in which a member stores its history. A member may always
+respond that it lacks the requested history. Any other response must be correct, must agree with all earlier
+responses about the same point in time, and must not contain a purged (deliberately erased) version.
 
-All times are the simulator's virtual time. The model never uses a node's wall clock or a batch's timestamp.
+Every ``_ms`` value is an instant in the simulator's virtual time. The model never uses a node's wall clock or
+a batch's timestamp.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ from typing import NamedTuple
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.world.world import SimWorld
 
+# The workload's values are unique in this many leading bytes. The rest is padding with dots.
+_UNIQUE_PREFIX_BYTES = 12
+
 
 class ObservedVersion(NamedTuple):
     """A version of a key as returned by a member. None in its place means that the key didn't exist."""
@@ -27,7 +31,7 @@ class ObservedVersion(NamedTuple):
     value: bytes
 
     def __repr__(self) -> str:
-        return f"{self.value[:12].decode(errors='replace').rstrip('.')}@{self.revision}"
+        return f"{self.value[:_UNIQUE_PREFIX_BYTES].decode(errors='replace').rstrip('.')}@{self.revision}"
 
 
 class ObservedWatchEvent(NamedTuple):
@@ -44,22 +48,24 @@ class ModelVersion:
 
     revision: int = 0
     value: bytes | None = None
+    # The user who made the change, or "" if there was none.
     user: str = ""
     is_leased: bool = False
 
     # Whether the version came from restoring a backup.
     is_restored: bool = False
 
-    # When a node timestamped the version's batch.
+    # When a node proposed the batch of commands that created the version.
     proposed_ms: float = -inf
 
     # When the version was first applied by any node.
     since_ms: float = -inf
     # The position of the version's revision in the global order of all clusters' revisions.
     order: int = 0
+    # The version that replaced this one, if any.
     next: ModelVersion | None = None
 
-    # When a purge of the version was acknowledged.
+    # When a purge of the version was acknowledged, or ``inf`` if it wasn't purged.
     purged_ms: float = inf
 
     # The version's timestamp according to the first member that reported it.
@@ -96,8 +102,8 @@ class QueriedPointInTime:
 class PendingRollback:
     """A rollback that hasn't reported success, and may therefore still write.
 
-    It resets the keys that it ``covers`` to their values at ``target``, unless they have changed since
-    ``previewed``.
+    It resets the keys that it ``covers`` to their values at ``target``. It skips keys that have changed since
+    ``previewed``, the point in time at which the user previewed the rollback.
     """
 
     covers: Callable[[bytes], bool]
@@ -120,6 +126,8 @@ class HistoryModel:
         # write.
         self.keys: dict[bytes, list[ModelVersion]] = {}
         self.rollbacks: list[PendingRollback] = []
+
+        # The ``ModelVersion.order`` and the (cluster id, revision) of the latest recorded version.
         self._order = 0
         self._last_revision = ("", 0)
 
@@ -128,8 +136,8 @@ class HistoryModel:
     def record_version(self, key: bytes, cluster_id: str, version: ModelVersion) -> None:
         """Record that a cluster has changed a key.
 
-        Apart from restores, only rollbacks and leases change keys without a user. Such a change to a key that
-        has no lease is therefore checked as a rollback.
+        A change without a user comes from a restore, from the end of a lease, or from a rollback. If neither
+        of the first two applies, a pending rollback must explain it.
         """
         previous = self.get_versions(key)[-1]
         if not (version.user or version.is_restored or previous.is_leased):
@@ -149,6 +157,7 @@ class HistoryModel:
                 version.purged_ms = min(version.purged_ms, self._world.now_ms)
 
     def get_versions(self, key: bytes) -> list[ModelVersion]:
+        """Return the versions of ``key``, oldest first. For a new key, create the placeholder."""
         return self.keys.get(key) or self.keys.setdefault(key, [ModelVersion()])
 
     # -- points in time --------------------------------------------------------------------------------------
@@ -236,22 +245,24 @@ class HistoryModel:
     ) -> None:
         """Check the versions that a member has ``listed``, newest first.
 
-        The response claims that no version after ``since_ms`` is missing.
+        The response claims that no version after ``since_ms`` is missing. The first listed timestamp of each
+        version is recorded, and later responses must agree with it.
         """
         versions = self.get_versions(key)
+        # First, match each listed version with a version of the model.
         matched = []
         for reported in listed:
-            matches = [
+            candidates = [
                 version
                 for version in versions[1:]
                 if (version.revision, version.value) == (reported.revision, reported.value)
             ]
-            if not matches:
+            if not candidates:
                 raise InvariantViolation(
                     f"history: {member} lists {reported.as_observed}, which was never a version of {key!r}"
                 )
-            _check_not_purged(member, key, matches, requested_ms)
-            version = matches[0]
+            _check_not_purged(member, key, candidates, requested_ms)
+            version = candidates[0]
             matched.append(version)
             version.time = version.time or reported.time
             if reported.time is not None and (reported.time, reported.user) != (version.time, version.user):
@@ -262,12 +273,13 @@ class HistoryModel:
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
-        current = [version for version in versions if version.until_ms >= requested_ms]
+        # Then check the list as a whole.
+        current_since_request = [version for version in versions if version.until_ms >= requested_ms]
         if matched and matched[0].value is not None:
-            starts_with_current = matched[0] in current
+            starts_with_current = matched[0] in current_since_request
         else:
-            starts_with_current = None in _collect_values(current)
-        # After a gap, the list may continue only with a deletion.
+            starts_with_current = None in _collect_values(current_since_request)
+        # Neighbors must be consecutive versions, unless the older one is a deletion.
         is_valid_sequence = all(
             old.next is new or (old.value is None and old.order < new.order) for new, old in pairwise(matched)
         )
@@ -294,6 +306,7 @@ class HistoryModel:
         """Check that a watch from ``first`` received each change once and in order, until it ended."""
         versions = self.get_versions(key)
         start = versions.index(first)
+        # Pair each expected version with its predecessor, as (old, new).
         pairs = list(pairwise(versions[start - 1 : start + len(events)]))
         expected = [ObservedWatchEvent(new.revision, old.as_observed, new.as_observed) for old, new in pairs]
         if list(events) != expected:
@@ -307,10 +320,11 @@ class HistoryModel:
         ``revision`` is the listed revision of the deletion, or None if a complete list omits the key.
         """
         versions = self.get_versions(key)
-        current = [version for version in versions if version.until_ms >= requested_ms]
+        current_since_request = [version for version in versions if version.until_ms >= requested_ms]
+        # The list may omit a key (None) that exists, or that was never written (the placeholder).
         valid_revisions = [
             version.revision if version.value is None and version is not versions[0] else None
-            for version in current
+            for version in current_since_request
         ]
         if revision not in valid_revisions and not any(version.is_restored for version in versions):
             raise InvariantViolation(
@@ -320,7 +334,7 @@ class HistoryModel:
     def check_erased(self, member: str, archive_data: bytes) -> None:
         """Check that the archive file of a member that has caught up contains no purged value.
 
-        A value that was written again is exempt. The workload's values are unique in their first 12 bytes.
+        A value that was written again is exempt.
         """
         for key, versions in self.keys.items():
             unpurged_values = _collect_values(version for version in versions if version.purged_ms == inf)
@@ -328,7 +342,7 @@ class HistoryModel:
                 if (
                     version.value is not None
                     and version.value not in unpurged_values
-                    and version.value[:12] in archive_data
+                    and version.value[:_UNIQUE_PREFIX_BYTES] in archive_data
                 ):
                     raise InvariantViolation(
                         f"history: the archive of {member} has {version.as_observed} of {key!r}, purged"

@@ -1,7 +1,8 @@
 """Administrative operations during a history simulation.
 
-Depending on the plan, the operator adds a second cluster that already has its own history, moves shards to
-it, removes it and adds it again. The operator may also restore a group from a backup, and replace a member.
+The store starts with one *group* (a cluster that serves some of the shards), called the home cluster.
+Depending on the plan, the operator adds a second group that already has its own history, moves shards to it,
+removes it and adds it again. The operator may also restore a group from a backup, and replace a member.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class OperatorWorkload:
         self._live_groups = clusters.live_groups
         self._random = clusters.world.random
 
-        # An operation has deliberately discarded history before this time.
+        # When an operation last discarded history deliberately, or ``-inf`` if none has.
         self.history_start_ms = -inf
 
     async def run(self) -> None:
@@ -54,6 +55,7 @@ class OperatorWorkload:
             earliest_position = 1 if plan.replaces else 0
             steps.insert(self._random.randint(earliest_position, len(steps)), self.restore_group)
         for step in steps:
+            # Spread the steps over roughly the plan's duration.
             await self._sleep_randomly(1.2 / (len(steps) + 1))
             await step()
 
@@ -67,6 +69,10 @@ class OperatorWorkload:
         description: str,
         call: Callable[[ShardAdmin, float], Awaitable[object]],
     ) -> None:
+        """Repeat an admin request to the home cluster until ``is_done()`` is true.
+
+        ``call(admin, deadline)`` makes the request, and ``description`` names it in the trace.
+        """
         while not is_done():
             self._live_groups[HOME_GROUP_NAME].send_admin_request(description, call)
             await asyncio.sleep(_RETRY_S)
@@ -85,9 +91,11 @@ class OperatorWorkload:
         for key in SETTING_KEYS:
             workload.write_to_group(group, Put(key, workload.next_unique_value()))
             await asyncio.sleep(0.2)
+        # Both sides must know that the group has joined. Its keys must be deleted before it can.
         while not (group.is_member and self._is_in_shard_table(SECOND_GROUP)):
             if any(group.machine.store.get_row(key) for key in SETTING_KEYS):
-                workload.write_to_group(group, Txn([], [Delete(key) for key in SETTING_KEYS], []))
+                deletes = [Delete(key) for key in SETTING_KEYS]
+                workload.write_to_group(group, Txn(compares=[], then=deletes, otherwise=[]))
             else:
                 self._live_groups[HOME_GROUP_NAME].send_admin_request(
                     "add g2", lambda admin, deadline: admin.add_group(SECOND_GROUP, group.urls, deadline)
@@ -96,6 +104,7 @@ class OperatorWorkload:
         self._world.probes["cluster with a past joined"] += 1
 
     async def move_settings(self) -> None:
+        """Move the shards of three random settings (the workload's long-lived keys) to the second group."""
         for key in self._random.sample(SETTING_KEYS, 3):
             await self.move_shard(shard_of_key(key))
 
@@ -125,11 +134,12 @@ class OperatorWorkload:
         )
         old_group = self._live_groups[name]
         backup = old_group.take_backup()
-        await self._sleep_randomly(0.15)
+        await self._sleep_randomly(max_fraction=0.15)
         self._world.record_step("", f"{name} is restored")
         clusters.destroy_group(old_group)
         new_group = self._live_groups[name] = clusters.create_group(name, backup)
         new_group.start()
+        # In a sharded store, a restored group serves only after the operator has confirmed the restore.
         if new_group.machine.shards is not None:
             urls = {
                 group_name: group.urls
@@ -151,15 +161,15 @@ class OperatorWorkload:
         group = self._live_groups[HOME_GROUP_NAME]
         *voters, spare = group.servers.values()
         replaced = self._random.choice(voters)
-        archive_limits = group.plan.archives
+        *voter_archive_bytes, spare_archive_bytes = group.plan.archives
         # Without ``force``, a member is replaced only if another member has the capacity for its history.
-        force = archive_limits[-1] < archive_limits[voters.index(replaced)]
+        force = spare_archive_bytes < voter_archive_bytes[voters.index(replaced)]
         change = {"id": spare.name, "address": f"{spare.name}:1", "replaces": replaced.name, "force": force}
         while replaced.name in group.checks.membership.members:
             if spare.name not in group.checks.membership.members:
                 with suppress(RaftkvError):
                     await self._clients.send_request(
-                        self._random.choice(voters), "POST /v1/cluster/members", {}, change
+                        self._random.choice(voters), "POST /v1/cluster/members", query={}, body=change
                     )
             await asyncio.sleep(_RETRY_S / 10)
         replaced.kill()

@@ -1,6 +1,7 @@
-"""The randomized plan of a history simulation. As in ``swarm.py``, each run omits most faults and features.
+"""The randomized plan of a history simulation. Each run omits most faults and features (swarm testing).
 
-"Settings" and "jobs" are the two main kinds of keys that ``workload.py`` writes.
+An *archive* is the file in which a node stores the history of its keys. The workload writes two main kinds of
+keys: a few long-lived *settings*, and many large, short-lived *jobs*.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ SETTINGS_ARCHIVE_BYTES = 192 << 10
 # Faults that ``history_faults.py`` implements.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
 TRANSIENT_FAULTS = ("short_of_space", "block_archive", "slow_archive")
+# General faults, which other simulations use too.
 _OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
 
 
@@ -31,14 +33,16 @@ class HistoryPlan:
 
     # Archive size limits, assigned to the servers round-robin. 0 means no archive.
     archives: tuple[int, ...] = (LARGE_ARCHIVE_BYTES,)
+    # How long an archive retains changes.
     archive_ms: float = 86_400_000.0
-    # Choices for ``SnapshotPlan.log_bytes``. Each cluster draws one.
+    # Choices for the log size that triggers a snapshot (0: never). Each cluster draws one.
     snapshot_bytes: tuple[int, ...] = (0,)
     # The size of a setting's value.
     value_bytes: int = 20
 
     # Whether the workload includes jobs, and keys with a lease.
     has_jobs: bool = False
+    # Whether the workload purges (erases) the history of some keys.
     purges: bool = False
 
     # (kind, faults per second) pairs, as in ``SimulationPlan``.
@@ -66,8 +70,11 @@ def draw_plan(random: Random) -> HistoryPlan:
     duration_ms = random.uniform(10_000, 30_000)
     archives, value_bytes, has_jobs = random.choice(
         (
+            # Nothing is evicted.
             ((LARGE_ARCHIVE_BYTES,), 20, False),
+            # Some archives evict the history of jobs.
             ((SETTINGS_ARCHIVE_BYTES, SETTINGS_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), 20, True),
+            # Some archives are disabled, or too small even for the settings.
             ((0, 64 << 10, 96 << 10, LARGE_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), 1_500, chance(0.3)),
         )
     )
@@ -82,6 +89,7 @@ def draw_plan(random: Random) -> HistoryPlan:
         value_bytes=value_bytes,
         has_jobs=has_jobs,
         purges=chance(0.5),
+        # On average, each kind of fault occurs one to three times per run.
         faults=tuple((kind, random.uniform(1, 3) / duration_ms * 1000) for kind in kinds),
         joins=joins,
         removes=joins and chance(0.4),

@@ -1,8 +1,8 @@
 """Checks that the members of a history simulation fully recover from the faults, without an operator.
 
-Every member must be a healthy voter, and must have all the history that any other member has, provided that
-it fits. The only warning that may remain is ``history_lost``, which is required if history was lost on all
-members.
+Every member must be a healthy voter, and its archive (history file) must have all the history that any other
+member has, provided that it fits. The only warning that may remain is ``history_lost``, which is required if
+history was lost on all members.
 
 There is one exception, because a low ``--archive-bytes`` is permanent, unlike a fault. A member may warn that
 it lacks history if its archive really is incomplete and the missing changes wouldn't fit.
@@ -24,7 +24,7 @@ from raftkv.sim.run import LivenessViolation
 _RECOVERY_TIMEOUT_S = 40
 _HISTORY_LOST_WARNING = "history_lost"
 
-# Maximum storage overhead per change, in addition to its key and row.
+# Maximum storage overhead per change, in addition to its key and row (value and metadata).
 _CHANGE_OVERHEAD_BYTES = 100
 # Worst-case utilization of the file's pages, caused by deletions and large rows.
 _PAGE_FILL = 0.5
@@ -48,10 +48,11 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
 
 
 class _RecoveryChecker:
-    """Finds the reasons why the members of one group haven't recovered yet.
+    """Finds the reasons why the members of one group (cluster) haven't recovered yet.
 
-    ``expires`` means that changes may reach the retention limit during the run. Each member removes expired
-    changes at a different time, so the archives aren't compared in that case.
+    ``purged`` holds the keys whose history may have been erased on request. ``expires`` means that changes
+    may reach the retention limit during the run. Each member removes expired changes at a different time, so
+    the archives aren't compared in that case.
     """
 
     def __init__(
@@ -64,15 +65,17 @@ class _RecoveryChecker:
         self._unscrubbed = [server for server in members if server.archive.is_corrupt]
 
     def find_problems(self) -> Iterator[str]:
-        """Yield a description of each remaining problem. Only the first is meaningful.
+        """Yield a description of each remaining problem.
 
-        As a side effect, start one scrub of each archive that a fault has corrupted.
+        Use only the first, because later checks assume that the earlier ones passed. As a side effect, start
+        one scrub (integrity check) of each archive that a fault has corrupted.
         """
         contents: dict[SimServer, ArchiveContents] = {}
         for server in self._members:
             if server.node is None or server.name not in self._group.checks.membership.voters:
                 yield f"{server.name} isn't a running voter"
             elif (archive := server.node.database.archive) is not None:
+                # ``archive`` is the node's own view, whereas ``server.archive`` knows the injected faults.
                 if archive.corruption_count and not server.archive.is_corrupt:
                     raise InvariantViolation(f"history: {server.name} erased an archive that wasn't corrupt")
                 if server in self._unscrubbed:
@@ -92,6 +95,7 @@ class _RecoveryChecker:
 
     @property
     def _history_base_revision(self) -> int:
+        """The revision after which the group's history begins."""
         return self._group.machine.timeline.begins_after
 
     def _find_missing_changes(self, contents: ArchiveContents) -> set[tuple[int, bytes]]:
@@ -122,6 +126,7 @@ class _RecoveryChecker:
     def _find_unfetched_changes(
         self, server: SimServer, contents: dict[SimServer, ArchiveContents]
     ) -> Iterator[str]:
+        """Yield a problem for each peer that has changes that ``server`` lacks."""
         for peer, peer_contents in contents.items():
             if missing := self._exclude_purged(
                 self._find_missing_changes(contents[server]) & peer_contents.changes
@@ -131,8 +136,9 @@ class _RecoveryChecker:
     def _find_unreported_loss(
         self, server: SimServer, contents: dict[SimServer, ArchiveContents]
     ) -> Iterator[str]:
+        """Yield a problem if all members lack a change, but ``server`` doesn't warn about the loss."""
         lost = self._exclude_purged(set.intersection(*map(self._find_missing_changes, contents.values())))
-        # Only settings count, because the history of the other keys is expected to be evicted.
+        # Only settings (the long-lived keys) count. The other keys' history is expected to be evicted.
         if any(SETTINGS.covers(key) for _, key in lost) and not _has_history_lost_warning(server):
             yield f"{server.name} doesn't say that history is lost"
 

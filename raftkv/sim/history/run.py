@@ -1,8 +1,9 @@
 """``HistorySimulation`` runs one seed: first users and operators under faults, then fault-free final checks.
 
 During the faults, a member may always respond that it lacks the requested history. In the final checks, every
-member must have recovered (``recovery.py``) and must serve all history that it had no legitimate reason to
-lose. In addition, no archive may contain a purged value.
+member must have recovered (``recovery.py``), and must serve all history of the *settings* (the workload's
+long-lived keys) that it had no legitimate reason to lose. In addition, no archive (a member's history file)
+may contain a purged value.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class HistorySimulation:
         consensus: str = "raft",
         plan: HistoryPlan | None = None,
     ) -> None:
-        """``only`` selects faults, as in ``Simulation``."""
+        """``only`` holds the numbers of the scheduled faults to inject (None: all)."""
         if plan is None:
             plan = draw_plan(Random(f"history of {seed}"))
             plan = with_transient_faults(plan, Random(f"passing faults of {seed}"))
@@ -107,16 +108,19 @@ class HistorySimulation:
         await self.run_final_checks()
 
     def _heal_clusters(self) -> None:
+        """End all faults, and heal the members, as well as a spare server that may still have to join."""
         self.clusters.sockets.faults = None
         for group in self.clusters.running_groups:
             group.end_faults()
             group.network.heal_all()
             membership = group.checks.membership
-            is_replacing = self.plan.replaces and group.plan.names[0] in membership.members
+            first_name = group.plan.names[0]
+            spare_name = group.plan.names[-1]
+            may_need_spare = self.plan.replaces and first_name in membership.members
             group.heal_servers(
                 server
                 for name, server in group.servers.items()
-                if name in membership.members or (is_replacing and name == group.plan.names[-1])
+                if name in membership.members or (may_need_spare and name == spare_name)
             )
 
     # -- final checks ----------------------------------------------------------------------------------------
@@ -127,7 +131,7 @@ class HistorySimulation:
         workload = self.workload
         await check_recovery(self.clusters, workload)
         retained_since_ms = self._compute_retained_since_ms()
-        has_jumps = bool(self.clusters.clock_jumps)
+        has_clock_jumps = bool(self.clusters.clock_jumps)
         is_single_group = len(self.groups) == 1
         for server in self.clusters.member_servers():
             sampled_points: list[QueriedPointInTime | WallClockReading] = [
@@ -136,15 +140,16 @@ class HistorySimulation:
                 for point in _sample(random, points)
             ]
             for when in sampled_points:
-                preview = partial(self._require_complete_diff, server, when)
-                if when.at_ms > retained_since_ms and (
-                    not has_jumps or (is_single_group and when in workload.diff_end_points)
-                ):
-                    await self._retry_until_success(server, preview)
+                check_diff = partial(self._require_complete_diff, server, when)
+                # The end of an earlier diff doesn't depend on a clock, so it survives clock jumps.
+                is_reliable = not has_clock_jumps or (is_single_group and when in workload.diff_end_points)
+                if when.at_ms > retained_since_ms and is_reliable:
+                    await self._retry_until_success(server, check_diff)
                     self.world.probes["member knows the past"] += 1
                 else:
+                    # The member may lack this history, but the client still checks any response.
                     with suppress(RaftkvError):
-                        await preview()
+                        await check_diff()
             for key in sorted(workload.purged_keys):
                 with suppress(RaftkvError):
                     await self.clients.list_versions(server, key)
@@ -162,7 +167,9 @@ class HistorySimulation:
         if min(plan.archives) < SETTINGS_ARCHIVE_BYTES or plan.archive_ms < self.world.now_ms:
             return inf
         for group in self.clusters.running_groups:
-            # The only copy of a change may have been in a corrupt archive, or may have been dropped.
+            # A server whose archive was corrupted or degraded may have lost changes. Another copy is certain
+            # only if there are other servers, none of them was affected too, and none has skipped changes by
+            # joining late or by installing a snapshot.
             servers = group.servers.values()
             affected = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
             has_skipped_changes = group.plan.spares or any(server.installed_snapshots for server in servers)
@@ -177,6 +184,7 @@ class HistorySimulation:
     async def _require_complete_diff(
         self, server: SimServer, when: QueriedPointInTime | WallClockReading
     ) -> None:
+        """Diff the settings since ``when``. Raise ``RaftkvError`` if an unpurged key lacks history."""
         preview = await self.clients.preview_diff(server, SETTINGS, when)
         if unknown := set(preview.unknown) - self.workload.purged_keys:
             raise RaftkvError(f"it doesn't know {sorted(unknown)} at {preview.since.text}")
@@ -204,10 +212,14 @@ class HistorySimulation:
         rollback_server = self.world.random.choice(members)
 
         async def write_and_roll_back() -> None:
+            # An empty diff returns a name for the current point in time, in "to_moment".
             page = await self.clients.send_request(
                 diff_server, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
             )
-            before = self.model.resolve_now(page["to_moment"], self.world.now_ms - 2_000, self.world.now_ms)
+            # The request was sent at most 2 s ago, which is its timeout.
+            before = self.model.resolve_now(
+                page["to_moment"], requested_ms=self.world.now_ms - 2_000, responded_ms=self.world.now_ms
+            )
             self.workload.write(key, Put(key, self.workload.next_unique_value()))
             await asyncio.sleep(0.5)
             if await self.clients.roll_back(rollback_server, KeySelector("key", key), before):

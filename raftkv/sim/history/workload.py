@@ -21,8 +21,10 @@ from raftkv.state_machine.commands.commands import UserCommand
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 
 SETTINGS = KeySelector("prefix", b"app/")
+# The tag "{pair}" puts two keys in the same shard, so that one transaction can write both.
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
 _WEIGHTS = (10, 2, 2, 3, 1)  # relative write frequencies of ``SETTING_KEYS``
+_PURGEABLE_KEYS = SETTING_KEYS[:2]
 JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
 _SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
 _JOB_BYTES = 3_000
@@ -43,7 +45,8 @@ class HistoryWorkload:
         self._plan = clusters.plan
         self._random = clusters.world.random
         self._value_count = self._job_count = 0
-        # Points in time that a member has pinned, so that they refer to the same state in every request.
+        # Points in time that a member has *pinned*: resolved to a fixed position in the history, so that they
+        # refer to the same state in every request.
         self.pinned_points: list[QueriedPointInTime] = []
         # The ends of diffs. They were resolved from "now", so they don't depend on any clock.
         self.diff_end_points: list[QueriedPointInTime] = []
@@ -86,7 +89,10 @@ class HistoryWorkload:
         return (b"value-%06d" % self._value_count).ljust(size_bytes, b".")
 
     def write(self, key: bytes, command: UserCommand) -> None:
-        """Send a command to the group that serves ``key``. The model learns the outcome from the log."""
+        """Send a command to the group (cluster) that serves ``key``, without waiting for the result.
+
+        The reference model learns the outcome from the log.
+        """
         for group in self._clusters.live_groups.values():
             if isinstance(group, HistorySimGroup) and group.serves_key(key):
                 self.write_to_group(group, command)
@@ -113,7 +119,8 @@ class HistoryWorkload:
             command = Delete(key)
         elif draw < 0.5 and b"{pair}" in key:
             pair_keys = [setting for setting in SETTING_KEYS if b"{pair}" in setting]
-            command = Txn([], [Put(pair_key, self.next_unique_value()) for pair_key in pair_keys], [])
+            puts = [Put(pair_key, self.next_unique_value()) for pair_key in pair_keys]
+            command = Txn(compares=[], then=puts, otherwise=[])
         self.write(key, command)
 
     async def run_job(self) -> None:
@@ -125,9 +132,8 @@ class HistoryWorkload:
         else:
             new_key = JOBS.name + b"%03d" % self._job_count
             old_key = JOBS.name + b"%03d" % (self._job_count - 1)
-            self.write(
-                new_key, Txn([], [Put(new_key, self.next_unique_value(_JOB_BYTES)), Delete(old_key)], [])
-            )
+            put = Put(new_key, self.next_unique_value(_JOB_BYTES))
+            self.write(new_key, Txn(compares=[], then=[put, Delete(old_key)], otherwise=[]))
 
     # -- history requests ------------------------------------------------------------------------------------
 
@@ -140,7 +146,7 @@ class HistoryWorkload:
         Recording on every call provides readings from before each clock jump.
         """
         self.clock_readings.append(
-            WallClockReading(int(self._pick_member().wall_clock() * 1000), self._world.now_ms)
+            WallClockReading(wall_ms=int(self._pick_member().wall_clock() * 1000), at_ms=self._world.now_ms)
         )
         return self._pick_recent(self.clock_readings)
 
@@ -149,6 +155,7 @@ class HistoryWorkload:
         return self._random.choice(self._random.choice((items, items[-10:])))
 
     def _pick_point_in_time(self, keys: KeySelector) -> QueriedPointInTime | WallClockReading:
+        """Pick a revision of one of the ``keys``, a pinned point in time, or a wall-clock reading."""
         draw = self._random.random()
         reading = self._pick_clock_reading()
         candidate_keys = list(filter(keys.covers, self._model.keys)) or [keys.name]
@@ -158,12 +165,14 @@ class HistoryWorkload:
         return self._pick_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else reading
 
     def _list_written_versions(self, key: bytes) -> list[ModelVersion]:
+        # The model's version 0 is a placeholder for the time before the first write.
         return [version for version in self._model.keys.get(key, [])[1:] if not version.is_restored]
 
     def _pick_age(self) -> RelativeTime:
-        return RelativeTime(self._random.choice((200, 2_000, 8_000)))
+        return RelativeTime(ms=self._random.choice((200, 2_000, 8_000)))
 
     async def _read_history(self) -> None:
+        """Send a random kind of history read. ``HistoryClients`` checks the response."""
         clients = self._clients
         draw = self._random.random()
         keys = self._pick_key_selector()
@@ -185,7 +194,8 @@ class HistoryWorkload:
             )
             self.pinned_points.append(preview.until)
             self.diff_end_points.append(preview.until)
-            if preview.since not in self.pinned_points and not preview.since.text.isdigit():
+            starts_at_revision = preview.since.text.isdigit()
+            if preview.since not in self.pinned_points and not starts_at_revision:
                 self.pinned_points.append(preview.since)
 
     async def _watch(self) -> None:
@@ -208,6 +218,6 @@ class HistoryWorkload:
         await self._clients.roll_back(self._pick_member(), keys, preview)
 
     async def _purge(self) -> None:
-        key = self._random.choice(SETTING_KEYS[:2])
+        key = self._random.choice(_PURGEABLE_KEYS)
         self.purged_keys.add(key)
         await self._clients.purge(self._pick_member(), key)

@@ -35,6 +35,7 @@ class ArchiveContents(NamedTuple):
     size_bytes: int
 
     def is_complete_after(self, revision: int) -> bool:
+        """Return whether the history reaches back to ``revision``, with no later per-key eviction."""
         return max(self.after_revision, self.thinned_revision) <= revision
 
 
@@ -89,7 +90,10 @@ class ArchiveDisk:
             self._file.close()
 
     def read(self) -> bytes:
-        """Close the file and return its bytes, including the journal's data, or b"" if there is no file."""
+        """Close the file and return its bytes, or b"" if there is no file.
+
+        Closing merges the journal into the file, so the bytes include all committed data.
+        """
         self.close_file()
         return self._file.path.read_bytes() if self._file is not None and self._file.path.exists() else b""
 
@@ -108,11 +112,12 @@ class ArchiveDisk:
                 gaps: list[Any] = list(connection.execute("SELECT key, revision, is_purged FROM gaps"))
         except apsw.Error:
             return None
-        gap_ends = {key: revision for key, revision, _ in gaps}
+        # A gap hides the changes up to its revision, either of one key or of a range of keys.
+        gap_end_by_key = {key: revision for key, revision, _ in gaps}
         changes = {
             (revision, key)
             for revision, key in rows
-            if revision > gap_ends.get(key, 0)
+            if revision > gap_end_by_key.get(key, 0)
             and not any(gap.contains_key(key) and revision <= gap.revision for gap in state.range_gaps)
         }
         thinned_revision = max((revision for _, revision, is_purged in gaps if not is_purged), default=0)

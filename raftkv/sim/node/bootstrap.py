@@ -21,6 +21,8 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
 DATA_DIRECTORY = Path("/data")
+_PEER_PORT = 1
+_CLIENT_PORT = 2
 
 # Approximate size of a log entry.
 _ENTRY_BYTES = 60
@@ -44,22 +46,23 @@ def build_node_config(
 
     Some sizes are below the minimum that ``Config`` normally allows, so that short runs reach them.
     """
-    initial_members = {member: Address(member, 1) for member in plan.membership.voters}
+    initial_members = {member: Address(member, _PEER_PORT) for member in plan.membership.voters}
     is_initial_member = name in initial_members and not joins
-    peer_urls = tuple(f"http://{member}:2" for member in initial_members if member != name)
+    join_urls = tuple(f"http://{member}:{_CLIENT_PORT}" for member in initial_members if member != name)
     config = Config(
-        name,
-        DATA_DIRECTORY,
-        Address(host, 2),
-        Address(name, 1),
-        initial_members if is_initial_member else {},
-        join=() if is_initial_member else peer_urls,
+        node_id=name,
+        data_dir=DATA_DIRECTORY,
+        listen=Address(host, _CLIENT_PORT),
+        peer_listen=Address(name, _PEER_PORT),
+        cluster=initial_members if is_initial_member else {},
+        join=() if is_initial_member else join_urls,
         add_self=add_self_address is not None,
         advertise_peer=add_self_address,
         snapshot_bytes=plan.snapshots.log_bytes or _UNLIMITED_BYTES,
         snapshot_entries=plan.snapshots.log_entries or _UNLIMITED_ENTRIES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
-        # Most simulated clients bypass the quota, so it must not be derived from the memory limit.
+        # 0 would derive the quota from the memory limit, if there is one. That must not happen, because most
+        # simulated clients bypass the quota.
         quota_bytes=_UNLIMITED_BYTES if plan.memory_bytes else 0,
         history_changes=plan.features.keep,
         archive_bytes=plan.archives[plan.names.index(name)] if plan.archives else 0,
@@ -69,6 +72,7 @@ def build_node_config(
         consensus=cast(Consensus, consensus),
         drain_ms=plan.timing.election_timeout_max_ms / 2,
     )
+    # Set these on the frozen object afterwards, to bypass its validation.
     object.__setattr__(config, "timing", plan.timing)
     object.__setattr__(config, "segment_bytes", plan.segment_bytes)
     return config
@@ -77,15 +81,25 @@ def build_node_config(
 def bootstrap_cluster(
     plan: SimulationPlan, disks: Mapping[NodeId, tuple[SimFileSystem, DurableState]]
 ) -> None:
-    """Write a new cluster's log to the initial members' disks. Spares get its contacts, but no entries."""
+    """Write a new cluster's log to the servers' disks.
+
+    Spare servers, which may be added later, get the members' addresses but no entries. Each disk comes with
+    its ``DurableState``, the simulator's record of what must survive a crash, which is updated to match.
+    """
     identities = {
         name: load_or_create_identity(files, DATA_DIRECTORY, name) for name, (files, _) in disks.items()
     }
     voters = plan.membership.voters
-    directories = [(name, identities[name].directory) for name in voters]
     initial_members = [
-        InitialMember(name, directory, f"{name}:1", voters, "", FEATURE_LEVEL)
-        for name, directory in directories
+        InitialMember(
+            node=name,
+            directory=identities[name].directory,
+            address=f"{name}:{_PEER_PORT}",
+            initial_members=voters,
+            checksum="",
+            level=FEATURE_LEVEL,
+        )
+        for name in voters
     ]
     new_cluster = build_new_cluster(initial_members, plan.cluster_id, plan.former_ids)
     for name, (files, durable) in disks.items():
@@ -95,4 +109,6 @@ def bootstrap_cluster(
         if initial_state.entries:
             durable.hard_state = HardState(Term(1), None)
             entries = enumerate(initial_state.entries, start=1)
-            durable.entries = [Entry(Index(index), Term(1), kind, 0, data) for index, (kind, data) in entries]
+            durable.entries = [
+                Entry(Index(index), Term(1), kind, time_ms=0, data=data) for index, (kind, data) in entries
+            ]

@@ -23,6 +23,7 @@ class ClusterContext:
     network: SimNetwork
     checks: SafetyChecker
     time_checks: ClusterTimeChecker
+    # Compares each node's state machine with a reference that applies the same log.
     reference: ReferenceChecker
 
     # Returns the host at which a node's next process listens for clients.
@@ -38,7 +39,7 @@ class ClusterContext:
     # received, and False if it is being taken.
     on_snapshot_step: Callable[[NodeId, bool], None]
 
-    # Called when a node has applied one slice of an entry, but not yet the whole entry.
+    # Called when a node has applied one slice (part) of a large entry, but not yet the whole entry.
     on_slice: Callable[[NodeId], None]
 
     # Returns whether an injected fault explains why a node can't join.

@@ -25,6 +25,7 @@ class DiscoverableServer(SimHost, Protocol):
     """The subset of ``SimServer`` that discovery uses."""
 
     is_up: bool
+    # Set only while the server waits for the other initial members.
     bootstrap: BootstrapPhase | None
     peers: SimPeerNetwork | None
     node: CheckedNode | None
@@ -61,6 +62,7 @@ class SimDiscovery:
         """
         peer = self._server.servers[NodeId(address.partition(":")[0])]
 
+        # Both functions run at the peer. ``reply(result, error)`` sends the response back.
         def respond(reply: ReplyCallback) -> None:
             body = handler(peer)
             reply(body, ValueError("answered HTTP 503") if body is None else None)

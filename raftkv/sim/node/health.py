@@ -18,7 +18,7 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
     node = server.node.replica.node
     problems = [text for name, text in service.summary()["warnings"].items() if name not in allowed_warnings]
 
-    # An operator may have added the node as a permanent learner.
+    # A non-voter is fine if an operator has added it as a permanent learner (``promote`` is False).
     learner = node.membership.get_learner(node.node_id)
     if node.node_id not in node.membership.voters and (learner is None or learner.promote):
         problems.append("it isn't a voter")

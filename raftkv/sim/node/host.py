@@ -58,7 +58,11 @@ class SimHost(Protocol):
     context: ClusterContext
     files: SimFileSystem
     archive: ArchiveDisk
+
+    # The simulator's record of the data that must survive a crash.
     durable: DurableState
+
+    # The first gate blocks all fsyncs, and the second only the thread that writes snapshots.
     fsync_gate: FsyncGate
     snapshot_gate: FsyncGate
 

@@ -24,12 +24,15 @@ class SimIoThread:
     """A simulated worker thread that runs calls sequentially. Each call takes as long as its fsyncs."""
 
     def __init__(self, host: SimHost, name: str) -> None:
+        """``name`` is the real thread's name, such as "raftkv-snapshot-reader", which reveals its job."""
         self._host = host
         self._loop = host.loop
         self._reads_snapshots = "reader" in name
         self._writes_snapshots = name == "raftkv-snapshots"
-        self._handles_snapshots = "data-dir" not in name
+        # Whether each call is an opportunity for the faults that target snapshot I/O.
+        self._reports_snapshot_steps = "data-dir" not in name
         self._uses_archive = "archive" in name
+        # Each call with the future for its result, or with None if nobody waits for it.
         self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
         self._busy = False
 
@@ -39,6 +42,7 @@ class SimIoThread:
         return await future
 
     def submit(self, call: Callable[[], object]) -> None:
+        """Queue ``call`` without waiting for it. Its result or exception is discarded."""
         self._enqueue(call, None)
 
     def close(self) -> None:
@@ -52,6 +56,7 @@ class SimIoThread:
             self._host.run_in_thread(THREAD_WAKEUP_MS + extra_delay_ms, self._run_next_call)
 
     def _run_next_call(self) -> None:
+        """Run the next call immediately, but delay its completion by the time that it would have taken."""
         call, future = self._queue.popleft()
         host = self._host
         syncs_before = self._host.files.sync_calls
@@ -69,12 +74,14 @@ class SimIoThread:
             syncs += 1
         if syncs:
             duration_ms = sum([host.draw_fsync_ms() for _ in range(syncs)])
+            # A gate holds back the completion while a fault makes the disk hang.
             on_done = partial(host.fsync_gate.call_when_unblocked, on_done)
         if self._writes_snapshots:
             on_done = partial(host.snapshot_gate.call_when_unblocked, on_done)
         host.run_in_thread(THREAD_WAKEUP_MS + duration_ms, on_done)
-        if self._handles_snapshots:
-            host.context.on_snapshot_step(host.name, self._reads_snapshots)
+        if self._reports_snapshot_steps:
+            is_transfer = self._reads_snapshots
+            host.context.on_snapshot_step(host.name, is_transfer)
 
     def _on_call_done(self, future: asyncio.Future[Any] | None, result: Any, error: Exception | None) -> None:
         if future is not None:

@@ -1,5 +1,8 @@
 """The connections of one process to its peers, over the simulated network.
 
+A *link* is one direction between two servers. Its successive connections are numbered, so a changed number
+means that the earlier connection has broken.
+
 Two processes are connected once each has accepted the other's ``Hello`` (the handshake message), using the
 real validation code (``transport/hello.py``, ``transport/peers.py``). The handshake happens when the first
 frame of a connection arrives. Messages without a connection are dropped.
@@ -36,6 +39,7 @@ from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 # Timeout multiplier for the last message of a transfer, which waits for the snapshot to become durable.
 FINAL_TIMEOUT_FACTOR = 4
+# The receiver's timeout, as a multiple of the sender's.
 RECEIVER_TIMEOUT_FACTOR = 4
 ARCHIVE_TIMEOUT_S = 1.0
 
@@ -53,7 +57,9 @@ class PeerServer(SimHost, Protocol):
     process_number: int
     peers: SimPeerNetwork | None
     consensus: ConsensusNode | None
+    # Whether the server's disk was replaced with an empty disk or an older copy.
     is_replaced: bool
+    # Whether all members can detect the replacement, and must therefore reject the server.
     is_foreign: bool
 
     @property
@@ -71,6 +77,7 @@ class _SnapshotStream:
 
     # The link's connection number when the transfer started.
     connection: int
+    # Whether the receiver has acknowledged any message.
     has_progress: bool = False
 
     # Whether the sender has itself installed a snapshot from another node.
@@ -91,10 +98,11 @@ async def call_peer(
 ) -> Any:
     """Simulate a remote call to ``peer``, and return its result or raise its error.
 
-    When the request reaches ``peer``, ``on_arrival`` is called with a callback that sends the response.
+    The request takes ``slow_ms`` longer than usual. When it reaches ``peer``, ``on_arrival`` is called with a
+    callback that sends the response.
 
-    Raises ``TimeoutError`` if a message is lost, or if ``connection`` has broken. ``connection`` defaults to
-    the link's current connection.
+    Raises ``TimeoutError`` if a message is lost, or if the connection with the number ``connection`` has
+    broken. The default is the link's current connection.
     """
     network = server.context.network
     request_link = (server.name, peer)
@@ -106,8 +114,8 @@ async def call_peer(
         network.send_stream_chunk(
             response_link,
             connection_number,
-            0.0,
-            partial(server.loop.post_callback, resolve_future, future, result, error),
+            extra_delay_ms=0.0,
+            on_arrival=partial(server.loop.post_callback, resolve_future, future, result, error),
         )
 
     network.send_stream_chunk(request_link, connection_number, slow_ms, partial(on_arrival, reply))
@@ -129,6 +137,7 @@ class SimPeerNetwork:
 
         # The accepted incoming links: peer -> (the peer's process number, connection number).
         self._links: dict[NodeId, tuple[int, int]] = {}
+        # The unprocessed messages of each snapshot that is being received.
         self._incoming: dict[_SnapshotStream, asyncio.Queue[tuple[SnapshotMessage, ReplyCallback]]] = {}
 
     async def start(self) -> None:
@@ -177,12 +186,14 @@ class SimPeerNetwork:
         for peer in self._addresses:
             if peer in self.server.servers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)
-                network.send_stream_chunk((name, peer), network.links[name, peer].connection, 0.0, receive)
+                connection = network.links[name, peer].connection
+                network.send_stream_chunk((name, peer), connection, extra_delay_ms=0.0, on_arrival=receive)
 
     def get_peer_views(self) -> list[PeerView]:
         return self.registry.get_peer_views()
 
     def client_url(self, node: NodeId) -> str | None:
+        # Every simulated node serves clients on port 2.
         return f"http://{self.server.context.client_host(node)}:2"
 
     def count_dropped_messages(self) -> dict[NodeId, int]:
@@ -237,14 +248,13 @@ class SimPeerNetwork:
         local_name = self.server.name
         links = self._context.network.links
         remote = self.server.servers[peer].peers
-        incoming_link = self._links.get(peer)
-        if incoming_link is None or incoming_link[1] != links[peer, local_name].connection:
+        # Report a direction as down unless its current connection has already been accepted.
+        _, accepted_connection = self._links.get(peer, (None, None))
+        if accepted_connection != links[peer, local_name].connection:
             self._links.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
-        if remote is None or remote._links.get(local_name) != (
-            self.server.process_number,
-            links[local_name, peer].connection,
-        ):
+        outgoing_link = self.server.process_number, links[local_name, peer].connection
+        if remote is None or remote._links.get(local_name) != outgoing_link:
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.events.on_peer_lost(peer)
 
@@ -272,7 +282,7 @@ class SimPeerNetwork:
     async def send_snapshot(
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
     ) -> str:
-        """Send a snapshot, and return the peer's response.
+        """Send a snapshot, and return the peer's final response: "taken" or "not needed".
 
         Raises ``SnapshotTransferError``, and whatever ``chunks`` raises.
         """
@@ -305,6 +315,7 @@ class SimPeerNetwork:
             if receiver.peers is not None:
                 receiver.loop.post_callback(receiver.peers.receive_snapshot_message, stream, message, reply)
 
+        # Give faults a chance to hit. True means that the snapshot is in transfer.
         self._context.on_snapshot_step(self.server.name, True)
         timeout_s = (FINAL_TIMEOUT_FACTOR if message is None else 1) * plan.timeout_ms / 1000
         try:
@@ -321,6 +332,7 @@ class SimPeerNetwork:
     def receive_snapshot_message(
         self, stream: _SnapshotStream, message: SnapshotMessage, reply: ReplyCallback
     ) -> None:
+        """Pass a message to the task that receives ``stream``. An accepted offer starts that task."""
         if isinstance(message, SnapshotOffer) and self.try_accept_peer(stream.sender.name):
             self._incoming[stream] = asyncio.Queue()
             self.server.loop.create_task(self._receive_snapshot(stream))
@@ -333,6 +345,8 @@ class SimPeerNetwork:
         reply(None, SnapshotTransferError(f"{self.server.name} refuses it: {reason}"))
 
     async def _receive_snapshot(self, stream: _SnapshotStream) -> None:
+        """Process the messages of one transfer until it completes, is rejected or times out."""
+        # Stays None after the offer if the node doesn't need the snapshot.
         incoming: IncomingSnapshot | None = None
         queue = self._incoming[stream]
         timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
@@ -359,6 +373,7 @@ class SimPeerNetwork:
                         self._count_transfer_result(stream, incoming, is_rejected=False)
                         reply("taken" if incoming else "not needed")
                         return
+                    # An empty response asks for the next message.
                     reply("")
                     self._context.on_snapshot_step(self.server.name, True)
             finally:
@@ -369,6 +384,7 @@ class SimPeerNetwork:
     def _count_transfer_result(
         self, stream: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_rejected: bool
     ) -> None:
+        """Count the way in which a transfer ended in the probes, the simulator's coverage counters."""
         node = self.server.consensus
         probes = self._context.world.probes
         if is_rejected:

@@ -60,6 +60,7 @@ async def read_http_stream(server: SimServer, request: Request, duration_s: floa
     Raises the same errors as ``send_http_request`` if the stream doesn't start.
     """
     chunks = []
+    # Allow another ``duration_s`` for the stream to start.
     async with _open_response(server, request, 2 * duration_s) as response:
         with suppress(NoResponse, TimeoutError):
             async with asyncio.timeout(duration_s):
@@ -73,6 +74,7 @@ async def _open_response(
     server: SimServer, request: Request, timeout_s: float
 ) -> AsyncIterator[StreamingResponse]:
     """Send a request on a new connection. ``timeout_s`` covers the entire ``async with`` block."""
+    # Every simulated node serves clients on port 2.
     url = f"http://{server.context.client_host(server.name)}:2"
     try:
         async with asyncio.timeout(timeout_s):

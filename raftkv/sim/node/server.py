@@ -1,7 +1,8 @@
 """A simulated server: a disk that survives restarts, and the successive processes of one node.
 
 Each process runs the real node (``server/runtime.py``) on its own virtual event loop, in a
-``SimEnvironment``.
+``SimEnvironment``. In names, ``machine`` is the node's state machine, and a *batch* is a log entry with
+commands. *Probes* count the situations that a run has covered.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class ProcessSetup(Protocol):
 
 
 class SimServer:
-    """A simulated machine with a disk, which starts, pauses and terminates the processes of its node."""
+    """A simulated computer with a disk, which starts, pauses and terminates the processes of its node."""
 
     def __init__(
         self,
@@ -91,7 +92,11 @@ class SimServer:
         servers: Mapping[NodeId, SimServer],
         durable: DurableState,
     ) -> None:
-        """``servers`` is shared, and contains all servers of the cluster once they have been created."""
+        """Create a server that is down.
+
+        ``servers`` is shared, and contains all servers of the cluster once they have been created.
+        ``durable`` is the simulator's own record of the data that must survive a crash.
+        """
         self.name = name
         self.context = context
         self.setup = setup
@@ -112,9 +117,11 @@ class SimServer:
 
         # Whether the process has received SIGTERM.
         self.is_stopping = False
+        # The virtual time at which the last pause ended.
         self.resumed_ms = 0.0
         # Extra latency of each fsync.
         self.fsync_delay_ms = 0.0
+        # Blocks fsyncs while a fault makes the disk hang.
         self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
 
         # A separate gate for snapshot writes, so that they can hang while log writes continue.
@@ -194,6 +201,7 @@ class SimServer:
         except FatalNodeError as error:
             self._check_admission_failure(error)
             raise
+        # If this is the first start from this disk, the cluster has just admitted the node.
         if self.durable.is_blank:
             self.context.checks.check_admission(self.name, identity, joins=self.joins)
             self.is_replaced = self.joins
@@ -226,16 +234,19 @@ class SimServer:
         """Load the startup state from the disk, and check it against the data known to be durable."""
         corrupt_files = self.files.list_corrupt_files()
         file_names = self.files.list_directory(DATA_DIRECTORY)
-        can_start = self.durable.can_start(file_names, corrupt_files)
+        must_start = self.durable.can_start(file_names, corrupt_files)
         self.machine = CheckedMachine(self._on_batch_applied)
         self.setup.prepare_machine(self.machine)
+        # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
         slice_sizes = self.context.plan.features.slice_rows
         size_index = (self.process_number + int.from_bytes(self.name.encode())) % len(slice_sizes)
         self.machine.store.slice_rows = slice_sizes[size_index]
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
-        if config.repair and not can_start:
+
+        # Load the state. Corruption may prevent the start only if the simulator expects that.
+        if config.repair and not must_start:
             self.durable.is_being_repaired = True
-        can_start = can_start and not self.durable.is_being_repaired
+        must_start = must_start and not self.durable.is_being_repaired
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
@@ -246,10 +257,12 @@ class SimServer:
             raise
         except FatalNodeError as error:
             is_corrupt = error.exit_code == EXIT_CORRUPT
-            if error.exit_code not in BAD_DISK_EXIT_CODES and (can_start or not is_corrupt):
+            if error.exit_code not in BAD_DISK_EXIT_CODES and (must_start or not is_corrupt):
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
             self.context.world.probes["damage refused" if is_corrupt else "start failed on a bad disk"] += 1
             raise
+
+        # Check the loaded state.
         unrepaired_files = self.files.list_corrupt_files() if config.repair else corrupt_files
         if any(name.endswith(".log") for name in unrepaired_files):
             raise AssertionError(f"{self.name} starts with a corrupt log")
@@ -273,13 +286,13 @@ class SimServer:
         """Handle the exit of a process that wasn't killed."""
         error = None if task.cancelled() else task.exception()
         if isinstance(error, PowerCut):
-            terminate: Callback = self._lose_power
+            terminate: Callback = self._cut_power_randomly
         elif error is None:
-            terminate = partial(self._terminate_process, "stops", None)
+            terminate = partial(self._terminate_process, "stops", torn_writes=None)
         elif isinstance(error, FatalNodeError):
             if self.node is not None and error.exit_code in BAD_DISK_EXIT_CODES:
                 self.context.world.probes["disk failure stopped a node"] += 1
-            terminate = partial(self._terminate_process, f"stops: {error}", None)
+            terminate = partial(self._terminate_process, f"stops: {error}", torn_writes=None)
         else:
             self.context.world.fail(error)
             return
@@ -294,18 +307,19 @@ class SimServer:
             self.context.world.fail(context["exception"])
 
     def cut_power(self, torn_writes: TornWriteMode) -> None:
+        """Simulate a power cut. ``torn_writes`` determines what remains of unsynced data."""
         self._terminate_process(f"loses power, {torn_writes.value}", torn_writes)
 
-    def _lose_power(self) -> None:
+    def _cut_power_randomly(self) -> None:
         self.cut_power(self.context.world.random.choice(list(TornWriteMode)))
 
     def kill(self) -> None:
         """Simulate SIGKILL, if a process is running."""
         if self.is_up:
-            self._terminate_process("is killed", None)
+            self._terminate_process("is killed", torn_writes=None)
 
     def _terminate_process(self, description: str, torn_writes: TornWriteMode | None) -> None:
-        """Terminate the process. Unless ``torn_writes`` is None, the machine also loses power."""
+        """Terminate the process. Unless ``torn_writes`` is None, the server also loses power."""
         self.context.world.record_step(self.name, description, "down")
         if self.durable.is_blank:
             self.context.world.probes["initial member ended before it joined"] += 1
@@ -349,7 +363,7 @@ class SimServer:
             try:
                 call()
             except PowerCut:
-                self._lose_power()
+                self._cut_power_randomly()
 
         self.loop.run_in_background(delay_ms / 1000, run)
 
@@ -387,8 +401,11 @@ class SimServer:
             self.context.on_log_created()
         # During startup, ``_recover_from_disk`` checks the files instead.
         if self.node is not None:
+            # A node retains two snapshots, but may lose one to a full disk or to a scrub (integrity check).
             may_retain_only_one = self.files.was_filled or self.context.plan.scrub_ms
-            self.durable.check_snapshots_retained(durable_names, 1 if may_retain_only_one else 2)
+            self.durable.check_snapshots_retained(durable_names, count=1 if may_retain_only_one else 2)
+
+    # -- the network and requests --------------------------------------------------------------------------
 
     def receive(self, envelopes: Sequence[Envelope]) -> None:
         if self.peers is not None and self.peers.try_accept_peer(envelopes[0].sender):
@@ -452,8 +469,11 @@ class SimServer:
 
         self.loop.spawn(request)
 
+    # -- clocks and status ---------------------------------------------------------------------------------
+
     @property
     def clock_ms(self) -> float:
+        """The time on the process's monotonic clock, which may drift from virtual time."""
         return self.loop.time() * 1000
 
     def wall_clock(self) -> float:
@@ -496,13 +516,16 @@ class SimServer:
         self._applied_batches += 1
 
     def on_snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """Record that the node replaces its state machine with a snapshot in this turn."""
+        """Record that the node is about to replace its state machine with a snapshot from a peer."""
         self.installed_snapshots += 1
         self.context.world.probes["snapshot installed"] += 1
         self._applied_batches = self.context.checks.batch_counts[meta.index]
 
     def check_machine(self, *, whole: bool) -> None:
-        """Compare the state machine with the reference: its revision and checksum, or its ``whole`` state."""
+        """Compare the state machine with a reference that has applied the same batches.
+
+        With ``whole``, compare the entire state, and not only the revision and checksum.
+        """
         assert self.node is not None
         reference = self.context.reference
         batches = self.context.checks.batch_counts[self.node.replica.last_applied]

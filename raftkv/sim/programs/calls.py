@@ -1,4 +1,9 @@
-"""Instrumentation of the client library, which records calls in the story and history, and triggers faults.
+"""Instrumentation of the client library, which records the programs' calls and triggers faults.
+
+Calls are recorded in the *story*, the step-by-step report of a run, and in the *history*, which can be
+checked for linearizability. The nodes' state machine is observed too, to detect a write that is applied
+although the client has reported otherwise. Such writes are matched by their *numbered key*, the idempotency
+key that the client generates.
 
 Methods are patched on their classes, so that clients that a program creates itself are observed too. Each
 ``_observe_...`` function receives the original function and its arguments, and is responsible for calling it.
@@ -49,6 +54,7 @@ _signature = cache(inspect.signature)
 def observe_client_calls() -> Iterator[None]:
     """Patch the observers into the client and the state machine for the duration of the block."""
     observers: list[tuple[object, str, Method]] = [
+        # Workers call the user's function through ``_capture_error``.
         (lifecycle, "_capture_error", _observe_worker_function),
         (BaseLock, "acquire", _observe_lock_acquire),
         (BaseLock, "release", _observe_lock_release),
@@ -61,7 +67,7 @@ def observe_client_calls() -> Iterator[None]:
         observers += [
             (cls, name, _observe_request)
             for name in methods
-            if name[0] != "_" and name not in _IGNORED_METHODS
+            if not name.startswith("_") and name not in _IGNORED_METHODS
         ]
     with ExitStack() as stack:
         for owner, name, observer in observers:
@@ -108,7 +114,7 @@ async def _observe_request(
     run = get_run(loop)
     name = method.__name__
 
-    # The operations may be an iterator, and are needed twice.
+    # A batch's operations may be an iterator. Convert them to a list, because they are also recorded.
     if name == "batch":
         args = (list(args[0] if args else options.pop("operations", ())), *args[1:])
     await run.faults.on_process_step(loop)
@@ -121,7 +127,7 @@ async def _observe_request(
     call = run.history.record_call(loop.name, name, arguments)
     run.faults.record_ttl(arguments.get("ttl"))
 
-    # Only these methods write keys.
+    # Track in-flight writes. All methods that write keys take an idempotency key, except ``delete_prefix``.
     if "idempotency_key" in _signature(method).parameters or name == "delete_prefix":
         run.writes[call] = loop, call_text
     try:
@@ -156,9 +162,10 @@ async def _observe_attempts(loop: ProgramLoop, method: Method, call: RetryingCal
 def _observe_idempotent_command(
     execute: Method, state: Any, key: str | NumberedKey, *args: Any
 ) -> Sliced[Any]:
-    revision = state.store.revision
+    """Execute a command in a node's state machine, and record it as applied if it changed the store."""
+    revision_before = state.store.revision
     result = yield from execute(state, key, *args)
-    if isinstance(key, NumberedKey) and state.store.revision > revision:
+    if isinstance(key, NumberedKey) and state.store.revision > revision_before:
         _record_applied_write(key)
     return result
 
@@ -166,8 +173,10 @@ def _observe_idempotent_command(
 def _observe_idempotent_writes(
     execute: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any
 ) -> Any:
+    """Execute writes through the state machine's bulk path, and record those that weren't rejected."""
     writes, writes_copy = tee(writes)
     results = execute(state, client, writes, *args)
+    # The bulk path may stop early, so there may be fewer results than writes.
     for result, write in zip(results, writes_copy, strict=False):
         if not isinstance(result, RejectedResult):
             _record_applied_write(NumberedKey(write.client, write.seq, write.low))
@@ -188,6 +197,7 @@ async def _observe_worker_function(loop: ProgramLoop, method: Method, function: 
 
 
 async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> int:
+    # This is reset to infinity, which means "not waiting".
     loop.waiting_since_ms = get_run(loop).world.now_ms
     try:
         token: int = await method(lock, **options)
@@ -200,12 +210,14 @@ async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLoc
     get_run(loop).leases[lock.lease] = loop.name, str(lock)
     loop.record_step(f"gets {lock}, fencing token {token}")
 
-    # Don't await here, because the task could be cancelled after it has already acquired the lock.
+    # Allow a fault that targets lock holders. Don't await here, because the task could be cancelled after it
+    # has already acquired the lock.
     get_run(loop).faults.trigger("holding", loop)
     return token
 
 
 async def _observe_lock_release(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> None:
+    # Without a fencing token, the lock isn't held, so there is nothing to record.
     if lock._fencing_token is None:
         await method(lock, **options)
         return
@@ -233,6 +245,7 @@ async def _observe_lease_start(
 
 
 async def _observe_partition_change(loop: ProgramLoop, method: Method, /, *args: Any, **options: Any) -> Any:
+    """Record the work partitions that a process gains or loses, and allow a fault as for a lock holder."""
     change = await method(*args, **options)
     if change is not None:
         for verb, partitions in (("gets", change.gained), ("gives up", change.lost)):

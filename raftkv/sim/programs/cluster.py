@@ -30,20 +30,23 @@ from raftkv.state_machine.store.lease import LeaseTable
 
 # The nodes are mostly idle. With the default intervals, their periodic work would dominate the running time.
 _PLAN = SimulationPlan(
-    timing=RaftTiming(1_000.0, 1_500.0, 2_500.0),
+    timing=RaftTiming(heartbeat_ms=1_000.0, election_timeout_min_ms=1_500.0, election_timeout_max_ms=2_500.0),
     intervals=TaskIntervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
     snapshots=SnapshotPlan(margin=1000),
-    features=FeaturesPlan(0.0, (), keep=100_000, watch_ms=0.0),
+    # No built-in workload. ``keep`` is the number of changes that the history retains.
+    features=FeaturesPlan(share=0.0, ttl_ms=(), keep=100_000, watch_ms=0.0),
 )
 
 
 class _UncheckedNode(CheckedNode):
     """A node that skips the invariant checks, and reports applied entries to its ``SimCluster``."""
 
+    # Undo the overrides of ``CheckedNode``.
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
     def attach_checks(self, server: CheckedServer) -> None:
+        """Connect the node to its server and cluster, without enabling any checks."""
         assert isinstance(server, SimServer)
         assert isinstance(server.setup, SimCluster)
         self._server = server
@@ -52,6 +55,7 @@ class _UncheckedNode(CheckedNode):
         self._report_applied: Callable[[CheckedServer, Entry], None] = server.setup.on_entry_applied
 
     def _on_turn(self, ready: Ready) -> None:
+        """After each iteration of the node's driver, report the last entry that it applied."""
         super()._on_turn(ready)
         if ready.committed:
             self._report_applied(self._server, ready.committed[-1])
@@ -67,6 +71,7 @@ class SimCluster(Simulation):
         """``on_applied`` is called whenever a node is the first to apply an entry."""
         super().__init__(seed, world=run.world, plan=_PLAN)
         for server in self.servers.values():
+            # Make the disks large enough never to fill up.
             server.files.total_bytes = 1 << 40
         # The leases of the node that has applied the most entries.
         self.leases = LeaseTable()
@@ -81,6 +86,7 @@ class SimCluster(Simulation):
 
         # ``ProgramFaults`` injects the faults instead.
         self.faults.stop()
+        # Every simulated node serves clients on port 2.
         self.endpoints = [f"http://{name}:2" for name in self.servers]
 
     @property
@@ -92,6 +98,7 @@ class SimCluster(Simulation):
     def on_entry_applied(self, server: CheckedServer, entry: Entry) -> None:
         """Record that ``server`` has applied ``entry``. Called before the server responds to any client."""
         if entry.index > self._index:
+            # The first election, when ``_term`` is still 0, isn't a change of leader.
             if entry.term > self._term > 0:
                 self.world.record_step(server.name, "is the cluster's new leader")
             self._index = entry.index
@@ -100,9 +107,11 @@ class SimCluster(Simulation):
             self._on_applied()
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
+        """Create a node's event loop. All hosts share one clock here, so the clock options are ignored."""
         return HostLoop(self._run, name)  # type: ignore[abstract]
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
+        """Serve the REST API on the simulated sockets, and return a stub that tracks whether it is open."""
         rest = RestServer(database, build_api_limits(config))
         authenticate = rest._dispatcher._authenticate
 

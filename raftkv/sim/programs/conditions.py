@@ -33,8 +33,8 @@ class FailableRun(Protocol):
 class ConditionChecker:
     """Holds and evaluates the conditions of one run.
 
-    With ``shows_variables``, every change to a variable that a condition uses is recorded in the story, which
-    is slow.
+    With ``shows_variables``, every change to a variable that a condition uses is recorded in the story (the
+    run's step-by-step report), which is slow.
     """
 
     def __init__(self, run: FailableRun, *, shows_variables: bool) -> None:
@@ -42,8 +42,10 @@ class ConditionChecker:
         self.eventually: list[ConditionFunction] = []
 
         # True while a condition function is being called, but not while an async condition is being awaited.
+        # Fake services respond synchronously during that time.
         self.is_checking = False
         self._run = run
+        # Variable name -> its last formatted value. None if variables aren't shown.
         self._recorded_values: dict[str, str] | None = {} if shows_variables else None
 
     def record_variable_changes(self, process: str) -> None:
@@ -137,6 +139,7 @@ def _build_failure(method_name: str, check: ConditionFunction, result: object) -
     error = result if isinstance(result, BaseException) else None
     code = _get_code_object(check)
     condition_text = f"sim.{method_name}({short_repr(check) if code is None else code.co_name})"
+    # A lambda has no useful name, so show its source line, without a trailing comment.
     if code is not None and code.co_name == "<lambda>":
         source_line = linecache.getline(code.co_filename, code.co_firstlineno)
         condition_text = source_line.partition("  # ")[0].strip() or condition_text
@@ -170,6 +173,7 @@ def _format_closure_variables(check: ConditionFunction) -> Iterator[tuple[str, s
             if isinstance(value, _DATA_TYPES):
                 yield name, short_repr(value)
                 continue
+            # ``__wrapped__`` leads from a service's proxy to the fake service itself.
             attributes = getattr(getattr(value, "__wrapped__", value), "__dict__", {})
             for attribute in check.__code__.co_names:
                 if attribute in attributes and isinstance(attributes[attribute], _DATA_TYPES):

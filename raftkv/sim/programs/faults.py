@@ -3,7 +3,11 @@
 A program may run for milliseconds or minutes, and is vulnerable only during short windows. Most faults are
 therefore scheduled not for a time, but for the nth occurrence of an event, called a *trigger*: for example,
 the third step of a process that holds a lock. Early occurrences are more likely, so that short programs get
-faults too. The duration of an outage is scaled to the TTLs that the program uses.
+faults too. The duration of a fault is scaled to the TTLs that the program uses.
+
+A *process* runs the user's program, and a *node* belongs to the raftkv cluster. Each kind of fault is
+implemented by the method ``_inject_<kind>``, except for the "request" faults, which ``services.py``
+implements.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ _NODE_FAULTS = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_
 
 # The kinds of faults that each trigger can cause. Repeating a kind makes it more likely.
 _FAULTS_BY_TRIGGER = {
+    # A random time during the run.
     "time": (*_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
     # A process takes a step when it makes a call or sleeps.
     "step": (*_PROCESS_FAULTS, *_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
@@ -40,7 +45,7 @@ _FAULTS_BY_TRIGGER = {
     "holding": _PROCESS_FAULTS,
     # The cluster commits an entry while a process waits for a write.
     "commit": ("kill_leader", "pause_leader", "outage", "isolate", "kill"),
-    # A process sends a request to a service.
+    # A process sends a request to a fake external service, such as a database.
     "request": ("lose_request", "lose_response", "delay_request"),
 }
 
@@ -49,17 +54,26 @@ _FAULT_COUNTS = (0, 0, 1, 1, 2, 3)
 
 # Triggers for deployments, which are drawn in addition to the other faults.
 _DEPLOY_TRIGGERS = ("time", "step")
-_PROXY_PROBABILITY = 1 / 3  # fraction of the seeds
-_BALANCER_PROBABILITY = _FOREIGN_SERVER_PROBABILITY = 1 / 5
+
+# Each probability is the fraction of the runs that have the fault.
+_PROXY_PROBABILITY = 1 / 3
+_BALANCER_PROBABILITY = 1 / 5
+_FOREIGN_SERVER_PROBABILITY = 1 / 5
+_REFUSAL_PROBABILITY = 1 / 4
 
 # A foreign server is an unrelated HTTP server that takes over a node's address, and responds to every request
 # with the same status.
 _FOREIGN_SERVER_TRIGGERS = ("time", "step", "commit")
 _FOREIGN_STATUSES = ("200 OK", "302 Found", "403 Forbidden", "404 Not Found", "500 Internal Server Error")
-_REJECTION_PROBABILITY = 1 / 4
-_REJECTION_TRIGGERS = ("time", "step", "holding")
+
+# In a refusal, the nodes deny a process access for a while.
+_REFUSAL_TRIGGERS = ("time", "step", "holding")
+
 # A fault is due at the nth occurrence of its trigger, where n is log-uniform up to one of these limits.
 _MAX_TRIGGER_COUNTS = (10, 100, 1000)
+_SEED_BITS = 32
+
+# See ``record_ttl``.
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
 # The clients' request timeout.
@@ -74,6 +88,11 @@ _PROXY_DESCRIPTIONS: dict[ProxyIdleAction, str] = {
 }
 
 
+# (trigger, n): the nth occurrence of a trigger. The triggers "time" and "start" (of fault injection) aren't
+# counted, so their n only distinguishes one fault from another.
+_Occurrence = tuple[str, int]
+
+
 class FaultTarget(Protocol):
     """The subset of a run that ``ProgramFaults`` uses."""
 
@@ -83,6 +102,7 @@ class FaultTarget(Protocol):
     sockets: SocketNetwork
     cluster: SimCluster
     processes: dict[str, SimProcess]
+    # In-flight writes: call -> (the calling process's loop, the call's description).
     writes: dict[ClientCall, tuple[ProgramLoop, str]]
 
 
@@ -95,6 +115,7 @@ class ProgramFaults:
 
     def __init__(self, run: FaultTarget, only: frozenset[int] | None) -> None:
         self.injected: list[ScheduledFault] = []
+        # Set by the run when no more faults may be injected.
         self.have_ended = False
         self._run = run
         self._world = run.world
@@ -102,53 +123,26 @@ class ProgramFaults:
         self._ttls_ms: list[float] = []
         self._trigger_counts: Counter[str] = Counter()
 
-        # (trigger, n) -> the fault that is due at the nth occurrence of the trigger. For "time" and "start",
-        # n only makes the key unique.
-        self._scheduled: dict[tuple[str, int], ScheduledFault] = {}
+        self._scheduled: dict[_Occurrence, ScheduledFault] = {}
 
         # Pending repairs (callbacks that undo a fault) -> the time at which each is due.
         self._repairs: dict[Callback, float] = {}
 
         # Each injection replaces ``_random`` with a generator for that fault's own seed.
-        self._random = random = Random(f"faults of {run.seed}")
-        faults = {}
-        for trigger, kinds in _FAULTS_BY_TRIGGER.items():
-            for _ in range(random.choice(_FAULT_COUNTS)):
-                count = int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
-                faults[trigger, count] = random.choice(kinds), random.getrandbits(32)
-        if random.random() < _PROXY_PROBABILITY:
-            faults["start", 1] = "proxy", random.getrandbits(32)
-        for trigger in _DEPLOY_TRIGGERS:
-            for _ in range(random.choice(_FAULT_COUNTS)):
-                count = int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
-                faults.setdefault((trigger, count), ("deploy", random.getrandbits(32)))
-        if random.random() < _BALANCER_PROBABILITY:
-            faults["start", 2] = "balancer", random.getrandbits(32)
-        if random.random() < _FOREIGN_SERVER_PROBABILITY:
-            count = int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
-            faults.setdefault(
-                (random.choice(_FOREIGN_SERVER_TRIGGERS), count), ("foreign_server", random.getrandbits(32))
-            )
-        rejection_random = Random(f"refusal of {run.seed}")
-        if rejection_random.random() < _REJECTION_PROBABILITY:
-            count = int(rejection_random.choice(_MAX_TRIGGER_COUNTS) ** rejection_random.random())
-            faults.setdefault(
-                (rejection_random.choice(_REJECTION_TRIGGERS), count),
-                ("refusal", rejection_random.getrandbits(32)),
-            )
-        for number, (occurrence, kind_and_seed) in enumerate(faults.items(), 1):
+        self._random = Random(f"faults of {run.seed}")
+        faults = _draw_faults(self._random, refusal_random=Random(f"refusal of {run.seed}"))
+        for number, (occurrence, (kind, seed)) in enumerate(faults.items(), start=1):
             if only is None or number in only:
-                self._scheduled[occurrence] = ScheduledFault(number, 0.0, *kind_and_seed)
+                self._scheduled[occurrence] = ScheduledFault(number, at_ms=0.0, kind=kind, seed=seed)
 
     def start(self, duration_ms: float) -> None:
         """Set timers for the faults that are due at the start, or at a random time within ``duration_ms``."""
         for (trigger, _), fault in self._scheduled.items():
+            inject = partial(self._dispatch_fault, fault, process=None)
             if trigger == "time":
-                self._world.call_later(
-                    _seed_to_fraction(fault) * duration_ms, partial(self._dispatch_fault, fault, None)
-                )
+                self._world.call_later(_seed_to_fraction(fault) * duration_ms, inject)
             elif trigger == "start":
-                self._world.call_later(0.0, partial(self._dispatch_fault, fault, None))
+                self._world.call_later(0.0, inject)
 
     @property
     def are_repaired(self) -> bool:
@@ -159,9 +153,11 @@ class ProgramFaults:
             self._run_repair(repair)
 
     def record_ttl(self, ttl: object, *, is_renewed: bool = False) -> None:
-        """Record a TTL that the program uses, as a unit for outage durations.
+        """Record a TTL that the program uses, as a unit for fault durations.
 
-        Long TTLs are ignored, because an outage of a day, for example, would take too long to simulate.
+        A TTL longer than the run is ignored, because such a fault would take too long to simulate.
+        ``is_renewed`` marks a lease that the client keeps alive, as for a lock. Only a fault can make that
+        lease expire, so its TTL also counts if it is at most ``_MAX_RENEWED_TTL_MS``.
         """
         max_ms = max(self._run.duration_ms, _MAX_RENEWED_TTL_MS if is_renewed else 0)
 
@@ -176,10 +172,11 @@ class ProgramFaults:
     async def on_process_step(self, loop: ProgramLoop) -> None:
         """Allow a fault to be injected before a process sends a request or uses a response."""
         if self.trigger_step(loop):
+            # Yield to the event loop, so that the fault hits before the process continues.
             await asyncio.sleep(0)
 
     def trigger_step(self, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
-        """Count a "step", and also a "holding" step if the process holds a lock. See ``trigger``."""
+        """Trigger "step", and also "holding" if the process holds a lock. Return whether a fault is due."""
         has_step_fault = self.trigger("step", loop, within_ms)
         has_holding_fault = loop.held_locks > 0 and self.trigger("holding", loop, within_ms)
         return has_step_fault or has_holding_fault
@@ -202,8 +199,11 @@ class ProgramFaults:
     def draw_request_fault(self, loop: ProgramLoop) -> tuple[str, float]:
         """Return the fault for a request to a service as (kind, delay in ms). The kind is "" for no fault."""
         fault = self._match_scheduled_fault("request", loop)
-        kind = "" if fault is None else self._record_injection(fault)
-        return kind, self._draw_outage_ms() if kind == "delay_request" else 0.0
+        if fault is None:
+            return "", 0.0
+        self._begin_injection(fault)
+        delay_ms = self._draw_duration_ms() if fault.kind == "delay_request" else 0.0
+        return fault.kind, delay_ms
 
     def _match_scheduled_fault(self, trigger: str, loop: ProgramLoop) -> ScheduledFault | None:
         """Count an occurrence of ``trigger``, and return the fault that is scheduled for it, if any."""
@@ -212,40 +212,42 @@ class ProgramFaults:
         self._trigger_counts[trigger] += 1
         return self._scheduled.get((trigger, self._trigger_counts[trigger]))
 
-    def _record_injection(self, fault: ScheduledFault) -> str:
-        """Add ``fault`` to ``injected``, switch to its random generator, and return its kind."""
+    def _begin_injection(self, fault: ScheduledFault) -> None:
+        """Add ``fault`` to ``injected``, and switch to its random generator."""
         self.injected.append(replace(fault, at_ms=self._world.now_ms))
         self._random = Random(fault.seed)
-        return fault.kind
 
     def _dispatch_fault(self, fault: ScheduledFault, process: SimProcess | None) -> None:
         """Inject ``fault`` by calling the method ``_inject_<kind>``.
 
-        If ``process`` is None, the target is a random unfinished process, preferably one that holds a lock.
+        Each of those methods takes a target process, which faults of nodes ignore. If ``process`` is None,
+        the target is a random unfinished process, preferably one that holds a lock.
         """
         alive = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
         if alive and not self.have_ended:
-            kind = self._record_injection(fault)
+            self._begin_injection(fault)
             lock_holders = [
                 candidate for candidate in alive if candidate.loop is not None and candidate.loop.held_locks
             ]
-            getattr(self, f"_inject_{kind}")(process or self._random.choice(lock_holders or alive))
+            getattr(self, f"_inject_{fault.kind}")(process or self._random.choice(lock_holders or alive))
 
     # -- repairs -------------------------------------------------------------------------------------------
 
-    def _draw_outage_ms(self) -> float:
-        """Draw the duration of an outage, which usually exceeds a TTL or the clients' timeout."""
+    def _draw_duration_ms(self) -> float:
+        """Draw the duration of a fault, which usually exceeds a TTL or the clients' timeout."""
         random = self._random
         ttls_ms = self._ttls_ms or [_TIMEOUT_MS]
+        # As above, repeating a choice makes it more likely.
         unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _TIMEOUT_MS))
         min_factor, max_factor = random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0)))
         return unit_ms * random.uniform(min_factor, max_factor)
 
     def _schedule_repair(self, repair: Callback, after_ms: float | None = None) -> None:
+        """Undo a fault by calling ``repair`` after ``after_ms``, or by default after a random duration."""
         # Wrap the callback, so that scheduling it twice creates two distinct dictionary keys.
         repair = partial(repair)
         if after_ms is None:
-            after_ms = self._draw_outage_ms()
+            after_ms = self._draw_duration_ms()
         self._repairs[repair] = self._world.now_ms + after_ms
         self._world.call_at(self._repairs[repair], partial(self._run_repair, repair))
 
@@ -260,14 +262,14 @@ class ProgramFaults:
             if loop is process.loop:
                 self._world.record_step(process.name, f"has sent {call_text}, and waits for the response")
         process.kill()
-        self._schedule_repair(process.start, self._draw_outage_ms() * self._random.choice((0.01, 0.1, 1.0)))
+        self._schedule_repair(process.start, self._draw_duration_ms() * self._random.choice((0.01, 0.1, 1.0)))
 
     def _inject_deploy(self, process: SimProcess) -> None:
         process.redeploy()
 
     def _inject_pause(self, process: SimProcess) -> None:
         loop = process.loop
-        duration_ms = self._draw_outage_ms()
+        duration_ms = self._draw_duration_ms()
         if loop is None or loop.is_paused:
             return
 
@@ -281,7 +283,7 @@ class ProgramFaults:
         self._schedule_repair(resume, duration_ms)
 
     def _inject_refusal(self, process: SimProcess) -> None:
-        """Make the nodes temporarily reject a process, as if its role were wrong or its token had expired."""
+        """Temporarily deny a process access, as if its role were wrong or its token had expired."""
         rejected_processes = self._run.cluster.rejected_processes
         error_class = rejected_processes[process.name] = self._random.choice(
             (PermissionDenied, Unauthenticated)
@@ -301,7 +303,10 @@ class ProgramFaults:
         self._partition_host(process.name, "is cut off from the cluster", from_clients=True)
 
     def _partition_host(self, host: str, description: str, *, from_clients: bool) -> None:
-        """Cut any peer links of ``host``, and with ``from_clients`` also its client connections."""
+        """Cut the links of ``host`` to other nodes, if it is a node, and schedule their repair.
+
+        With ``from_clients``, also cut all connections between clients and nodes that involve ``host``.
+        """
         sockets = self._run.sockets
         network = self._run.cluster.network
         links = network.cut_links(network.node_links(NodeId(host)))
@@ -329,10 +334,7 @@ class ProgramFaults:
         self._schedule_repair(speed_up)
 
     def _inject_proxy(self, _: SimProcess) -> None:
-        """Put a proxy with an idle timeout between the processes and the nodes.
-
-        A proxy isn't an outage, so it stays until the end of the run.
-        """
+        """Put a proxy with an idle timeout between the processes and the nodes, until the end of the run."""
         random = self._random
         idle_s = random.choice(_PROXY_IDLE_TIMEOUTS_S)
         idle_action = random.choice(tuple(_PROXY_DESCRIPTIONS))
@@ -371,7 +373,7 @@ class ProgramFaults:
         """Kill a node, and let an unrelated server respond in its place, even to requests in progress."""
         sockets = self._run.sockets
         server = self._pick_node()
-        duration_ms = self._draw_outage_ms()
+        duration_ms = self._draw_duration_ms()
         status = sockets.foreign_statuses[server.name] = self._random.choice(_FOREIGN_STATUSES)
 
         def remove_foreign_server() -> None:
@@ -408,7 +410,8 @@ class ProgramFaults:
         self._inject_slow(self._pick_node())
 
     def _inject_outage(self, process: SimProcess) -> None:
-        duration_ms = self._draw_outage_ms()
+        """Kill all nodes, and restart them together."""
+        duration_ms = self._draw_duration_ms()
         for server in self._servers:
             self._inject_kill_node(process, server, duration_ms)
 
@@ -418,6 +421,41 @@ class ProgramFaults:
             self._inject_kill(target)
 
 
+def _draw_faults(random: Random, refusal_random: Random) -> dict[_Occurrence, tuple[str, int]]:
+    """Draw the faults of a run, as occurrence -> (kind, the fault's own seed).
+
+    An occurrence has at most one fault. Reordering the draws would change the faults of every run.
+    """
+    faults: dict[_Occurrence, tuple[str, int]] = {}
+
+    def add_if_free(occurrence: _Occurrence, kind: str, seed_source: Random = random) -> None:
+        faults.setdefault(occurrence, (kind, seed_source.getrandbits(_SEED_BITS)))
+
+    for trigger, kinds in _FAULTS_BY_TRIGGER.items():
+        for _ in range(random.choice(_FAULT_COUNTS)):
+            count = _draw_trigger_count(random)
+            faults[trigger, count] = random.choice(kinds), random.getrandbits(_SEED_BITS)
+    if random.random() < _PROXY_PROBABILITY:
+        add_if_free(("start", 1), "proxy")
+    for trigger in _DEPLOY_TRIGGERS:
+        for _ in range(random.choice(_FAULT_COUNTS)):
+            add_if_free((trigger, _draw_trigger_count(random)), "deploy")
+    if random.random() < _BALANCER_PROBABILITY:
+        add_if_free(("start", 2), "balancer")
+    if random.random() < _FOREIGN_SERVER_PROBABILITY:
+        count = _draw_trigger_count(random)
+        add_if_free((random.choice(_FOREIGN_SERVER_TRIGGERS), count), "foreign_server")
+    if refusal_random.random() < _REFUSAL_PROBABILITY:
+        count = _draw_trigger_count(refusal_random)
+        add_if_free((refusal_random.choice(_REFUSAL_TRIGGERS), count), "refusal", refusal_random)
+    return faults
+
+
+def _draw_trigger_count(random: Random) -> int:
+    """Draw how often a trigger must occur for a fault to be due. Small counts are more likely."""
+    return int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
+
+
 def _seed_to_fraction(fault: ScheduledFault) -> float:
     """Return a number in [0, 1) that depends only on the fault's seed."""
-    return fault.seed / 2**32
+    return fault.seed / (1 << _SEED_BITS)

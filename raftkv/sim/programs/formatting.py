@@ -1,4 +1,4 @@
-"""Compact formatting of values, calls and results for the story of a run.
+"""Compact formatting of values, calls and results for the story (step-by-step report) of a run.
 
 The output is the same in every Python process, because sets are sorted and memory addresses are removed.
 """
@@ -25,7 +25,8 @@ def short_repr(value: Any, depth: int = 0) -> str:
     if isinstance(value, dict | list | tuple | deque | set | frozenset):
         return _format_collection(value, depth + 1) if depth < _MAX_DEPTH else "…"
     if isinstance(value, Txn):
-        return f"{'if … then ' if value.when else ''}{_format_collection(value.then, depth)[1:-1]}"
+        operations = _format_collection(value.then, depth)[1:-1]  # without the brackets
+        return f"if … then {operations}" if value.when else operations
     if dataclasses.is_dataclass(value) and depth < _MAX_DEPTH:
         values_and_defaults = [
             (getattr(value, field.name, None), field.default) for field in dataclasses.fields(value)

@@ -25,7 +25,10 @@ KeyRange = tuple[bytes, bytes | None]
 
 @dataclass(slots=True, eq=False)
 class ClientCall:
-    """A call to an ``AsyncClient`` method. ``result`` may be an exception."""
+    """A call to an ``AsyncClient`` method.
+
+    ``finished_s`` is ``inf`` until the call returns or raises. ``result`` is its return value or exception.
+    """
 
     process: str
     method: str
@@ -69,8 +72,10 @@ def _find_untracked_ranges(call: ClientCall) -> Iterator[KeyRange]:
     """Yield the key ranges that ``call`` may change in a way that the history can't represent."""
     arguments = call.arguments
     match call.method:
+        # The history represents plain puts and deletes.
         case "put" | "delete" if not any(map(arguments.get, ("ttl", "lease", "idempotency_key"))):
             pass
+        # These methods change no keys.
         case "get" | "read" | "poll" | "grant":
             pass
         case "delete_range" | "delete_prefix":
@@ -78,7 +83,8 @@ def _find_untracked_ranges(call: ClientCall) -> Iterator[KeyRange]:
             yield from _iter_written_ranges([operations.DeleteRange(prefix, start, end)])
         case "commit" | "batch":
             yield from _iter_written_ranges(arguments.get("operations", [arguments.get("txn")]))
-        # Any other write changes its key in a way that the history doesn't show.
+        # Any other write changes its key in a way that the history doesn't show. The ``Delete`` only serves
+        # to compute the key's range.
         case _ if "key" in arguments:
             yield from _iter_written_ranges([operations.Delete(arguments["key"])])
 
@@ -94,12 +100,14 @@ def _iter_written_ranges(ops: Iterable[object]) -> Iterator[KeyRange]:
                 yield encode_key(op.start or b""), None if op.end is None else encode_key(op.end)
             case operations.Txn():
                 yield from _iter_written_ranges((*op.then, *op.otherwise))
-            # Any other operation with a key writes that key.
+            # Any other operation with a key writes that key. Appending a zero byte gives the next possible
+            # key.
             case object(key=key):
                 yield encode_key(key), encode_key(key) + b"\0"
 
 
 def _to_history_action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
+    """Return what ``call`` requested, or None unless it is a linearizable read, a put or a delete."""
     arguments = call.arguments
     condition = None
     if arguments.get("if_absent"):
@@ -118,6 +126,7 @@ def _to_history_action(call: ClientCall) -> history.Get | history.Put | history.
 
 
 def _to_history_operation(call: ClientCall, action: history.Action) -> history.Operation:
+    """Combine ``action`` with the times and the result of its ``call``."""
     result: history.Result
     returned = call.result.item if isinstance(call.result, results.ReadResult) else call.result
     match returned:
@@ -126,6 +135,7 @@ def _to_history_operation(call: ClientCall, action: history.Action) -> history.O
                 returned.value, returned.create_revision, returned.mod_revision, returned.version
             )
             result = history.ReadResult(item)
+        # A finished call that returned None is a read of a missing key.
         case None if call.finished_s < inf:
             result = history.ReadResult(None)
         case results.PutResult():
@@ -138,6 +148,7 @@ def _to_history_operation(call: ClientCall, action: history.Action) -> history.O
             return history.Operation(
                 call.process, action, call.started_s, call.finished_s, history.RecordedOutcome.FAIL
             )
+        # The call is unfinished, or failed with an unknown outcome. It may take effect at any later time.
         case _:
             return history.Operation(
                 call.process, action, call.started_s, inf, history.RecordedOutcome.UNKNOWN

@@ -20,7 +20,7 @@ from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.world import SimWorld
 
-# The test function's process name in stories.
+# The test function's process name in a story (the step-by-step report of a run).
 TEST_PROCESS = "test"
 USE_FAKE_HINT = "Replace it with an object in memory, and pass that to sim.service()"
 USE_TASKS_HINT = "Call the function directly, or use asyncio.create_task() or sim.process()"
@@ -63,6 +63,7 @@ class HostLoop(NetworkLoop):
 
     def __init__(self, run: HostContext, name: str) -> None:
         super().__init__(run.sockets, name)
+        # Count time from the start of the run, instead of from the creation of this loop.
         self._started_ms = 0.0
         self.run = run
         run.loops.append(self)
@@ -70,6 +71,7 @@ class HostLoop(NetworkLoop):
     def kill(self) -> None:
         """Kill the process without closing its coroutines, so that their ``finally`` blocks don't run."""
         if not self._closed:
+            # Marking an iteration as pending prevents the base class from ever scheduling another.
             self._closed = self._iteration_pending = True
             self.sockets.reset_connections(self)
 
@@ -85,9 +87,11 @@ class ProgramLoop(HostLoop):
 
         # When the process started waiting for a lock or leadership; infinity if it isn't waiting.
         self.waiting_since_ms = float("inf")
+        # The longest ``asyncio.sleep`` so far, for the warnings at the end of the run.
         self.longest_sleep_ms = 0.0
         self.sigterm = SigtermDispatcher(self)
         self.failed_tasks: list[asyncio.Task[Any]] = []
+        # Check the test's ``sim.always`` conditions after every callback of this loop.
         self.after_callback = lambda: run.conditions.check_always(name)
 
     def record_step(self, action: str) -> None:
@@ -111,7 +115,7 @@ class ProgramLoop(HostLoop):
                 self.run.report_exception(self.name, error)
 
     def collect_unretrieved_errors(self) -> list[BaseException]:
-        """Return the exceptions of failed tasks that were never awaited."""
+        """Return the exceptions of failed tasks that were never awaited, and mark them as retrieved."""
         return [
             error for task in self.failed_tasks if get_unretrieved_error(task) and (error := task.exception())
         ]

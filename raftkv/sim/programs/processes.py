@@ -86,6 +86,7 @@ class SimProcess:
                 f"{self.name} sleeps for {loop.longest_sleep_ms / 1000:.0f} s, so what follows isn't tested. "
                 "Sleep less, or raise duration=. To wait for ever, use await asyncio.Event().wait()"
             )
+        # ``waiting_since_ms`` is infinite unless the process is waiting for a lock.
         if loop.held_locks and self._world.now_ms - loop.waiting_since_ms > self._run.duration_ms / 2:
             return f"{self.name} holds a lock, and keeps waiting for another one: is that a deadlock?"
         return ""
@@ -102,6 +103,7 @@ class SimProcess:
             return
 
         def terminate(description: str) -> None:
+            # Do nothing if the process that got the signal has already exited.
             if self.loop is loop:
                 self._world.record_step(self.name, description, "down")
                 loop.kill()
@@ -119,7 +121,7 @@ class SimProcess:
         self._world.call_later(self._world.random.uniform(*_RESTART_DELAY_MS), self.start)
 
     async def _call_main(self) -> BaseException | None:
-        """Run the process's function, and return the error if it crashes with an expected one.
+        """Run the process's function, and return the error if it crashes as expected (``RaftkvError``).
 
         Any other exception fails the run, except for a successful ``SystemExit``.
         """

@@ -1,8 +1,9 @@
 """Monkeypatches the standard library to keep simulated code deterministic.
 
 Clocks and random numbers come from the simulation, while real I/O and threads raise ``NotSimulated``. Every
-replacement first checks that a simulated event loop is running, so other threads are unaffected. The sandbox
-is a testing aid, not a security boundary.
+replacement first checks that a simulated event loop is running, so other threads are unaffected. A
+``HostLoop`` is any simulated loop, and a ``ProgramLoop`` is one that runs the user's code rather than a
+raftkv node. The sandbox is a testing aid, not a security boundary.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from raftkv.sim.world.internals import LOOP_LOOKUP, running_loop
 
 _PACKAGE_PATH = f"{Path(raftkv.__file__).parent}{os.sep}"
 _STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
+_FIRST_SIMULATED_PID = 100
 
 # Forbidden audit events (PEP 578), each with the index of the argument to show in the error message.
 _IO_EVENTS = {
@@ -66,6 +68,7 @@ _TOOLING_PACKAGES = frozenset(
 def is_user_file(path: str) -> bool:
     """Return whether a file is user code: outside raftkv, the standard library and installed packages."""
     library_prefixes = (_PACKAGE_PATH, *_STANDARD_LIBRARY)
+    # Installed packages are in "site-packages" or "dist-packages".
     return not path.startswith(library_prefixes) and "-packages" + os.sep not in path
 
 
@@ -77,6 +80,7 @@ def sandbox() -> Iterator[None]:
         stack.callback(random.setstate, random.getstate())
         for owner, name, method in (
             (threading.Thread, "start", _guard_thread_start),
+            # ``LOOP_LOOKUP`` is the (class, method name) with which asyncio's primitives find their loop.
             (*LOOP_LOOKUP, _fake_get_loop),
         ):
             patch(stack, owner, name, partialmethod(method, getattr(owner, name)))
@@ -85,6 +89,7 @@ def sandbox() -> Iterator[None]:
             namespace = vars(module)
             if is_user_file(namespace.get("__file__") or _make_placeholder_path(namespace)):
                 _patch_user_namespace(stack, module, module.__name__)
+            # This module is skipped, because it needs the real functions.
             elif namespace is not globals():
                 real_functions = [
                     (name, value)
@@ -109,6 +114,7 @@ def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> 
     for name, value in list(vars(owner).items()):
         if (simulated := _get_replacement(value)) is not value:
             patch(stack, owner, name, simulated)
+        # Recurse into the classes that the module itself defines.
         elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module_name:
             _patch_user_namespace(stack, value, module_name)
         elif type(value) is FunctionType and value.__module__ == module_name:
@@ -131,13 +137,14 @@ def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> 
 
 def _get_replacement(value: object) -> object:
     """Return the simulated replacement for ``value`` in user code, or ``value`` itself if there is none."""
+    # A bound class method, such as ``datetime.now``, is a new object on each access, so its id is useless.
     if type(value) is BuiltinMethodType and value.__self__ is datetime.datetime:
         return getattr(_SimulatedDatetime, value.__name__)
     return _USER_CODE_REPLACEMENTS.get(id(value), value)
 
 
 def _make_placeholder_path(namespace: dict[str, Any]) -> str:
-    """Return a placeholder path for a module that has no file: a notebook or a built-in module."""
+    """Return a path for a module without a file, so that only a notebook counts as user code."""
     return "<notebook>" if namespace.get("__name__") == "__main__" else "<frozen>"
 
 
@@ -210,7 +217,7 @@ def _fake_getpid(loop: HostLoop) -> int:
     use_simulated_pid = caller_file != forks.__file__ and (
         is_user_file(caller_file) or caller_file.startswith(_PACKAGE_PATH)
     )
-    return 100 + get_run(loop).loops.index(loop) if use_simulated_pid else _real_pid()
+    return _FIRST_SIMULATED_PID + get_run(loop).loops.index(loop) if use_simulated_pid else _real_pid()
 
 
 def _read_unix_time_s(loop: HostLoop) -> float:
@@ -276,6 +283,7 @@ if hasattr(time, "clock_gettime"):
     _SIMULATED_FUNCTIONS[time.clock_gettime] = lambda loop, clock: (
         _read_unix_time_s(loop) if clock == time.CLOCK_REALTIME else get_run(loop).read_clock(loop)
     )
+# A copy of the ``datetime`` module with the simulated class, for user code that has ``import datetime``.
 _DATETIME_MODULE = ModuleType("datetime")
 vars(_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
 # Both tables are keyed by the ``id`` of the real object. ``datetime`` is replaced only in user code.
@@ -296,6 +304,7 @@ def _install_audit_hook() -> None:
 
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+    """Raise ``NotSimulated`` if the user's code performs real I/O. In-memory SQLite databases are allowed."""
     if event not in _IO_EVENTS:
         return
     loop = running_loop()
@@ -322,6 +331,7 @@ def _is_called_by_tooling() -> bool:
     """Return whether the current loop callback has a frame from ``_TOOLING_PACKAGES`` on its stack."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
+        # The remaining frames belong to the event loop and its callers, such as pytest.
         if module == "raftkv.sim.world.loop":
             break
         if module.partition(".")[0] in _TOOLING_PACKAGES:

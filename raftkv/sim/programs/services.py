@@ -34,7 +34,7 @@ class ServiceProxy:
     """A proxy for a fake service. Method calls go over the simulated network, and must be awaited."""
 
     def __init__(self, loop: ProgramLoop, path: str, fake: object) -> None:
-        """Wrap ``fake``. ``path`` is its dotted name in stories, such as ``db.users.insert``."""
+        """Wrap ``fake``. ``path`` is its dotted name in the run's report, such as ``db.users.insert``."""
         # Bypass ``__setattr__``, which forwards to the fake.
         vars(self).update(_service_loop=loop, _service_path=path, __wrapped__=fake)
 
@@ -50,6 +50,7 @@ class ServiceProxy:
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         loop = self._service_loop
         path = self._service_path
+        # A synchronous ``sim.always`` or ``sim.eventually`` check can't await, so it bypasses the network.
         if get_run(loop).conditions.is_checking:
             return _resolve_synchronously(path, self.__wrapped__(*args, **options))
         coroutine: Any = _call_service(
@@ -118,9 +119,11 @@ async def _call_service(
     caller_loop = asyncio.get_running_loop()
     world = run.world
     assert isinstance(caller_loop, ProgramLoop)
+    # Allow a fault to hit the caller here, and again after the response.
     await run.faults.on_process_step(caller_loop)
     call_text = format_call(path, args, options)
     response = caller_loop.create_future()
+    # ``fault`` is "lose_request", "lose_response", "delay_request", or "" for none.
     fault, extra_delay_ms = run.faults.draw_request_fault(caller_loop)
     no_response_error = ServiceError(
         f"no response to {call_text}: it may have been executed", outcome=Outcome.UNKNOWN
@@ -133,6 +136,7 @@ async def _call_service(
         )
 
     async def execute() -> None:
+        """Run the method on the service's loop, add the call to the report, and respond."""
         result = None
         error = None
         try:
@@ -146,12 +150,13 @@ async def _call_service(
             if isinstance(error, AssertionError):
                 run.report_exception(service_loop.name, error)
         if error:
-            outcome = format_error(error)
+            result_text = format_error(error)
         elif result is None:
-            outcome = ""
+            result_text = ""
         else:
-            outcome = f" → {short_repr(result)}"
-        line = f"{caller_loop.name} calls {call_text}{outcome}"
+            result_text = f" → {short_repr(result)}"
+        line = f"{caller_loop.name} calls {call_text}{result_text}"
+        # ``others`` makes the step involve the service as well as the caller.
         world.steps.append(
             StoryStep(round(world.now_ms), caller_loop.name, line, others={service_loop.name: None})
         )

@@ -23,7 +23,8 @@ class SigtermDispatcher:
         # One callback per running activity, such as a worker.
         self._stop_callbacks: list[Callable[[], None]] = []
 
-        # Set once SIGTERM has asked the activities to stop. Called ``LINGER_S`` after they have all stopped.
+        # Kills the process. None until SIGTERM has asked the activities to stop. Once they have all stopped,
+        # the program gets ``LINGER_S`` seconds to exit before this is called.
         self._terminate: Callable[[], None] | None = None
 
     def deliver(self, terminate: Callable[[], None]) -> None:
@@ -45,6 +46,7 @@ class SigtermDispatcher:
         """Call ``stop`` on SIGTERM while the block runs. Replaces the client's ``stop_on_sigterm``."""
         self._stop_callbacks.append(stop)
         try:
+            # An activity that starts after SIGTERM is stopped immediately.
             if self._terminate is not None:
                 stop()
             yield

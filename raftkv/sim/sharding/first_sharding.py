@@ -1,5 +1,8 @@
 """Simulates list requests to nodes that don't yet know that the store has become sharded.
 
+A store becomes sharded when a second *group* (a cluster that serves some of the shards) is added to the
+original cluster, which is called the *home cluster*.
+
 One node in each group is partitioned while the second group is added and a shard moves to it. These lagging
 nodes then serve list requests while they catch up. The keys never change, so every successful list must
 contain all of them.
@@ -28,8 +31,10 @@ from raftkv.state_machine.store.ring import shard_of_key
 _KEYS = ["k0", "k1", "k2", "k3"]
 _JSON_HEADERS = {"Accept": "application/json", "Content-Type": "application/json"}
 _TIMEOUT_S = 2.0
-_MEAN_PAUSE_S = 0.01
-_MAX_LAG_MS = 200.0
+_MEAN_RETRY_DELAY_S = 0.01
+_ADMIN_RETRY_DELAY_S = _TIMEOUT_S / 4
+# The partitions heal within this time after the list requests start.
+_MAX_HEAL_DELAY_MS = 200.0
 _FINISH_TIMEOUT_MS = 120_000.0
 
 
@@ -51,7 +56,8 @@ class InitialShardingSimulation(ShardedSimulation):
             group.start()
         servers = [server for group in self.groups for server in group.servers.values()]
         task = self._clusters.start_task(self._shard_and_list())
-        self.groups[0].run_until(_FINISH_TIMEOUT_MS, task.done, servers, "the lists didn't succeed")
+        home = self.groups[0]
+        home.run_until(_FINISH_TIMEOUT_MS, task.done, servers, error="the lists didn't succeed")
         task.result()
 
     def _maybe_disrupt_move(self) -> None:
@@ -62,25 +68,28 @@ class InitialShardingSimulation(ShardedSimulation):
         home, other = self.groups
         for key in _KEYS:
             await self._send_until_success(home.servers[home.plan.names[0]], "PUT", f"/v1/kv/{key}", "value")
+        # Partition the last node of each group, once a successful read shows that it is up to date.
         lagging = [group.servers[group.plan.names[2]] for group in self.groups]
         for group, server in zip(self.groups, lagging, strict=True):
             await self._send_until_success(server, "GET", "/v1/kv")
             group.network.cut_links(group.network.node_links(server.name))
 
+        # Add the second group, and move one key's shard to it, without the lagging nodes.
+        reachable_urls = other.urls[:2]
         while home.shard_table is None or other.name not in home.shard_table.groups:
             home.send_admin_request(
-                "add a group", lambda admin, deadline: admin.add_group(other.name, other.urls[:2], deadline)
+                "add a group", lambda admin, deadline: admin.add_group(other.name, reachable_urls, deadline)
             )
-            await asyncio.sleep(_TIMEOUT_S / 4)
+            await asyncio.sleep(_ADMIN_RETRY_DELAY_S)
         shard = shard_of_key(random.choice(_KEYS).encode())
         while not other.served_shards[shard]:
             home.send_admin_request(
                 "move a shard", lambda admin, deadline: admin.move_shard(shard, other.name, deadline)
             )
-            await asyncio.sleep(_TIMEOUT_S / 4)
+            await asyncio.sleep(_ADMIN_RETRY_DELAY_S)
 
         for group in self.groups:
-            self.world.call_later(random.uniform(0, _MAX_LAG_MS), group.network.heal_all)
+            self.world.call_later(random.uniform(0, _MAX_HEAL_DELAY_MS), group.network.heal_all)
         await asyncio.gather(*map(self._check_list, lagging))
 
     async def _check_list(self, server: SimServer) -> None:
@@ -92,7 +101,8 @@ class InitialShardingSimulation(ShardedSimulation):
         """Retry a request until it succeeds, and return the decoded JSON response."""
         while True:
             is_unsharded_locally = server.node is not None and server.node.database.sharding.shards is None
-            has_missed_sharding = is_unsharded_locally and self.groups[0].is_member
+            is_store_sharded = self.groups[0].is_member
+            has_missed_sharding = is_unsharded_locally and is_store_sharded
             with suppress(RaftkvError):
                 response = await send_http_request(
                     server, Request(method, path, (), _JSON_HEADERS, value.encode()), _TIMEOUT_S
@@ -101,6 +111,7 @@ class InitialShardingSimulation(ShardedSimulation):
                     if has_missed_sharding:
                         self.world.probes["list at a node that missed the sharding"] += 1
                     return msgspec.json.decode(response.body)
+                # Only statuses above 500, such as 503, are transient and may be retried.
                 if response.status <= HTTPStatus.INTERNAL_SERVER_ERROR:
                     raise InvariantViolation(f"{server.name} rejects {method} {path}: {response.body!r}")
-            await asyncio.sleep(self.world.random.expovariate(1 / _MEAN_PAUSE_S))
+            await asyncio.sleep(self.world.random.expovariate(1 / _MEAN_RETRY_DELAY_S))

@@ -1,5 +1,9 @@
 """The clusters of a simulated sharded store: live groups, their former incarnations, and restored clones.
 
+A *group* is a named part of the store that serves some of the shards. One cluster at a time, its current
+*incarnation*, acts as the group, and restoring the group from a backup creates a new incarnation. A *clone*
+is restored too, but belongs to a separate copy of the store. Each of these clusters is a ``SimGroup``.
+
 A restored cluster is bootstrapped like any other, but its state machines start from the backup, converted as
 ``raftkv restore`` would convert it. The files that a restore writes aren't simulated.
 
@@ -84,9 +88,13 @@ class GroupPlan(SimulationPlan):
 
 
 def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
-    """Draw a random group plan without tight limits or disk corruption, which ``Simulation`` covers."""
+    """Draw a random plan for cluster ``number``.
+
+    The plan has no tight limits or disk corruption, because the single-cluster ``Simulation`` covers those.
+    """
     base_plan = draw_base_plan(random)
-    faults_per_second = random.uniform(0.1, 1.5) / base_plan.timing.election_timeout_max_ms * 1000
+    faults_per_election_timeout = random.uniform(0.1, 1.5)
+    faults_per_second = faults_per_election_timeout / base_plan.timing.election_timeout_max_ms * 1000
     fault_kinds = random.sample(_FAULTS, random.randint(1, 4))
     plan = replace(
         base_plan,
@@ -99,7 +107,7 @@ def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> Group
         fsync_ms=min(base_plan.fsync_ms, 1.0),
         faults=tuple((kind, faults_per_second / len(fault_kinds)) for kind in fault_kinds),
         duration_ms=random.uniform(1_500, 3_000),
-        features=FeaturesPlan(0.0, (1000,), random.choice((200, 10_000)), 1000.0),
+        features=FeaturesPlan(share=0.0, ttl_ms=(1000,), keep=random.choice((200, 10_000)), watch_ms=1000.0),
     )
     if backup is not None:
         plan = replace(plan, latest_start_ms=0.0, former_ids=backup.cluster_ids)
@@ -134,6 +142,7 @@ class ReplicaAgreementChecker(ReferenceChecker):
     def check_batch_results(
         self, position: int, time_ms: int, data: bytes, applied: ApplyResult | None
     ) -> None:
+        """Check a node's result, ``applied``, for the batch at ``position`` (counted from 0)."""
         if position == len(self._batch_results):
             self._batch_results.append(self.machine.apply(time_ms, data))
             self._states.append(self._summarize_state(self.machine))
@@ -144,6 +153,7 @@ class ReplicaAgreementChecker(ReferenceChecker):
             )
 
     def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
+        """Check the state machine of node ``name``, which has applied ``batches`` batches."""
         if self._summarize_state(machine) != self._states[batches]:
             raise InvariantViolation(
                 f"{name} has {self._summarize_state(machine)}, expected {self._states[batches]}"
@@ -165,7 +175,7 @@ class SimGroup(Simulation):
         number = len(clusters.all_groups) + 1
         self.name = name
 
-        # A number that determines the nodes' addresses (see ``ClusterRegistry.assign_addresses``).
+        # Identifies the set of host names that the nodes use. 0 until ``ClusterRegistry.assign_addresses``.
         self.site = 0
         self._sockets = clusters.sockets
         self._chunks = (
@@ -196,6 +206,7 @@ class SimGroup(Simulation):
     @property
     def cluster_id(self) -> str:
         """The cluster's id, or "" until the cluster is bootstrapped."""
+        # Servers that don't know the id yet have "", which sorts first.
         return max(server.durable.cluster_id for server in self.servers.values())
 
     @property
@@ -210,9 +221,11 @@ class SimGroup(Simulation):
 
     @property
     def urls(self) -> list[str]:
+        """The nodes' client URLs. The port is arbitrary, because simulated sockets ignore it."""
         return [f"http://{self.client_host(name)}:2" for name in self.servers]
 
     def client_host(self, name: NodeId) -> str:
+        """Return a node's host name, such as ``s4-2`` for the second node at site 4."""
         return f"s{self.site}-{name[-1]}"
 
     def prepare_machine(self, machine: KvMachine) -> None:
@@ -279,8 +292,8 @@ class ClusterRegistry:
     ) -> None:
         """Create an empty registry.
 
-        ``only`` selects faults, as in ``Simulation``. ``on_change`` is called after every state machine
-        change.
+        ``only`` holds the numbers of the scheduled faults to inject, or is None for all. ``on_change`` is
+        called after every state machine change.
         """
         self.seed = seed
         self.only = only
@@ -332,6 +345,7 @@ class ClusterRegistry:
         return group
 
     def new_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
+        """Construct the object that ``create_group`` registers. Subclasses override this."""
         return SimGroup(self, name, backup)
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:

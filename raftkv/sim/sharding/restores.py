@@ -1,7 +1,10 @@
 """Simulated operators who restore groups, clone the sharded store, and relocate groups to new addresses.
 
+A *group* is a cluster that serves some of the shards. A restored group is a new cluster. It becomes part of a
+store (``is_member``) only when an operator *confirms* the restore at the first group, the *home cluster*.
+
 The operators are as careless as the commands allow: each group's backup is from a different point in time,
-old incarnations keep running, and the first attempt to confirm a clone may omit some of its groups.
+replaced clusters keep running, and an attempt to confirm a restore may omit some of the groups.
 """
 
 from __future__ import annotations
@@ -17,8 +20,13 @@ _CONFIRM_EVERY_MS = 500.0
 
 # Mean interval between backups. Each backup covers one random group.
 _BACKUP_EVERY_MS = 150.0
-_CLONE_COMMANDS = 10
+
+# The number of admin commands that are sent to a clone, and their interval.
+_CLONE_COMMANDS = 9
 _CLONE_COMMAND_EVERY_MS = 150.0
+
+# Probability that an operator remembers to list a group's addresses in a confirmation.
+_LIST_GROUP_PROBABILITY = 0.7
 
 
 class RestoreWorkload:
@@ -38,6 +46,7 @@ class RestoreWorkload:
         # Restored groups of the live store that aren't serving yet.
         self.unconfirmed: list[SimGroup] = []
         self.cloned_groups: dict[str, SimGroup] = {}
+        # Set by the simulation when the faults end. No further actions or backups start after that.
         self.is_stopped = False
 
     def start(self, duration_ms: float) -> None:
@@ -76,7 +85,10 @@ class RestoreWorkload:
         )
 
     def _restore_groups(self) -> None:
-        """Restore a random subset of the groups, each at its old addresses or at new ones."""
+        """Restore a random subset of the groups, each at its old addresses or at new ones.
+
+        Does nothing while an earlier restore is unconfirmed, or before the store has a second group.
+        """
         random = self._world.random
         clusters = self._clusters
         table = clusters.live_groups[HOME_GROUP_NAME].shard_table
@@ -86,13 +98,10 @@ class RestoreWorkload:
             for name in self._backups
             if name in registered_groups and clusters.live_groups[name].is_member
         ]
-        if (
-            self.unconfirmed
-            or not restorable_names
-            or not any(
-                clusters.live_groups[name].is_member for name in registered_groups if name != HOME_GROUP_NAME
-            )
-        ):
+        has_second_group = any(
+            clusters.live_groups[name].is_member for name in registered_groups if name != HOME_GROUP_NAME
+        )
+        if self.unconfirmed or not restorable_names or not has_second_group:
             return
         for name in random.sample(restorable_names, random.randint(1, len(restorable_names))):
             old_group = clusters.live_groups[name]
@@ -101,6 +110,7 @@ class RestoreWorkload:
             self._on_writes_lost(old_group.served_shards if old_group.is_member else bytes(SHARDS))
             if placement != "beside the old one":
                 clusters.destroy_group(old_group)
+            # A site identifies a set of addresses, and 0 requests unused ones.
             site = old_group.site if placement == "in place" else 0
             new_group = clusters.create_group(name, self._backups[name], site)
             clusters.live_groups[name] = new_group
@@ -113,8 +123,12 @@ class RestoreWorkload:
         if self.unconfirmed:
             live_groups = self._clusters.live_groups
             random = self._world.random
-            joined = [group for group in live_groups.values() if group.machine.shards is not None]
-            listed_groups = [group for group in joined if group in self.unconfirmed or random.random() < 0.7]
+            sharded_groups = [group for group in live_groups.values() if group.machine.shards is not None]
+            listed_groups = [
+                group
+                for group in sharded_groups
+                if group in self.unconfirmed or random.random() < _LIST_GROUP_PROBABILITY
+            ]
             _confirm_restore(
                 live_groups[HOME_GROUP_NAME], {group.name: group for group in listed_groups}, replace=True
             )
@@ -129,7 +143,7 @@ class RestoreWorkload:
                 if group.is_member:
                     self.cloned_groups[name] = self._clusters.create_group(name, group.take_backup())
                     self.cloned_groups[name].start()
-            for number in range(1, _CLONE_COMMANDS):
+            for number in range(1, _CLONE_COMMANDS + 1):
                 self._world.call_later(number * _CLONE_COMMAND_EVERY_MS, self._confirm_or_rebalance_clone)
 
     def _confirm_or_rebalance_clone(self) -> None:
@@ -139,11 +153,12 @@ class RestoreWorkload:
             self._world.probes["copy used"] += 1
             home.send_admin_request("rebalance the copy", lambda admin, deadline: admin.rebalance(deadline))
         else:
-            _confirm_restore(
-                home,
-                {name: group for name, group in self.cloned_groups.items() if random.random() < 0.7},
-                replace=False,
-            )
+            listed_groups = {
+                name: group
+                for name, group in self.cloned_groups.items()
+                if random.random() < _LIST_GROUP_PROBABILITY
+            }
+            _confirm_restore(home, listed_groups, replace=False)
 
     def _relocate_group(self) -> None:
         """Restart all nodes of a random group at new addresses."""
@@ -161,6 +176,10 @@ class RestoreWorkload:
 
 
 def _confirm_restore(home: SimGroup, groups: Mapping[str, SimGroup], *, replace: bool) -> None:
+    """Ask ``home`` to confirm a restore, passing the addresses of ``groups``.
+
+    With ``replace``, the restored groups replace the old groups. Otherwise, they become a separate store.
+    """
     addresses = {name: group.urls for name, group in groups.items() if name != HOME_GROUP_NAME}
     home.send_admin_request(
         f"confirm {list(addresses)}, replace={replace}",

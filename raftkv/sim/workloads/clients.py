@@ -29,7 +29,7 @@ from raftkv.state_machine.commands.operations import Condition, ConditionKind, D
 from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult, PutResult
 from raftkv.state_machine.store.history import CompactedError
 
-# Tolerance for late responses, because a response may arrive one turn after its deadline.
+# Tolerance for late responses, because a node needs an event loop iteration to act on a deadline.
 MAX_LATE_MS = 1.0
 
 # A read that completes this quickly must have used the leader lease, because a heartbeat round takes longer.
@@ -37,6 +37,12 @@ IMMEDIATE_MS = 0.05
 
 # The client number for a standalone request, which isn't followed by another.
 ONE_SHOT_CLIENT = -1
+
+# Probability that a client chooses among all servers, including those that don't accept requests.
+_ANY_SERVER_PROBABILITY = 0.02
+
+# The fraction of plain writes that are deletes.
+_DELETE_PROBABILITY = 0.2
 
 
 @dataclass(slots=True)
@@ -86,7 +92,9 @@ class SimClients:
         self._servers = servers
         self._world = context.world
         self._plan = context.plan
+        # An independent model of the store, which knows the correct state at every revision.
         self._reference = context.reference
+        # The requests in flight, by request number.
         self.pending: dict[int, ClientRequest] = {}
         self._request_count = 0
         self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
@@ -104,6 +112,12 @@ class SimClients:
         self.value_bytes = context.plan.value_bytes
         self._stopped = False
 
+    @property
+    def _acknowledged_revision(self) -> int:
+        """The highest revision that any response has reported so far."""
+        _, revision = self._acknowledged[-1]
+        return revision
+
     def start(self) -> None:
         for client in range(self._plan.clients):
             self._schedule_next_request(client)
@@ -120,14 +134,14 @@ class SimClients:
         if not self._stopped:
             random = self._world.random
             servers = [server for server in self._servers.values() if server.accepts_requests]
-            if not servers or random.random() < 0.02:
+            if not servers or random.random() < _ANY_SERVER_PROBABILITY:
                 servers = list(self._servers.values())
             self.send(client, random.choice(servers), self._plan.timeout_ms)
 
     def send(
         self, client: int, server: SimServer, timeout_ms: float, *, is_read: bool | None = None
     ) -> ClientRequest:
-        """Send a random request to ``server``.
+        """Send a random request to ``server``. ``is_read`` forces a read or a write, unless it is None.
 
         When it finishes, the client's next request is scheduled, unless ``client`` is ``ONE_SHOT_CLIENT``.
         """
@@ -141,7 +155,7 @@ class SimClients:
             client=client,
             key=b"k%d" % random.randrange(plan.keys),
             is_read=is_read,
-            min_revision=self._acknowledged[-1][1],
+            min_revision=self._acknowledged_revision,
             commit_index=len(self._context.checks.committed),
             server=server,
             started_ms=self._world.now_ms,
@@ -180,13 +194,14 @@ class SimClients:
             raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {acknowledged}")
 
     def _record_acknowledged_revision(self, revision: int) -> None:
-        if revision > self._acknowledged[-1][1]:
+        if revision > self._acknowledged_revision:
             self._acknowledged.append((self._world.now_ms, revision))
 
     def _draw_write(self, request: ClientRequest) -> UserCommand | Once | OnceForClient:
         """Return a random write command, and record in ``request`` what it writes."""
         random = self._world.random
         key = request.key
+        # This share of the writes uses features beyond plain puts and deletes, such as transactions.
         if random.random() < self._plan.features.share:
             command = request.command = self._commands.draw_command(request.min_revision, self._mod_revisions)
             request.value = command.value
@@ -196,7 +211,7 @@ class SimClients:
             kind = random.choice(list(ConditionKind))
             revisions = (self._mod_revisions.get(key, 0),) if "REVISION" in kind.name else ()
             condition = Condition(kind, revisions)
-        if random.random() < 0.2:
+        if random.random() < _DELETE_PROBABILITY:
             return Delete(key, condition)
         size = random.randint(0, self.value_bytes)
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
@@ -206,6 +221,8 @@ class SimClients:
 
     def _on_response(self, request: ClientRequest, response: asyncio.Future[object]) -> None:
         error = response.exception()
+        # If the state machine rejected the command, as for an unmet condition, the error carries the state
+        # machine's result. Check that result instead of the error.
         rejection_result = error.result if isinstance(error, RaftkvError) else None
         self._handle_result(request, rejection_result or error or response.result())
 
@@ -215,7 +232,8 @@ class SimClients:
             raise InvariantViolation(f"{request} is answered twice")
         try:
             late_ms = server.clock_ms - request.timeout_at_ms
-            if late_ms > MAX_LATE_MS and server.resumed_ms < request.started_ms:
+            was_paused = server.resumed_ms >= request.started_ms
+            if late_ms > MAX_LATE_MS and not was_paused:
                 raise InvariantViolation(f"answered {late_ms} ms after its timeout")
             outcome = self._check_result(request, result)
         except InvariantViolation as violation:
@@ -262,6 +280,7 @@ class SimClients:
             case DeleteResult(deleted=1, revision=revision):
                 self._check_write(request, revision)
             case DeleteResult(revision=revision) if revision >= min_revision:
+                # The key didn't exist, so nothing changed.
                 pass
             case ConditionNotMet(mod_revision=mod_revision, revision=revision):
                 self._world.probes["condition refused"] += 1
@@ -286,7 +305,7 @@ class SimClients:
             raise InvariantViolation(f"revision {revision} is {changes!r}")
 
     def _check_read(self, request: ClientRequest) -> int:
-        """Check a read, and return the revision that was read."""
+        """Read the key now that the read barrier has completed, check it, and return the store's revision."""
         server = request.server
         store = request.server.machine.store
         if store.revision < request.min_revision:
@@ -299,10 +318,12 @@ class SimClients:
         item = store.get(request.key)
         actual = (0, None) if item is None else (item.mod_revision, item.value)
         expected = self._reference.keys.version_at(request.key, store.revision)
-        if actual != expected[:2]:
+        if actual != (expected.modified, expected.value):
             raise InvariantViolation(f"reads {actual!r}, expected {expected!r}")
-        self._mod_revisions[request.key] = actual[0]
+        self._mod_revisions[request.key] = expected.modified
         self._responses.check_historical_read(server.machine)
+
+        # Probes count how often the run reaches rare situations.
         elapsed_ms = self._world.now_ms - request.started_ms
         if request.by_lease and server.is_leader and self._plan.size > 1:
             self._world.probes["read under the lease"] += elapsed_ms < IMMEDIATE_MS
@@ -325,6 +346,7 @@ class WatchClient:
         self._context = context
         self._servers = servers
         self._world = context.world
+        # The expected history. Its ``changes[r - 1]`` holds the changes of revision r.
         self._keys = context.reference.keys
 
         # The last revision that the client has seen, or None before its first poll.
@@ -332,6 +354,7 @@ class WatchClient:
         self._last_server: SimServer | None = None
 
     def start(self) -> None:
+        """Schedule the next poll."""
         self._world.call_later(
             self._world.random.expovariate(1 / self._context.plan.features.watch_ms), self._on_poll_timer
         )
@@ -347,7 +370,7 @@ class WatchClient:
                 else random.choice(servers)
             )
             assert server is not None
-            self.poll_changes(server, random.choice((1, 3, 1000)))
+            self.poll_changes(server, max_revisions=random.choice((1, 3, 1000)))
 
     def poll_changes(self, server: SimServer, max_revisions: int) -> None:
         """Read and check the next changes from ``server``, up to ``max_revisions`` revisions."""
@@ -368,6 +391,7 @@ class WatchClient:
                 ) from None
             self._last_revision = error.oldest
             return
+        # Each change is (revision, key, old encoded item, new encoded item).
         for number, (revision, changes) in enumerate(groupby(new_changes, key=lambda change: change[0])):
             if number == max_revisions:
                 return
@@ -385,7 +409,9 @@ class WatchClient:
         """Check that ``events`` match the first revision after ``last_seen`` that has changes."""
         if any(self._keys.changes[last_seen : revision - 1]):
             raise InvariantViolation(f"watch: {server.name} omits changes between {last_seen} and {revision}")
-        expected = [change[1:] for change in self._keys.changes_between(revision - 1, revision)]
+        expected = [
+            (key, old, new) for _, key, old, new in self._keys.changes_between(revision - 1, revision)
+        ]
         if revision <= last_seen or events != expected:
             raise InvariantViolation(
                 f"watch: {server.name} sends {events} at {revision}, expected {expected}"

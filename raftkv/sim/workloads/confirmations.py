@@ -29,6 +29,7 @@ class ReplicationAckClient:
         self._confirmed_index = 0
 
     def start(self) -> None:
+        """Schedule the next confirmation request."""
         self._world.call_later(
             self._world.random.expovariate(1 / _MEAN_INTERVAL_MS), self._request_confirmation
         )
@@ -46,8 +47,8 @@ class ReplicationAckClient:
         response.add_done_callback(partial(self._on_response, server.node.replica.last_applied))
 
     def _on_response(self, index: int, response: asyncio.Future[list[NodeId]]) -> None:
-        # The result lists the members that haven't confirmed.
-        if response.result():
+        unconfirmed_members = response.result()
+        if unconfirmed_members:
             self._world.probes["entry not confirmed by all"] += 1
             return
         self._world.probes["entry confirmed by all"] += 1
@@ -62,6 +63,7 @@ class ReplicationAckClient:
             # A node whose disk was replaced is no longer the member that confirmed the entry.
             if replica is None or server.is_replaced or replica.last_applied >= index:
                 continue
+            # Both times are -inf until the node first catches up after startup.
             serves_stale_reads = max(replica.up_to_date_ms, replica.read_confirmed_ms) > -inf
             if serves_stale_reads and not self._has_unapplied_removal(name, replica.last_applied):
                 raise InvariantViolation(f"all members confirmed entry {index}, but {name} reads without it")

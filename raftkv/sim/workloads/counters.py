@@ -23,10 +23,12 @@ from raftkv.state_machine.commands.results import IncrementResult
 from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
 from raftkv.state_machine.store.ring import shard_of_key
 
+# Mean delay between a client's requests.
 _THINK_MS = 20.0
 _RETRY_DELAY_MS = 10.0
 _TIMEOUT_MS = 600.0
 _RESPONSE_LOSS_RATE = 0.2  # fraction of responses
+_INCREMENT_PROBABILITY = 0.6  # the other requests are reads
 
 # Mean delay before retrying a request whose response was lost.
 _LOST_RESPONSE_RETRY_MS = 500.0
@@ -48,6 +50,7 @@ class _CounterState:
 
     # Writes must get a higher revision than this. Nonzero only for a key that replaces an abandoned key.
     first_revision: int = 0
+    # Whether the clients have stopped using the key, because a restore may have lost its writes.
     is_abandoned: bool = False
     returned_values: set[int] = field(default_factory=set)
 
@@ -65,6 +68,10 @@ class _CounterRequest:
     lower_bound: tuple[int, int]
     attempts: int = 0
     is_done: bool = False
+
+    @property
+    def is_increment(self) -> bool:
+        return bool(self.idempotency_key)
 
 
 class CounterWorkload:
@@ -93,6 +100,7 @@ class CounterWorkload:
         # The sequence number of each client's latest increment.
         self._sequence_numbers = Counter[int]()
         self._is_stopped = False
+        # The number of unfinished requests.
         self.pending = 0
         self.outcomes = Counter[str]()
 
@@ -105,12 +113,15 @@ class CounterWorkload:
         self._is_stopped = True
 
     def abandon_keys_in_shards(self, shards: bytes) -> None:
-        """Switch to new keys in the shards whose writes a restore loses, marked by a 1 in ``shards``."""
+        """Switch to new keys in the shards whose writes a restore loses.
+
+        ``shards`` has one byte per shard, which is 1 if the shard is affected.
+        """
         for index, key in enumerate(self._keys):
             if shards[shard_of_key(key.name)]:
                 key.is_abandoned = True
-                # The ``{tag}`` keeps the new key in the same shard. Revisions must increase even across a
-                # restore.
+                # Only the part in braces determines a key's shard, so the new key stays in the same shard.
+                # The time makes its name unique. Revisions must increase even across a restore.
                 self._keys[index] = _CounterState(
                     b"{k%d} from %f" % (index, self._world.now_ms), first_revision=key.revision
                 )
@@ -118,7 +129,8 @@ class CounterWorkload:
     def read_all(self) -> None:
         """Read all keys to check their final values. Called at the end, when no request is pending."""
         for key in self._keys:
-            self._start_request(_CounterRequest(key, "", (key.completed, key.revision)), 0)
+            request = _CounterRequest(key, idempotency_key="", lower_bound=(key.completed, key.revision))
+            self._start_request(request, client=0)
 
     def _schedule_next_request(self, client: int) -> None:
         self._world.call_later(
@@ -131,22 +143,25 @@ class CounterWorkload:
         random = self._world.random
         key = random.choice(self._keys)
         idempotency_key = ""
-        if random.random() < 0.6:
+        if random.random() < _INCREMENT_PROBABILITY:
             key.started += 1
             self._sequence_numbers[client] += 1
             number = self._sequence_numbers[client]
-            # Odd clients use numbered keys, and even clients use ordinary idempotency keys.
-            idempotency_key = (
-                format_numbered_key(f"{client:032x}", number, number) if client % 2 else f"{client} {number}"
-            )
-        self._start_request(_CounterRequest(key, idempotency_key, (key.value, key.revision)), client)
+            # Cover both kinds of idempotency key: odd clients use "numbered keys", which the store tracks by
+            # client id and sequence number, and even clients use opaque strings.
+            if client % 2:
+                idempotency_key = format_numbered_key(f"{client:032x}", seq=number, low_watermark=number)
+            else:
+                idempotency_key = f"{client} {number}"
+        request = _CounterRequest(key, idempotency_key, lower_bound=(key.value, key.revision))
+        self._start_request(request, client)
 
     def _start_request(self, request: _CounterRequest, client: int) -> None:
         self.pending += 1
-        self._send_attempt(request, client, 0)
+        self._send_attempt(request, client, attempt=0)
 
     def _send_attempt(self, request: _CounterRequest, client: int, attempt: int) -> None:
-        """Send one attempt, unless the request is done or a later attempt has already been sent."""
+        """Send attempt number ``attempt`` (from 0), unless it was already sent or the request is done."""
         if request.is_done or request.attempts != attempt:
             return
         if request.key.is_abandoned:
@@ -164,7 +179,7 @@ class CounterWorkload:
 
         async def execute() -> None:
             try:
-                if request.idempotency_key:
+                if request.is_increment:
                     command = Txn([], [Increment(request.key.name, 1)], [])
                     txn_result = await database.execute(
                         command, deadline=deadline, adds_bytes=10, idempotency_key=request.idempotency_key
@@ -172,7 +187,8 @@ class CounterWorkload:
                     (result,) = txn_result.results
                 else:
                     item = await database.get(request.key.name, deadline=deadline)
-                    result = IncrementResult(int(item.value), item.mod_revision, 0) if item else None
+                    # Give a read's result the same form as an increment's, so that both share the checks.
+                    result = IncrementResult(int(item.value), item.mod_revision, version=0) if item else None
             except RaftkvError as error:
                 self.outcomes[error.code] += 1
                 self._world.call_later(_RETRY_DELAY_MS, retry)
@@ -189,20 +205,21 @@ class CounterWorkload:
     def _on_response(
         self, request: _CounterRequest, client: int, server: SimServer, result: IncrementResult | None
     ) -> None:
+        """Check a successful response. ``result`` is None if a read found no counter."""
         # The response to an earlier attempt may arrive late.
         if request.is_done or request.key.is_abandoned or not self._is_live(server):
             return
         key = request.key
         min_value, min_revision = request.lower_bound
         value, revision = (result.value, result.revision) if result else (0, 0)
-        verb = "increments" if request.idempotency_key else "reads"
+        verb = "increments" if request.is_increment else "reads"
         self._world.trace(f"c{client} {verb} {key.name.decode()} at {server.name}: {value}")
         is_new = (
             value not in key.returned_values
             and value > min_value
             and revision > max(min_revision, key.first_revision)
         )
-        if request.idempotency_key and not is_new:
+        if request.is_increment and not is_new:
             raise InvariantViolation(
                 f"{server.name} increments {key} to {value} at {revision} after {min_value}"
             )
@@ -210,7 +227,7 @@ class CounterWorkload:
             raise InvariantViolation(
                 f"{server.name} reads {value} at {revision} after {request.lower_bound}: {key}"
             )
-        if request.idempotency_key:
+        if request.is_increment:
             key.returned_values.add(value)
             key.completed += 1
         key.value = max(key.value, value)

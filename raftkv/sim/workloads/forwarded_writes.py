@@ -1,4 +1,4 @@
-"""A workload that checks that a write forwarded between groups is applied at most once.
+"""A workload that checks that a write forwarded between a sharded store's groups is applied at most once.
 
 The client writes over REST to random nodes, so most requests are forwarded to another group. It uses neither
 retries nor idempotency keys, so the store can't deduplicate a request. Each request increments a new key,
@@ -50,7 +50,8 @@ class ForwardedWriteWorkload:
         while True:
             await asyncio.sleep(random.expovariate(1 / _MEAN_PAUSE_S))
             if servers := self._servers():
-                # For example, "{k2}/17". The tag puts the key in the same shard as the counter "k2".
+                # For example, "{k2}/17". Only the part in braces determines the shard, so the key is in the
+                # same shard as the counter "k2".
                 key = f"{{k{random.randrange(self._key_count)}}}/{len(self._max_values)}"
                 await self._increment(random.choice(servers), key)
 

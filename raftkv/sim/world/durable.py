@@ -2,6 +2,12 @@
 
 The safety checks compare this model with what a node promises to its peers, and with what it recovers at
 startup. A write's *boundary* is the log position of a snapshot that was installed from another node.
+
+Entries can disappear from a disk in three ways:
+
+- They are *dropped* in normal log compaction, when snapshots cover them.
+- They are *discarded* for lack of disk space, although no local snapshot covers them.
+- They are *lost* when the disk is replaced, or when a *repair* at startup removes corrupt data.
 """
 
 from __future__ import annotations
@@ -35,6 +41,7 @@ class DurableState:
 
     # The whole log from index 1, including entries that now exist only in snapshots.
     entries: list[Entry] = field(default_factory=list)
+    # How often a node has started from this disk.
     incarnation: int = 0
     cluster_id: str = ""
 
@@ -53,7 +60,7 @@ class DurableState:
     # The index of the last installed snapshot. Older snapshots aren't contiguous with the log.
     installed_index: Index = Index(0)
 
-    # Log segments up to this index may have been removed.
+    # Log segments up to this index may be gone, because they were dropped or discarded.
     dropped_index: Index = Index(0)
 
     # The log and snapshots up to this index were discarded for lack of disk space.
@@ -83,7 +90,8 @@ class DurableState:
     def replace_with(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
         """Record that the disk was replaced by a disk with the state ``other``.
 
-        The ``lost`` entries still count as durable, because the node must be unable to vote without them.
+        ``lost`` is the old disk's log. The durability check still counts it for this node: the node must not
+        vote while it lacks those entries, so their loss can't help elect a leader without them.
         """
         replacement = other.copy()
         for state_field in fields(DurableState):
@@ -93,6 +101,7 @@ class DurableState:
 
     def record_repair(self, hard_state: HardState, entries: list[Entry], lost_end: LogEnd) -> None:
         """Record the state after a repair. Lost entries still count as durable, as in ``replace_with``."""
+        # Remember the most up-to-date log that the disk has had.
         self.lost_entries = max(
             self.lost_entries, self.entries, self.committed[: self.snapshot_index], key=get_log_end
         )
@@ -118,10 +127,15 @@ class DurableState:
         return len(self.entries) >= index and self.entries[index - 1].term == term
 
     def get_durable_entries(self, last: Entry) -> Sequence[Entry]:
-        """Return the entries that count as durable on this disk when ``last`` is committed."""
+        """Return the log that this disk contributes to the check that a majority has all committed entries.
+
+        ``last`` is the newest committed entry.
+        """
         if self.snapshot_index >= last.index:
             return self.committed
-        return self.entries if not self.lost_entries or self.has_entry(last) else self.lost_entries
+        if self.lost_entries and not self.has_entry(last):
+            return self.lost_entries
+        return self.entries
 
     def confirm_writes(self, writes: list[StorageWrite]) -> bool:
         """Record that ``writes`` are durable, and return whether they overwrote existing entries."""
@@ -173,7 +187,7 @@ class DurableState:
         return write.boundary is None or write.boundary.index <= self.snapshot_index
 
     def check_snapshots_retained(self, names: set[str], count: int = 2) -> None:
-        """Check that the remaining files, ``names``, include the newest ``count`` snapshots.
+        """Check that the remaining files, ``names``, include the newest ``count`` snapshots; record them.
 
         A corrupt snapshot that was quarantined (renamed) still counts as retained.
         """
@@ -190,7 +204,7 @@ class DurableState:
         self.snapshots = {name for name in names if name.endswith(".snap")}
 
     def remove_log_before(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
-        """Check that recovery needs no entry up to ``index``, and record that these entries are removed.
+        """Check that recovery needs no entry up to and including ``index``, and record them as dropped.
 
         Recovery may use either of the two newest snapshots, so the log after the older snapshot must be
         retained, unless that snapshot isn't contiguous with the log. ``waiting`` holds the queued writes,
@@ -213,7 +227,11 @@ class DurableState:
         self.dropped_index = max(self.dropped_index, index)
 
     def discard_log_before(self, index: Index) -> None:
-        """Check that the other nodes have committed beyond this log, and record that it is discarded."""
+        """Record that the log up to and including ``index`` is discarded for lack of disk space.
+
+        That is safe only if the newest committed entry isn't in this log, which shows that a majority has the
+        committed entries without this node.
+        """
         if len(self.committed) <= len(self.entries) and self.has_entry(self.committed[-1]):
             raise InvariantViolation("durability: a log is discarded, although the majority may count on it")
         self.discarded_index = index
@@ -230,7 +248,7 @@ class DurableState:
             parse_snapshot_index(name) for name in names if name.endswith(".snap") and name not in corrupt
         ]
         log_is_intact = not any(name.endswith(".log") for name in corrupt)
-        log_is_complete = not (min_snapshot_index or self.dropped_index)
+        log_is_complete = min_snapshot_index == 0 and self.dropped_index == 0
         return log_is_intact and (
             log_is_complete or any(index >= min_snapshot_index for index in intact_snapshot_indexes)
         )
@@ -257,7 +275,8 @@ class DurableState:
                 f"durability: startup uses snapshot {used}, but one at {newest} was durable"
             )
         self.snapshots = {name for name in names if name.endswith(".snap")}
-        self.is_being_repaired = self.lacks_snapshot = False
+        self.is_being_repaired = False
+        self.lacks_snapshot = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,7 @@ SECTOR_BYTES = 512
 # Default disk size.
 TOTAL_BYTES = 64 << 20
 
-# Preallocation is capped at this size, which is enough to have an effect.
+# Cap on preallocation. A few sectors and a partial one are enough to leave trailing zeros for recovery.
 MAX_PREALLOCATED_BYTES = 3 * SECTOR_BYTES + 100
 
 
@@ -65,12 +65,15 @@ class Inode:
 
     # The [start, end) ranges that the next sync writes.
     dirty: list[tuple[int, int]] = field(default_factory=list)
+    # The size of ``durable`` after the last successful sync.
     synced_bytes: int = 0
 
-    # The number of preallocated zeros at the end. They become visible only when the process dies.
+    # The number of zeros written ahead of the data (``create(ahead_bytes=...)``). They are added to the
+    # contents only when the process dies.
     preallocated_bytes: int = 0
 
-    # Minimum file size. Shorter contents are padded with zeros that use no disk space.
+    # The file size set by ``resize``, as with ftruncate: shorter contents are padded with zeros that use no
+    # disk space. The second field is the size that has reached the disk.
     extended_bytes: int = 0
     durable_extended_bytes: int = 0
 
@@ -92,6 +95,7 @@ class Inode:
         return bytes(self.durable).ljust(self.durable_extended_bytes, b"\0")
 
     def write_back(self, ranges: list[tuple[int, int]]) -> None:
+        """Copy the [start, end) ``ranges`` from the page cache to the disk."""
         for start, end in ranges:
             self.durable.extend(bytes(max(0, end - len(self.durable))))
             self.durable[start:end] = self.cached[start:end]
@@ -124,7 +128,8 @@ class Inode:
 
 def split_into_sectors(start: int, end: int) -> list[tuple[int, int]]:
     """Split the range [start, end) at sector boundaries."""
-    starts = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES)]
+    next_sector_start = start - start % SECTOR_BYTES + SECTOR_BYTES
+    starts = [start, *range(next_sector_start, end, SECTOR_BYTES)]
     return list(zip(starts, [*starts[1:], end], strict=True))
 
 
@@ -154,7 +159,8 @@ class SimFile:
 
             # Within an already extended file, a partial write ends at a sector boundary.
             if inode.extended_bytes:
-                data = data[: max(0, len(data) - (len(inode.cached) + len(data)) % SECTOR_BYTES)]
+                partial_sector_bytes = (len(inode.cached) + len(data)) % SECTOR_BYTES
+                data = data[: max(0, len(data) - partial_sector_bytes)]
         if data:
             inode.dirty.append((len(inode.cached), len(inode.cached) + len(data)))
             inode.cached += data
@@ -181,6 +187,7 @@ class SimFile:
         self._inode.preallocated_bytes = 0
 
     def rewind(self, size_bytes: int) -> None:
+        """Move the append position back to ``size_bytes``, and drop the data after it."""
         self._begin_operation()
         inode = self._inode
         del inode.cached[size_bytes:]
@@ -255,11 +262,13 @@ class SimFileSystem:
 
         # The space available to the server's files. Another program may be using the rest of the disk.
         self._limit_bytes = TOTAL_BYTES
+        # The disk size that ``disk_usage`` reports, unless the disk is shrunk.
         self.total_bytes = TOTAL_BYTES
+        # Whether ``fill_disk`` was ever called. Unlike ``is_filled``, this is never reset.
         self.was_filled = False
         self._is_shrunk = False
 
-        # The segment that ``lose_last_segment`` removed.
+        # The log segment (a ``.log`` file) that ``lose_last_segment`` removed.
         self._missing_segment: Path | None = None
 
         # The value that ``file_id`` returns for the directory.
@@ -426,7 +435,10 @@ class SimFileSystem:
         self.was_filled = True
 
     def shrink_disk(self, free_bytes: int) -> None:
-        """Shrink the disk to the server's data plus ``free_bytes``, and remove the space reserve."""
+        """Shrink the disk to the server's data plus ``free_bytes``, and delete files made by ``allocate``.
+
+        Unlike ``fill_disk``, this also reduces the total size that ``disk_usage`` reports.
+        """
         for names in self._possible_directory_states():
             for path in [path for path, inode in names.items() if inode.reserved_bytes]:
                 del names[path]
@@ -439,6 +451,7 @@ class SimFileSystem:
 
     @property
     def is_filled(self) -> bool:
+        """Whether ``fill_disk`` or ``shrink_disk`` currently limits the space. If not, it never runs out."""
         return self._limit_bytes < TOTAL_BYTES
 
     @property
@@ -513,6 +526,7 @@ class SimFileSystem:
         self._update_directory(names)
 
     def rewrite(self, path: Path, data: bytes) -> SimFile:
+        """Overwrite a file from its start without shrinking it, and open it for appending after ``data``."""
         self.count_down_to_power_cut()
         inode = self._get_inode(path)
         if len(inode.cached) > len(data):
@@ -550,7 +564,7 @@ class SimFileSystem:
 
     def lock(self, path: Path) -> SimFileLock:
         if path in self._locked:
-            raise LockHeldError("1")
+            raise LockHeldError(owner="1")  # an arbitrary pid
         self._locked.add(path)
         return SimFileLock(self._locked, path)
 

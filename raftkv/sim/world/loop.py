@@ -25,6 +25,9 @@ from raftkv.sim.world.world import SimWorld
 
 ITERATION_MS = 0.01
 
+# Finished tasks aren't pruned from a task list that is shorter than this.
+_MIN_PRUNE_THRESHOLD = 64
+
 Callback = Callable[..., object]
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
 
@@ -77,6 +80,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         during an executor call becomes the duration of that call.
         """
         self.name = name
+        # An optional hook that runs after every callback, for example to check invariants.
         self.after_callback: Callable[[], None] | None = None
         self._waited_s = waited_s
         self._world = world
@@ -96,7 +100,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._tasks: list[asyncio.Task[Any]] = []
 
         # Finished tasks are pruned when ``_tasks`` reaches this length.
-        self._max_tasks = 64
+        self._prune_threshold = _MIN_PRUNE_THRESHOLD
         self._exception_handler: ExceptionHandler | None = None
 
     def time(self) -> float:
@@ -250,7 +254,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """
         if self._closed:
             return
-        self._closed = self._iteration_pending = True
+        self._closed = True
+        self._iteration_pending = True
         self._deferred.clear()
         previous_loop = running_loop()
         set_running_loop(self)
@@ -284,9 +289,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             coro.close()
             raise RuntimeError("the event loop is closed")
         task = self.task_class(coro, loop=self, name=name, context=context)
-        if len(self._tasks) >= self._max_tasks:
+        if len(self._tasks) >= self._prune_threshold:
             self._tasks = [existing for existing in self._tasks if not existing.done()]
-            self._max_tasks = 64 + 2 * len(self._tasks)
+            self._prune_threshold = _MIN_PRUNE_THRESHOLD + 2 * len(self._tasks)
         self._tasks.append(task)
         return task
 
@@ -305,6 +310,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if self._exception_handler is not None:
             self._exception_handler(self, context)
         elif "handle" in context:
+            # A callback has failed. Other reports, such as unretrieved task exceptions, are ignored.
             raise context["exception"]
 
 

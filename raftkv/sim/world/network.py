@@ -2,11 +2,13 @@
 
 A *link* is one direction between two nodes, and a *frame* is a batch of messages sent over it together. An
 ordered link delivers whole frames in order, like TCP, while an unordered link delivers each message
-separately. A full link drops frames. Cuts can overlap: a link works again only when all of its cuts are
-healed.
+separately. A full link drops frames. A *cut* link drops everything, and a *clogged* link delays everything.
+Cuts can overlap: a link works again only when all of its cuts are healed.
 
-If a link's bandwidth is limited, bulk messages use a separate connection, as in ``transport/link.py``. Each
-of the two connections preserves order.
+If a link's bandwidth is limited, large (*bulk*) messages use a separate connection, as in
+``transport/link.py``. Each of the two connections preserves order.
+
+``world.probes`` counts rare events, to show which situations a run has covered.
 """
 
 from __future__ import annotations
@@ -35,10 +37,14 @@ from raftkv.sim.world.trace import format_envelope, to_story_step
 from raftkv.sim.world.world import SimWorld
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
-# Stream chunks are lost at the frame loss rate divided by this number.
+# Stream chunks (see ``send_stream_chunk``) are lost at the frame loss rate divided by this number.
 STREAM_LOSS_DIVISOR = 10
 # The fraction of frames that make a round trip through the real codec.
 ENCODE_PROBABILITY = 0.02
+# The fraction of duplicates on an unordered link that arrive very late.
+_VERY_LATE_PROBABILITY = 0.1
+# The maximum time that a node takes to notice a broken connection.
+_MAX_DISCONNECT_DETECTION_MS = 10
 
 # The size of a message without its payload. Unrealistically small, because simulated bandwidths are too.
 MESSAGE_BYTES = 5
@@ -55,7 +61,8 @@ class LinkState:
     # The number of active cuts. The link works only while this is 0.
     cuts: int = 0
 
-    # The current connection's number. Incremented on disconnect, which drops all in-flight frames.
+    # A generation number for the link's connections. Incremented on disconnect, which drops all in-flight
+    # frames.
     connection: int = 0
 
     frames_in_flight: int = 0
@@ -90,6 +97,7 @@ class SimNetwork:
     deliver: Callable[[NodeId, Sequence[Envelope]], None]
     on_peer_lost: Callable[[NodeId, NodeId], None]
     """Called with the node that detects a disconnect, and the peer that it lost."""
+    # Whether sent messages are added to the trace, and counted in the probes and ``append_rejections``.
     is_traced: bool = True
 
     # Disables random frame loss and duplication.
@@ -111,6 +119,7 @@ class SimNetwork:
         }
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
+        """Send one node's messages, as one frame per receiver and connection."""
         frames: dict[tuple[NodeId, bool], list[Envelope]] = {}
         for envelope in envelopes:
             if self.is_traced:
@@ -142,6 +151,7 @@ class SimNetwork:
         if state.cuts:
             world.probes["frame cut off"] += 1
             return
+        # A reliable link with limited bandwidth queues any number of frames instead of dropping them.
         if state.frames_in_flight >= self.plan.max_frames and not (self.is_reliable and state.bytes_per_ms):
             world.probes["link full"] += 1
             return
@@ -153,7 +163,7 @@ class SimNetwork:
         if not self.is_reliable and random.random() < self.plan.duplication:
             world.probes["frame duplicated"] += 1
             # Some duplicates arrive much later, after elections and restarts.
-            very_late = not self.plan.keeps_order and random.random() < 0.1
+            very_late = not self.plan.keeps_order and random.random() < _VERY_LATE_PROBABILITY
             late_ms = random.expovariate(1 / self.plan.replay_ms) if very_late else 0.0
             self._transmit(link, frame, is_bulk, late_ms)
 
@@ -181,12 +191,13 @@ class SimNetwork:
         state = self.links[link]
         state.frames_in_flight -= 1
         if state.connection == connection and not state.cuts:
-            self.deliver(link[1], frame)
+            _, receiver = link
+            self.deliver(receiver, frame)
 
     def send_stream_chunk(
         self, link: Link, connection: int, extra_delay_ms: float, on_arrival: Callable[[], None]
     ) -> None:
-        """Send one chunk of a stream, independently of the link's frames.
+        """Send data that travels outside the link's frames, such as a snapshot chunk or a status report.
 
         ``on_arrival`` is called unless the chunk is lost or connection number ``connection`` has broken. The
         sender isn't notified of a loss.
@@ -232,10 +243,10 @@ class SimNetwork:
         return [link for link in self.links if node in link]
 
     def outgoing_links(self, node: NodeId) -> list[Link]:
-        return [link for link in self.links if link[0] == node]
+        return [(sender, receiver) for sender, receiver in self.links if sender == node]
 
     def incoming_links(self, node: NodeId) -> list[Link]:
-        return [link for link in self.links if link[1] == node]
+        return [(sender, receiver) for sender, receiver in self.links if receiver == node]
 
     def cut_links(self, links: Iterable[Link]) -> list[Link]:
         """Cut ``links`` without notifying the nodes, and return them for ``heal_links``."""
@@ -273,6 +284,5 @@ class SimNetwork:
             self.links[link].busy_until_ms.clear()
         for node in notified:
             lost_peer = node_b if node == node_a else node_a
-            self.world.call_later(
-                self.world.random.uniform(0, 10), partial(self.on_peer_lost, node, lost_peer)
-            )
+            delay_ms = self.world.random.uniform(0, _MAX_DISCONNECT_DETECTION_MS)
+            self.world.call_later(delay_ms, partial(self.on_peer_lost, node, lost_peer))

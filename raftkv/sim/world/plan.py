@@ -81,7 +81,8 @@ class NetworkPlan:
 
     min_delay_ms: float = 0.2
 
-    # A frame's delay is ``min_delay_ms`` plus an exponentially distributed time with this mean.
+    # The delay of a frame (a batch of messages) is ``min_delay_ms`` plus an exponentially distributed time
+    # with this mean.
     mean_delay_ms: float = 0.3
     loss: float = 0.0  # fraction of frames
     duplication: float = 0.0
@@ -132,10 +133,11 @@ class FeaturesPlan:
     # Mean polling interval of the watch client.
     watch_ms: float
 
-    # Work budgets for commands. Each process picks one at random.
+    # Limits on how much one command may read and change. Each process picks one at random.
     work_limits: tuple[int, ...] = (MAX_WORK,)
 
-    # Slice sizes, of which each process uses one. With a small size, most commands take several slices.
+    # A large command is applied in slices of this many keys. Each process picks one of these sizes. With a
+    # small size, most commands take several slices.
     slice_rows: tuple[int, ...] = (SLICE_ROWS,)
 
 
@@ -143,6 +145,7 @@ class FeaturesPlan:
 class SimulationPlan:
     """The configuration of a run. The defaults describe a healthy cluster without clients."""
 
+    # The number of initial members.
     size: int = 3
     timing: RaftTiming = RaftTiming()
     limits: RaftLimits = RaftLimits()
@@ -158,7 +161,7 @@ class SimulationPlan:
     # (fault kind, mean occurrences per virtual second) pairs.
     faults: tuple[tuple[str, float], ...] = ()
 
-    # Mean duration of an outage, a partition or a pause.
+    # Mean time for which a node stays down, partitioned or paused.
     outage_ms: float = 1000.0
 
     # Duration of the fault injection phase.
@@ -185,7 +188,7 @@ class SimulationPlan:
 
     # The number of spare servers that can be added. 0 disables random membership changes.
     spares: int = 0
-    features: FeaturesPlan = FeaturesPlan(0.0, (1000,), 1000, 1000.0)
+    features: FeaturesPlan = FeaturesPlan(share=0.0, ttl_ms=(1000,), keep=1000, watch_ms=1000.0)
 
     # Whether an operator replaces members that have lost their disks.
     replaces_members: bool = False
@@ -194,7 +197,7 @@ class SimulationPlan:
     # exists.
     latest_start_ms: float = 0.0
 
-    # The gray failure to test at the end of the run, or "" for none.
+    # The gray failure (such as a very slow disk) to test at the end of the run, or "" for none.
     trial: str = ""
     intervals: TaskIntervals = TaskIntervals()
 
@@ -210,8 +213,8 @@ class SimulationPlan:
     # Interval between scrubs (file integrity checks). 0 disables scrubbing.
     scrub_ms: float = 0.0
 
-    # Each server's archive size limit, in the order of ``names``. 0 means no archive. An empty tuple also
-    # disables wall clocks.
+    # The size limit of each server's archive (its on-disk history of changes), in the order of ``names``. 0
+    # means no archive. With an empty tuple, the nodes have neither archives nor wall clocks.
     archives: tuple[int, ...] = ()
 
     # How long archives retain changes.
@@ -219,6 +222,7 @@ class SimulationPlan:
 
     @property
     def cluster_id(self) -> str:
+        """An arbitrary, fixed id."""
         return "5111111111111111"
 
     @property

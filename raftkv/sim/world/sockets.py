@@ -31,6 +31,9 @@ _HIGH_WATER_BYTES = 64 << 10  # asyncio's default
 _UPGRADE_HEADER = b"Upgrade: websocket\r\n"
 _UPGRADE_STATUS_LINE = b"HTTP/1.1 101 "
 
+# The end of a stream travels like data, as an empty chunk.
+_EOF = b""
+
 # Maximum delay of late data (``SocketFaults.late``). The receiver sees EOF this long after the data.
 MAX_LATE_DELIVERY_MS = 1_000.0
 
@@ -85,6 +88,7 @@ class SocketNetwork:
         # The number of active partitions of each host.
         self.cuts: Counter[str] = Counter()
         self.slow_ms: dict[str, float] = {}  # extra delay per host
+        # The dict serves as an ordered set, which keeps iteration deterministic.
         self.open_sockets: dict[_SimSocket, None] = {}
 
         # Pipes whose data is held back until a partition heals. The dict serves as an ordered set.
@@ -144,7 +148,10 @@ class SocketNetwork:
                 socket.feed_data_and_eof(_build_error_response(status))
 
     def _is_listening(self, host: str) -> bool:
-        return host in self.listeners and not self.listeners[host][0].is_closed()
+        if host not in self.listeners:
+            return False
+        loop, _ = self.listeners[host]
+        return not loop.is_closed()
 
     def reset_connections(self, loop: VirtualLoop) -> None:
         """Abort all connections of the process that runs on ``loop``."""
@@ -171,6 +178,7 @@ class SocketNetwork:
         proxy = self.proxy if self.proxy is not None and loop.name in self.proxy.hosts else None
 
         def accept_or_refuse() -> None:
+            """Handle the connection request when it reaches ``host``, and send the result back."""
             server_loop, make_protocol = self.listeners.get(host, (None, asyncio.Protocol))
             error = None
 
@@ -180,19 +188,16 @@ class SocketNetwork:
                 server_socket.peer = client_socket
                 server_loop.post_callback(lambda: server_socket.attach_protocol(make_protocol()))
             elif host in self.foreign_statuses:
-                to_client.send(
-                    partial(
-                        client_socket.feed_data_and_eof, _build_error_response(self.foreign_statuses[host])
-                    )
-                )
+                response = _build_error_response(self.foreign_statuses[host])
+                to_client.send(partial(client_socket.feed_data_and_eof, response))
             elif proxy is not None and proxy.idle_action == "answers":
-                to_client.send(
-                    partial(client_socket.feed_data_and_eof, _build_error_response("502 Bad Gateway"))
-                )
+                response = _build_error_response("502 Bad Gateway")
+                to_client.send(partial(client_socket.feed_data_and_eof, response))
             elif is_balanced:
-                to_client.send(partial(client_socket.feed_data_and_eof, b""))
+                to_client.send(client_socket.feed_eof)
             else:
                 error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+            # Complete ``accepted`` on the client's loop, with ``error`` if the connection was refused.
             to_client.send(partial(loop.post_callback, resolve_future, accepted, None, error))
 
         to_server.send(accept_or_refuse)
@@ -216,8 +221,8 @@ def _build_error_response(status: str) -> bytes:
 class _OneWayPipe:
     """One direction of a connection: a FIFO queue of (arrival time, delivery callback) pairs."""
 
-    def __init__(self, sockets: SocketNetwork, *hosts: str) -> None:
-        self.hosts = hosts
+    def __init__(self, sockets: SocketNetwork, sender: str, receiver: str) -> None:
+        self.hosts = (sender, receiver)
         self._sockets = sockets
         self._queue: deque[tuple[float, Callback]] = deque()
 
@@ -243,9 +248,12 @@ class _SimSocket(asyncio.Transport):
     """One end of a connection."""
 
     def __init__(self, sockets: SocketNetwork, loop: VirtualLoop, outgoing: _OneWayPipe) -> None:
-        super().__init__({"peername": (outgoing.hosts[1], 0)})
+        _, peer_host = outgoing.hosts
+        super().__init__({"peername": (peer_host, 0)})
         self.loop = loop
+        # The other end. None until a node accepts the connection, and after a fault or proxy severs it.
         self.peer: _SimSocket | None = None
+        # False if a proxy strips the WebSocket ``Upgrade`` header from this end's requests.
         self.may_upgrade = True
 
         # Whether the node has accepted this client's WebSocket upgrade, so that further data isn't HTTP.
@@ -259,7 +267,7 @@ class _SimSocket(asyncio.Transport):
         self._outgoing = outgoing
         self._protocol = asyncio.Protocol()
 
-        # An empty item marks EOF.
+        # Received chunks that the protocol hasn't read yet, possibly including ``_EOF``.
         self._receive_buffer: deque[bytes] = deque()
         self._is_reading = True
         self._is_closing = False
@@ -319,10 +327,13 @@ class _SimSocket(asyncio.Transport):
             self._finish_close(None)
         elif self._must_send_eof:
             self._must_send_eof = False
-            self._outgoing.send(partial(self._deliver_to_peer, b""))
+            self._outgoing.send(partial(self._deliver_to_peer, _EOF))
 
     def _open_window(self, size_bytes: int) -> None:
-        """Grow the send window after the peer has read ``size_bytes``. Called with 0 if the peer closes."""
+        """Grow the send window after the peer has read ``size_bytes``, and retry sending.
+
+        A peer that closes passes 0, so that a blocked writer wakes up and sees the reset.
+        """
         self._window_bytes += size_bytes
         if self._unsent:
             self.loop.call_soon(self._on_writable)
@@ -334,22 +345,22 @@ class _SimSocket(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _deliver_to_peer(self, data: bytes) -> None:
-        """Pass ``data`` to the other end, unless a fault intervenes. Empty ``data`` means EOF."""
+        """Pass ``data``, which may be ``_EOF``, to the other end, unless a fault intervenes."""
         peer = self.peer
         world = self._world
         if peer is None:
             if data and self._is_dropped_by_proxy:
                 world.probes["WebSocket reset by a proxy"] += self._is_upgraded
-                self.feed_data_and_eof(b"")
+                self.feed_eof()
             return
         if data and self._sockets.draw_fault("lost"):
             self._break_connection(peer, "is lost")
-            peer.feed_data_and_eof(b"")
+            peer.feed_eof()
         elif data and self._sockets.draw_fault("late"):
             late_ms = world.random.uniform(0, MAX_LATE_DELIVERY_MS)
             self._break_connection(peer, f"arrives {late_ms:.0f} ms later")
             world.call_later(late_ms, partial(peer._receive, data))
-            world.call_later(late_ms + MAX_LATE_DELIVERY_MS, partial(peer.feed_data_and_eof, b""))
+            world.call_later(late_ms + MAX_LATE_DELIVERY_MS, peer.feed_eof)
         else:
             peer._receive(data)
 
@@ -359,7 +370,7 @@ class _SimSocket(asyncio.Transport):
             f"a connection breaks, and data from {self.loop.name} to {peer.loop.name} {data_outcome}"
         )
         self.peer = peer.peer = None
-        self.feed_data_and_eof(b"")
+        self.feed_eof()
 
     def _receive(self, data: bytes) -> None:
         if data.startswith(_UPGRADE_STATUS_LINE):
@@ -373,7 +384,10 @@ class _SimSocket(asyncio.Transport):
         """Receive ``data``, if any, followed by EOF."""
         if data:
             self._receive(data)
-        self._receive(b"")
+        self.feed_eof()
+
+    def feed_eof(self) -> None:
+        self._receive(_EOF)
 
     @property
     def is_awaiting_response(self) -> bool:
@@ -392,11 +406,12 @@ class _SimSocket(asyncio.Transport):
         self._world.probes["idle WebSocket ended by a proxy"] += self._is_upgraded
         if proxy.idle_action == "resets":
             self._is_dropped_by_proxy = True
-            peer.feed_data_and_eof(b"")
+            peer.feed_eof()
         elif proxy.idle_action != "drops":
-            sends_timeout = proxy.idle_action == "answers" and self.is_awaiting_response
-            self.feed_data_and_eof(_build_error_response("504 Gateway Time-out") if sends_timeout else b"")
-            peer.feed_data_and_eof(b"")
+            if proxy.idle_action == "answers" and self.is_awaiting_response:
+                self._receive(_build_error_response("504 Gateway Time-out"))
+            self.feed_eof()
+            peer.feed_eof()
 
     def _drain_receive_buffer(self) -> None:
         while self._receive_buffer and self.is_reading():
@@ -444,7 +459,7 @@ class _SimSocket(asyncio.Transport):
         del self._open_sockets[self]
         self._is_closing = True
         self._unsent.clear()
-        self._outgoing.send(partial(self._deliver_to_peer, b""))
+        self._outgoing.send(partial(self._deliver_to_peer, _EOF))
         self.loop.call_soon(lambda: self._protocol.connection_lost(error))
         if self.peer is not None:
             self.peer._open_window(0)

@@ -24,6 +24,7 @@ class LogView:
 
     terms: tuple[int, ...]
     committed: int
+    # Whether the node is the leader.
     leads: bool = field(default=False, compare=False)
 
 
@@ -61,6 +62,7 @@ class Story:
     # The names of the nodes, processes and services, from left to right.
     lanes: list[str] = field(default_factory=list)
     steps: list[StoryStep] = field(default_factory=list)
+    # Each node's log at the start and at the end of the story. Empty if the story doesn't show logs.
     first_logs: Mapping[str, LogView] = field(default_factory=dict)
     last_logs: Mapping[str, LogView] = field(default_factory=dict)
 

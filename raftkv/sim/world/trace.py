@@ -29,6 +29,7 @@ def _format_transfer_flag(message: Any) -> str:
     return " for a transfer" if message.transfer else ""
 
 
+# Each formatter returns the text that follows the message's type name, including the leading space.
 _MESSAGE_FORMATTERS: dict[type, Callable[[Any], str]] = {
     messages.PreVote: lambda m: f" for {m.next_term}{_format_last_log(m)}",
     messages.PreVoteReply: lambda m: f" for {m.next_term}{_format_granted(m)}",
@@ -61,8 +62,10 @@ _MESSAGE_FORMATTERS: dict[type, Callable[[Any], str]] = {
 
 
 def to_story_step(envelope: messages.Envelope, at_ms: float) -> StoryStep:
+    """Describe a message as a step of the run's story, the account that is drawn as a sequence diagram."""
     message_type = type(envelope.message)
     text = f"{_MESSAGE_FORMATTERS[message_type](envelope.message)} (term {envelope.term})".strip()
+    # In ``others``, None marks a receiver, as opposed to a node that accepts or rejects a request.
     return StoryStep(
         round(at_ms), envelope.sender, text, message=message_type.__name__, others={envelope.receiver: None}
     )

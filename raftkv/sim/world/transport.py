@@ -25,6 +25,7 @@ from raftkv.client.http.transport import (
 from raftkv.client.requests import Request
 
 _CHUNK_BYTES = 64 << 10
+_CRLF_BYTES = len(b"\r\n")
 
 
 class _HttpConnection(asyncio.StreamReader):
@@ -50,6 +51,12 @@ class SimulatedTransport:
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> StreamingResponse:
+        """Send ``request``, and return once the response headers have arrived. ``tls`` is ignored.
+
+        ``progress`` is updated, so that after a failure the caller knows whether the request may have been
+        sent.
+        """
+        # A pooled connection may turn out to be closed, so only requests that are safe to retry use the pool.
         pooled_connection = self._pop_idle_connection(endpoint) if request.repeatable else None
         connection = pooled_connection or await self._connect(endpoint)
         progress.is_connected = True
@@ -60,7 +67,8 @@ class SimulatedTransport:
         except BaseException:
             connection.transport.abort()
             raise
-        is_complete = is_closed = False
+        is_complete = False  # whether the whole body was read
+        is_closed = False
 
         async def iter_body() -> AsyncGenerator[bytes]:
             nonlocal is_complete
@@ -139,8 +147,8 @@ async def _read_response_body(
     try:
         if headers.get("transfer-encoding") == "chunked":
             while size_bytes := int(await connection.readuntil(b"\r\n"), 16):
-                yield (await connection.readexactly(size_bytes + 2))[:-2]
-            await connection.readexactly(2)
+                yield (await connection.readexactly(size_bytes + _CRLF_BYTES))[:-_CRLF_BYTES]
+            await connection.readexactly(_CRLF_BYTES)
         elif "content-length" in headers:
             yield await connection.readexactly(int(headers["content-length"]))
         else:

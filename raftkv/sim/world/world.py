@@ -30,7 +30,7 @@ class SimWorld:
         # The number of events executed so far.
         self.events = 0
 
-        # The steps of the run's story.
+        # The run's *story*: a step-by-step account for humans, which can be drawn as a diagram.
         self.steps: list[StoryStep] = []
 
         # Whether ``steps`` also includes messages and commits.
@@ -60,7 +60,11 @@ class SimWorld:
         self._lines.append(f"{self.now_ms:.3f} {line}\n")
 
     def record_step(self, name: str, action: str, state: LaneState = "") -> None:
-        """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the story."""
+        """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the story.
+
+        ``name`` is "" if the step concerns no particular node. ``state`` is the node's new state, or "" if it
+        is unchanged.
+        """
         text = f"{name} {action}".lstrip()
         self.trace(text)
         self.steps.append(StoryStep(round(self.now_ms), name, text, state=state))
