@@ -11,4 +11,5 @@ from raftkv.deprecations import make_alias_getattr
 __version__ = "0.3.0"
 
 _load_export, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+# Also resolve the deprecated names of renamed classes.
 __getattr__ = make_alias_getattr(__name__, fallback=_load_export)

@@ -2,7 +2,10 @@
 
 Each ``RaftkvError`` defines its HTTP representation (status, code and title), and carries an ``Outcome``: the
 operation was ``applied``, was definitely ``not_applied``, or it is ``unknown`` whether it was or will be
-applied.
+applied. Codes are part of the REST API, so a code stays the same when its class is renamed.
+
+A *group* is one of the clusters that make up a sharded store. A *revision* is a number that counts the
+changes of the store.
 """
 
 from __future__ import annotations
@@ -533,6 +536,7 @@ def format_one_line(error: object, max_chars: int | None = None) -> str:
     return " ".join(str(error).split())[:max_chars] or type(error).__name__
 
 
-# Hidden from type checkers, which would otherwise accept any name in this module.
+# Resolves the deprecated names of renamed classes. It is hidden from type checkers, which would otherwise
+# accept any name in this module.
 if not TYPE_CHECKING:
     __getattr__ = make_alias_getattr(__name__)

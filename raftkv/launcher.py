@@ -286,14 +286,18 @@ def reserve_ports(count: int) -> list[int]:
     with path.open("a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
-        claims = [(int(pid), int(port)) for pid, port in map(str.split, file)]
-        our_claims = [claim for claim in claims if claim[0] == os.getpid()][-_MAX_RESERVED_PORTS:]
-        other_claims = [claim for claim in claims if claim[0] != os.getpid() and _is_process_alive(claim[0])]
-        reserved = {port for _, port in (*our_claims, *other_claims)}
+        reservations = [(int(pid), int(port)) for pid, port in map(str.split, file)]
+        our_pid = os.getpid()
+        our_reservations = [(pid, port) for pid, port in reservations if pid == our_pid]
+        our_reservations = our_reservations[-_MAX_RESERVED_PORTS:]
+        other_reservations = [
+            (pid, port) for pid, port in reservations if pid != our_pid and _is_process_alive(pid)
+        ]
+        reserved = {port for _, port in (*our_reservations, *other_reservations)}
         ports = _choose_free_ports(count, reserved)
         file.truncate(0)
-        our_claims += [(os.getpid(), port) for port in ports]
-        file.writelines(f"{pid} {port}\n" for pid, port in (*other_claims, *our_claims))
+        our_reservations += [(our_pid, port) for port in ports]
+        file.writelines(f"{pid} {port}\n" for pid, port in (*other_reservations, *our_reservations))
     return ports
 
 
