@@ -158,7 +158,7 @@ class ArchiveErrorGuard:
                 )
             self.corruption_count += 1
             self._erase_file(LossCause.DAMAGE)
-            raise RevisionCompacted(f"this node's archive has failed ({error}): ask another") from None
+            raise RevisionCompacted(f"this node's archive has failed ({error}): try another node") from None
 
     def _record_unknown_error(self, error: Exception) -> str:
         """Record an unknown error, request a scrub, and return a reason for ``make_blocked_error``."""
@@ -172,7 +172,7 @@ class ArchiveErrorGuard:
 
     def erase_to_free_space(self) -> None:
         """Erase the file to free disk space for the Raft log. The backfill restores it when space allows."""
-        logger.warning("The log needs the space of the archive: erasing it", file=str(self._file.path))
+        logger.warning("Erasing the archive to free disk space for the log", file=str(self._file.path))
         self._erase_file(LossCause.SPACE)
 
     def _erase_file(self, cause: LossCause) -> None:

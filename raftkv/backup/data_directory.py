@@ -76,7 +76,7 @@ def restore(
         verified = verify_part(part, progress)
         if group not in (None, verified.group):
             reason = (
-                f"contains only group {verified.group}" if verified.group else "is not of a sharded store"
+                f"contains only group {verified.group}" if verified.group else "is from an unsharded store"
             )
             raise BackupError(f"{source} has no group {group}: it {reason}")
         revision = choose_first_revision(verified.inventory.revision, bump_revision)
@@ -101,7 +101,7 @@ def build_bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config
     # ``Config`` requires addresses, but a restore doesn't use them.
     placeholder = Address("127.0.0.1", 1)
     if not (members := parse_cluster(cluster)):
-        raise BadArgument("--cluster names no member: give ID=HOST:PORT for each, separated by commas")
+        raise BadArgument("--cluster is empty: give ID=HOST:PORT for each member, separated by commas")
     return Config(NodeId(node_id), data_dir, placeholder, placeholder, members)
 
 

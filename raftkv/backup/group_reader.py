@@ -46,7 +46,7 @@ class GroupReader:
             # Errors carry no cluster id, so this one may come from a foreign node. The loop below queries
             # each node directly, checking its cluster id first. This error is raised if none of them
             # responds.
-            error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} answers")
+            error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
         for endpoint in self._client.endpoints:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node:
                 try:

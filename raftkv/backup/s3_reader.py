@@ -98,7 +98,7 @@ class S3Reader(io.RawIOBase):
                 if failures == DOWNLOAD_ATTEMPTS:
                     raise
             except StopIteration:
-                raise BackupError(f"{self._url}: the server sent only a part of it. Try again") from None
+                raise BackupError(f"{self._url}: the download is truncated. Try again") from None
             else:
                 self._chunk_offset = self._chunk_end
                 self._chunk = memoryview(chunk)
@@ -117,7 +117,7 @@ class S3Reader(io.RawIOBase):
     def _open_stream(self, response: GetResult) -> None:
         # Compare versions on the client, because not every server honors If-Match.
         if (response.meta["size"], response.meta["e_tag"]) != (self._size_bytes, self._e_tag):
-            raise BackupError(f"{self._url}: it was replaced during the download. Try again")
+            raise BackupError(f"{self._url}: the object was replaced during the download. Try again")
         self._chunk = memoryview(b"")
         self._chunk_offset, _end = response.range
         self._stream = response.stream(CHUNK_BYTES)

@@ -91,7 +91,7 @@ def restore_to_temporary_cluster(
         if content.custom_digest != expected.custom_digest:
             raise BackupError(f"{part.path}: the custom state of the restored {node} differs from the backup")
         if content != expected:
-            raise BackupError(f"{part.path}: {node} of the restored cluster has other keys than the backup")
+            raise BackupError(f"{part.path}: the keys of the restored {node} differ from the backup")
     return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
 
 

@@ -57,7 +57,7 @@ def parse_time_or_age(text: str, zone: tzinfo | None = None) -> datetime:
             return parsed.replace(tzinfo=parsed.tzinfo or zone).astimezone(UTC)
     except (ValueError, OverflowError, OSError):
         pass
-    raise ValueError(f"{text!r} is not a moment: give {TIME_FORMATS_HELP}")
+    raise ValueError(f"{text!r} is not a point in time: give {TIME_FORMATS_HELP}")
 
 
 def reject_future_time_of_day(text: str) -> None:

@@ -15,5 +15,5 @@ def read_text(file: IO[bytes]) -> str:
         return decode_text(file.read())
     except UnicodeDecodeError:
         raise click.UsageError(
-            f"{getattr(file, 'name', 'the file')} isn't text in UTF-8. Save it as UTF-8"
+            f"{getattr(file, 'name', 'the file')} isn't UTF-8 text. Save it as UTF-8"
         ) from None

@@ -100,7 +100,7 @@ def parse_problem_details(document: Mapping[str, Any], status: int, sender: str)
     code = str(document.get("code", ""))
     error_class = _error_classes_by_code().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
-    fallback_detail = f"{sender} answered with HTTP status {status}"
+    fallback_detail = f"{sender} responded with HTTP status {status}"
     leader = document.get("leader")
     retry_after_ms = document.get("retry_after_ms")
     # Some responses have no outcome, such as those of health checks and of etcd's API.
@@ -132,21 +132,19 @@ def make_non_node_error(endpoint: str, status: int) -> InvalidResponse:
         "that any proxy passes on the Raftkv- headers"
     )
     if status in (502, 503, 504):
-        advice = "A proxy may have answered for it: check that the proxy reaches the nodes, and its timeouts"
+        advice = "A proxy may have responded instead: check its timeouts, and that it can reach the nodes"
     elif status == 400:
         advice = f"A key or a header may be far too long. {advice}"
     elif status in INVALID_REQUEST_STATUSES:
         advice = "The request may be too large for a proxy: check the proxy's limits"
     elif 300 <= status < 400:
-        advice = (
-            "The client follows no redirects: use the URL that the proxy redirects to, often with https://"
-        )
+        advice = "The client doesn't follow redirects: use the URL that the proxy redirects to, often with https://"
     elif status in (401, 403):
         advice = "A proxy may have rejected it: check its access rules, and that it forwards Raftkv- headers"
     elif status == 407:
         advice = "A proxy needs credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
     outcome = Outcome.NOT_APPLIED if status in _NOT_FORWARDED_STATUSES else Outcome.UNKNOWN
-    error = InvalidResponse(f"{endpoint} answered with HTTP status {status}. {advice}", outcome=outcome)
+    error = InvalidResponse(f"{endpoint} responded with HTTP status {status}. {advice}", outcome=outcome)
     error.status = status
     return error
 

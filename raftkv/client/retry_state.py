@@ -102,7 +102,7 @@ class RetryState:
         self._failures += 1
         if error.code not in self._logged_codes:
             self._logged_codes.add(error.code)
-            logger.warning("Trying again for %s, after an error: %s", self.description, error)
+            logger.warning("Retrying %s after an error: %s", self.description, error)
         initial_s, max_s = _TRANSIENT_BACKOFF_S if is_transient(error) else _REJECTION_BACKOFF_S
         return compute_backoff_s(self._failures, initial_s, max_s)
 

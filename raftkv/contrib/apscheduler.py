@@ -285,7 +285,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                     break
         except Exception as error:
             # NB: Raising would kill the scheduler's thread.
-            logger.warning("The run of the job %r may be repeated: can't record it: %s", job_id, error)
+            logger.warning(
+                "The run of the job %r may be repeated, because recording it failed: %s", job_id, error
+            )
             return
         if datetime.now(UTC) >= self._claimed_at + self._takeover_delay:
             logger.warning("The run of the job %r may be repeated: it was recorded too late", job_id)

@@ -91,7 +91,9 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
                 last_run = items.get(f"{self._prefix}last/{_entry_key_name(entry)}")
                 waits_s.append(self._run_if_due(entry, last_run, markers))
         except raftkv.RaftkvError as error:
-            logger.warning("Can't use raftkv, so due tasks wait until the next attempt: %s", error)
+            logger.warning(
+                "A raftkv request failed, so due tasks are delayed until the next attempt: %s", error
+            )
             return _RETRY_DELAY_S
         return min(waits_s)
 

@@ -89,7 +89,7 @@ def add_condition_detail(error: RaftkvError, command: object) -> RaftkvError:
 
 def _describe_condition(condition: Condition | None) -> str:
     if condition is None:
-        return "something else"
+        return "a different state"
     revisions = " or ".join(str(revision or "none (absent)") for revision in condition.revisions)
     match condition.kind:
         case ConditionKind.EXISTS:

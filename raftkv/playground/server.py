@@ -193,4 +193,4 @@ class _PlaygroundServer:
             if text := await anext(self._steps, ""):
                 self._story["texts"].append(" ".join(text.split()))
         except PlaygroundError as error:
-            self._story["failure"] = f"The story can't go on: {error}. Begin it again under All stories."
+            self._story["failure"] = f"The story can't go on: {error}. Restart it under All stories."

@@ -41,7 +41,7 @@ class NotABackupError(FatalNodeError):
         if head.startswith(_COMPRESSION_MAGICS):
             hint = ". It is compressed: decompress it first"
         elif head.startswith(_BOLT_MAGIC, _BOLT_MAGIC_OFFSET):
-            hint = ". It is a snapshot of etcd: use raftkv import etcd-snapshot"
+            hint = ". It is an etcd snapshot: use raftkv import etcd-snapshot"
         super().__init__(f"{path} is not a raftkv backup{hint}", EXIT_CORRUPT)
 
 
@@ -106,7 +106,7 @@ def read_backup_chunks(path: Path, file: ReadableFile, digest: str) -> Iterator[
     except CorruptSnapshotError as error:
         raise CorruptBackupError(path, error.offset, error.problem) from error
     if hashing_file.digest != digest:
-        raise CorruptBackupError(path, 0, "the file was changed while it was read")
+        raise CorruptBackupError(path, 0, "the file was changed while it was being read")
 
 
 class _HashingReader:

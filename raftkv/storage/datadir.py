@@ -133,6 +133,6 @@ def _directory_in_use_error(path: Path, error: LockHeldError) -> FatalNodeError:
     owner = f"process {error.owner}" if error.owner else "another process"
     return FatalNodeError(
         f"{path}: this data directory is in use by {owner}; stop it first, or give this node its own "
-        f"--data-dir. Deleting {LOCK_NAME} doesn't help: a lock ends with its process",
+        f"--data-dir. Deleting {LOCK_NAME} doesn't help: the lock is held until that process exits",
         EXIT_UNUSABLE,
     )

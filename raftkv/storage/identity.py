@@ -77,7 +77,7 @@ class NodeIdentity:
         cluster_ids = (self.cluster_id,) if self.cluster_id else ()
         for hex_id in (self.directory, *cluster_ids, *self.runs.values()):
             if _ID.fullmatch(hex_id) is None:
-                raise ValueError(f"an id is 16 hexadecimal digits, got {hex_id!r}")
+                raise ValueError(f"an id must be 16 hexadecimal digits, got {hex_id!r}")
 
     @property
     def owner(self) -> FileOwner:

@@ -294,7 +294,10 @@ class WalRecovery:
                 boundary = decode_position(record)
                 floor = self.log.summary.floor
                 if not self.log.set_boundary(boundary):
-                    problem = f"a boundary at {boundary.index}@{boundary.term} follows one at {floor}"
+                    problem = (
+                        f"a boundary at {boundary.index}@{boundary.term} follows a conflicting boundary at "
+                        f"{floor}"
+                    )
                     raise corruption_error(path, record.offset, problem)
             else:
                 raise UnknownFormatError(f"a record of type {record.type}")
@@ -309,7 +312,7 @@ class WalRecovery:
         entries = self.log.entries
         previous_term = entries[-2].term if len(entries) > 1 else self.log.boundary.term
         if entry.term < previous_term:
-            problem = f"entry {entry.index} has term {entry.term}, and the one before it {previous_term}"
+            problem = f"entry {entry.index} has term {entry.term}, but the previous entry has {previous_term}"
             raise corruption_error(path, record.offset, problem)
 
     def _apply_position(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:

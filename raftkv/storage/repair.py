@@ -142,7 +142,7 @@ def _max_promised_term_and_entry(
         return term, end
     # The log's final term is unknown, so fall back on the manifest's upper bounds.
     if manifest is None:
-        raise NotRepairable("no intact record after the damage tells in which terms this node has voted")
+        raise NotRepairable("no intact record after the corruption shows in which terms this node has voted")
     if manifest.incarnation < identity.incarnation.number:
         raise NotRepairable("the manifest is an older copy")
     return max(term, manifest.max_term), max(end, manifest.max_end)
@@ -288,7 +288,7 @@ def remove_replaced_segments(files: FileSystem, directory: Path) -> None:
 
     Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
-    with translate_disk_errors(directory, "removing damaged segments"):
+    with translate_disk_errors(directory, "removing corrupt segments"):
         quarantined = [name for name in files.list_directory(directory) if name.endswith(QUARANTINE_SUFFIX)]
         original_names = [name.removesuffix(QUARANTINE_SUFFIX) for name in quarantined]
         for _, name in parse_segment_names(original_names):

@@ -143,7 +143,7 @@ def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> 
                 for record in item:
                     fragments[-1].apply_record(record)
     except UnknownFormatError as error:
-        raise NotRepairable(f"this version doesn't know {error}") from None
+        raise NotRepairable(f"this version can't read {error}") from None
     return fragments
 
 

@@ -58,9 +58,9 @@ class FileOwner:
 
     def __post_init__(self) -> None:
         if re.fullmatch(r"[0-9a-f]{16}", self.cluster_id) is None:
-            raise ValueError(f"a cluster id is 16 hexadecimal digits, got {self.cluster_id!r}")
+            raise ValueError(f"a cluster id must be 16 hexadecimal digits, got {self.cluster_id!r}")
         if not 0 < len(self.node_id.encode()) <= _MAX_NODE_ID_BYTES:
-            raise ValueError(f"a node id has 1-64 bytes, got {self.node_id!r}")
+            raise ValueError(f"a node id must have 1-64 bytes, got {self.node_id!r}")
 
 
 @dataclass(frozen=True, slots=True)

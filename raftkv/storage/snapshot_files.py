@@ -145,7 +145,7 @@ class SnapshotStore:
     def quarantine(self, path: Path) -> Path:
         """Rename a corrupt snapshot so that it is no longer used or counted, and return its new path."""
         new_path = path.with_name(path.name + QUARANTINE_SUFFIX)
-        with translate_disk_errors(path, "renaming a damaged snapshot"):
+        with translate_disk_errors(path, "renaming a corrupt snapshot"):
             self._files.rename(path, new_path)
             self._files.sync_directory(self._directory)
         return new_path

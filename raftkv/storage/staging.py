@@ -50,7 +50,7 @@ def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
             replaced = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
             _move_node_files(files, directory, replaced)
             if replaced.exists():
-                logger.warning("Moved the former data. Delete it when you don't need it", to=str(replaced))
+                logger.warning("Moved the old data aside. Delete it when no longer needed", to=str(replaced))
             files.rename(staging, installing)
             files.sync_directory(directory)
         if not installing.is_dir():

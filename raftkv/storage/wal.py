@@ -381,7 +381,7 @@ class Wal:
     def _invariant_error(self, description: str) -> FatalNodeError:
         return FatalNodeError(
             f"{self._path}: broken invariant: {description} would follow entry "
-            f"{self._summary.last_position.index}; nothing of its batch was written",
+            f"{self._summary.last_position.index}; no part of its batch was written",
             EXIT_INVARIANT,
         )
 

@@ -28,7 +28,8 @@ class ReplaySpec(NamedTuple):
         match = re.fullmatch(r"([0-9]+)(?::(none|[0-9]+(?:,[0-9]+)*))?(?:@python([0-9.]+))?", text)
         if match is None:
             raise ValueError(
-                f"{text!r} isn't a run: give a seed, or copy a text like 17:2,5@python{PYTHON_VERSION}"
+                f"{text!r} can't be replayed: give a seed, or a value from a failure report, such as "
+                f"17:2,5@python{PYTHON_VERSION}"
             )
         seed, faults, python = match.groups(default="")
         if python not in ("", PYTHON_VERSION):

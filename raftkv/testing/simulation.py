@@ -320,6 +320,6 @@ def _collect_warnings(run: ProgramRun, count_or_replay: int | ReplaySpec) -> lis
         missed = sorted((count_or_replay.faults or set()) - set(_get_fault_numbers(run)))
         if missed:
             messages.append(
-                f"the faults {missed} didn't strike. If the program has changed, run all seeds instead"
+                f"the faults {missed} weren't injected. If the program has changed, run all seeds instead"
             )
     return messages

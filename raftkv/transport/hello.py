@@ -166,7 +166,7 @@ def check_hello(
     ):
         # A newer incarnation appeared during the handshake, so the sender has probably exited. Use a code
         # that permits a retry: if the sender is still running, its next hello reaches the check below.
-        return CloseReason(CloseCode.STOPPING, f"a later start of {sender} has overtaken this hello")
+        return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
     if reason := _find_data_conflict(hello, known_now, known_before):
         return CloseReason(CloseCode.WRONG_DATA, format_wrong_data_prefix(local_id, sender) + reason)
     return None

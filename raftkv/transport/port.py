@@ -199,7 +199,7 @@ class PeerHttpServer:
             except ValueError as error:
                 return web.Response(status=400, text=f"{error}\n")
             if body is None:
-                return web.Response(status=503, text="this node can't answer yet\n")
+                return web.Response(status=503, text="this node isn't ready yet\n")
             return web.Response(body=body, content_type=content_type)
 
         self.router.add_post(path, respond)

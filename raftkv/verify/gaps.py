@@ -137,7 +137,7 @@ def match_missing_revisions(
     for revision, deadline, call in zip(gaps.missing, gaps.deadlines, calls, strict=False):
         if call > deadline:
             culprit = completed[bisect_left(revisions, revision)]
-            reason = f"there was a response with revision {revision} before any write that may have it"
+            reason = f"revision {revision} was returned before any write that could produce it was called"
             raise LinearizabilityViolation(reason, culprit)
     # Step 4: record which keys those writes may have changed, and from when on.
     for operation in sorted(unmatched, key=lambda op: op.call):

@@ -190,14 +190,14 @@ class Operation:
     def __post_init__(self) -> None:
         # Unlike ``end < call``, the negated comparison also rejects an ``end`` of NaN.
         if not math.isfinite(self.call) or not self.end >= self.call:
-            raise ValueError(f"it returns at {self.end}, before its call at {self.call}")
+            raise ValueError(f"the operation returns at {self.end}, before its call at {self.call}")
         if (self.outcome is RecordedOutcome.OK) != (self.result is not None):
             needs = "needs a" if self.result is None else "can't have a"
-            raise ValueError(f"an outcome {self.outcome} {needs} result")
+            raise ValueError(f"an operation with the outcome {self.outcome} {needs} result")
         if self.outcome is RecordedOutcome.OK and math.isinf(self.end):
             raise ValueError("an operation with the outcome ok needs a finite return time")
         if self.result is not None and not isinstance(self.result, RESULT_TYPES[type(self.action)]):
-            raise ValueError(f"'result' is not that of a {type(self.action).__name__.lower()}")
+            raise ValueError(f"'result' is not valid for a {type(self.action).__name__.lower()}")
 
     @property
     def key(self) -> bytes | None:

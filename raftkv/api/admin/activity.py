@@ -135,7 +135,7 @@ async def _fetch_report(request: Request, node: _RemoteNode) -> ActivityReport:
     if node.url is None:
         return _build_placeholder_report(node, "it hasn't connected to this node")
     if request.http.secure and not node.url.startswith("https:"):
-        return _build_placeholder_report(node, "it has no TLS, so it gets no credentials")
+        return _build_placeholder_report(node, "it doesn't use TLS, so credentials can't be sent to it")
     try:
         async with asyncio.timeout_at(request.deadline):
             body, _ = await request.context.forwarder.call_group(request, node.group, urls=[node.url])

@@ -193,7 +193,7 @@ async def put_user(request: Request) -> Response:
         password_hash = ""
     elif password is not UNSET:
         if not _MIN_PASSWORD_CHARS <= len(password) <= MAX_PASSWORD_CHARS:
-            raise BadRequest(f"a password has {_MIN_PASSWORD_CHARS} to {MAX_PASSWORD_CHARS} characters")
+            raise BadRequest(f"a password must have {_MIN_PASSWORD_CHARS} to {MAX_PASSWORD_CHARS} characters")
         password_hash = await asyncio.to_thread(hash_password, password)
         if asyncio.get_running_loop().time() >= request.deadline:
             raise TimedOut("hashing the password took longer than the request's timeout: allow more time")

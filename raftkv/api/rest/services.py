@@ -192,8 +192,8 @@ async def register_instance(request: Request) -> Response:
     lease, ttl_ms = body.parse_lease_or_ttl()
     if not _is_json_compatible(body.meta):
         raise BadRequest(
-            "meta can't be encoded as JSON: it may have text, numbers of 64 bits, true, false and null, "
-            f"in up to {_MAX_META_DEPTH} levels of lists and objects"
+            "meta can't be encoded as JSON: it may contain only strings, 64-bit numbers, true, false and "
+            f"null, in up to {_MAX_META_DEPTH} levels of lists and objects"
         )
     service = LockId(SERVICE, request[SERVICE_NAME])
     key = service.entry_key(parse_name(body.id.encode(), request.limits))

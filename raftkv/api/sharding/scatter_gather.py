@@ -80,7 +80,7 @@ async def gather_from_groups(
                 raise failure
         if not await backoff.wait_before_retry():
             raise NoQuorum(
-                "some keys are served by no group at the moment: shards are moving", retry_after_ms=100
+                "no group currently serves some of the keys: shards are moving", retry_after_ms=100
             )
 
 

@@ -99,7 +99,7 @@ class BackupBucket:
                 raise UnreadableObjectError(name, "missing") from None
         body = data[_BODY_OFFSET:]
         if not body or data[:_BODY_OFFSET] != _build_header(name, body):
-            raise UnreadableObjectError(name, "damaged")
+            raise UnreadableObjectError(name, "corrupt")
         if not body.startswith(_VERSION):
             raise BackupError(
                 f"{self.url}: {name} was written by a later release of raftkv. Use that release"
@@ -110,7 +110,7 @@ class BackupBucket:
         """Store an object durably. If it already exists, it must have the same content."""
         # A request that is retried after a lost response finds the object that its first attempt wrote.
         if not self._put_if_absent(name, content) and not self._has_content(name, content):
-            raise BackupError(f"{self.url}: {name} exists already, with other content")
+            raise BackupError(f"{self.url}: {name} already exists with different content")
 
     def delete(self, names: Sequence[str]) -> None:
         """Delete the objects in the given order. Missing objects are skipped."""

@@ -217,7 +217,7 @@ class ClusterCopier:
             self._last_copied = None
             return True
         except ValueError as error:
-            raise BackupError(f"the node's response is {error}") from error
+            raise BackupError(f"the node's response can't be decoded: {error}") from error
         if excerpt.previous != last_copied:
             raise BackupDivergedError(
                 f"entry {last_copied.index} of cluster {self._chain.cluster_id} differs from the one in "

@@ -200,7 +200,7 @@ class BackupMaintenance:
             self._corrupt_objects |= {name}
             self._metrics.losses.inc()
             self._warn(
-                f"{self._bucket.url}: the object {name} is damaged, so some restore points may be lost. "
+                f"{self._bucket.url}: the object {name} is corrupt, so some restore points may be lost. "
                 "Check the disk or the server that stores it"
             )
             self.check_latest_restore_points()

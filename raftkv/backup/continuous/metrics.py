@@ -27,7 +27,7 @@ class _LagCollector(Collector):
         self._lags_s = lags_s
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        lag = GaugeMetricFamily("raftkv_backup_lag_seconds", "Age of the newest moment that can be restored.")
+        lag = GaugeMetricFamily("raftkv_backup_lag_seconds", "Age of the newest restore point.")
         lags_s = self._lags_s()
         for group, lag_s in lags_s.items():
             lag.add_sample(lag.name, {"group": group} if len(lags_s) > 1 else {}, lag_s)
@@ -50,8 +50,8 @@ class BackupMetrics:
         self._is_ready = is_ready
         ready = Gauge("raftkv_backup_ready", "1 if recent writes can be restored.", registry=self.registry)
         ready.set_function(is_ready)
-        self.failures = self._make_counter("failures", "Failures of the backup, which tries again.")
-        self.losses = self._make_counter("losses", "Times that missing or damaged objects were found.")
+        self.failures = self._make_counter("failures", "Failed backup operations. They are retried.")
+        self.losses = self._make_counter("losses", "Times that missing or corrupt objects were found.")
         self.refused_writes = self._make_counter("refused_writes", "Writes that failed for lack of space.")
         self.read_back_bytes = self._make_counter(
             "read_back_bytes", "Bytes that were read back, and were intact."

@@ -316,7 +316,7 @@ class _BackupReplayer:
                 index_limits[cluster_id] = first_excluded_index - 1
                 parts.pop(cluster_id).file.close()
         raise _NotRestorableError(
-            "no group has some of the shards", _find_last_restore_point(home.chain, target_ms)
+            "some shards are missing from all groups", _find_last_restore_point(home.chain, target_ms)
         )
 
     def _replay_cluster(

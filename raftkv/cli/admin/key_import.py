@@ -78,7 +78,7 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
     # JSON never contains a NUL, so a NUL indicates a binary file.
     if text is None or "\0" in text[:_BINARY_CHECK_CHARS]:
         raise CliError(
-            "nothing was imported: the file isn't text in UTF-8. Save it as UTF-8. If it is a backup, "
+            "nothing was imported: the file isn't UTF-8 text. Save it as UTF-8. If it is a backup, "
             "use: raftkv export --backup FILE | raftkv import keys -"
         )
     try:

@@ -107,7 +107,7 @@ def render_summary(views: Sequence[ObservedNode]) -> Text:
     leader = find_leader(views)
     responding_count = sum(1 for view in views if view.report is not None)
     if leader is None and (name := find_unpolled_leader(views)):
-        return Text(f"Leader {name}, which was not asked. To see all nodes, add --discover")
+        return Text(f"Leader {name}, which was not queried. To see all nodes, add --discover")
     if leader is None:
         return Text(f"No leader. {responding_count} of {len(views)} nodes respond", style="bold red")
     members = {leader.name, *(node for node, _ in leader.links)}

@@ -157,8 +157,11 @@ class _DebouncedEnvironment:
 
         # Leave half of ARG_MAX for the arguments and the inherited variables.
         max_bytes = os.sysconf("SC_ARG_MAX") // 2
-        if (size_bytes := sum(len(name) + len(value) + 10 for name, value in values.items())) > max_bytes:
-            raise CliError(f"as variables, the keys are {format_over_limit(size_bytes, max_bytes)}")
+        size_bytes = sum(
+            len(name) + len(value) + _DELIMITER_BYTES + _POINTER_BYTES for name, value in values.items()
+        )
+        if size_bytes > max_bytes:
+            raise CliError(f"the environment variables would be {format_over_limit(size_bytes, max_bytes)}")
         return {name: os.fsdecode(value) for name, value in values.items()}
 
 
@@ -172,12 +175,10 @@ def _keys_to_variables(items: Mapping[str, Item], prefix: str) -> dict[str, byte
         name = re.sub("[^A-Za-z0-9]", "_", key.removeprefix(prefix).lstrip("/")).upper()
         if (other_key := keys_by_name.setdefault(name, key)) != key:
             raise CliError(f"the keys {other_key!r} and {key!r} would both be {name}: delete one")
-        if (
-            not name
-            or b"\0" in items[key].value
-            or len(name) + len(items[key].value) + 2 > _MAX_VARIABLE_BYTES
-        ):
+        value = items[key].value
+        if not name or b"\0" in value or len(name) + len(value) + _DELIMITER_BYTES > _MAX_VARIABLE_BYTES:
             raise CliError(
-                f"the key {key!r} can't be a variable: that needs a name, no NUL, and at most 128 KiB"
+                f"the key {key!r} can't be a variable, which must have a nonempty name, no NUL byte, "
+                "and at most 128 KiB"
             )
     return {name: items[key].value for name, key in keys_by_name.items()}

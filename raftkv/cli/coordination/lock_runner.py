@@ -76,7 +76,7 @@ def show_holder(target: LockTarget, info: LockInfo, title: str, output: str) -> 
         row = (*format_holder_cells(info.holder), str(info.waiters))
         print_rows((title, "fencing token", "lease", "waiting"), [row], styles={title: "green"})
         if info.holders > 1:
-            click.echo(f"{info.holders} hold it together. This is the first of them.")
+            click.echo(f"There are {info.holders} holders. Only the first is shown.")
     if info.holder is None:
         raise CliError(f"{target} is not held")
 

@@ -75,7 +75,7 @@ def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
         if is_hidden(name) or b"" in name.split(b"/") or not _is_utf8(name):
             raise CliError(
                 f"raftkv sync can't read the name {escape_bytes(name)}: it must be UTF-8, and no part may be "
-                "empty or begin with a dot. Nothing was exported. --format jsonl can have any key"
+                "empty or begin with a dot. Nothing was exported. --format jsonl supports all keys"
             )
     return _dump_yaml({name.decode(): _to_yaml_value(values[name]) for name in sorted(values)})
 
@@ -111,15 +111,15 @@ def _read_directory(
             continue
         target = path.resolve(strict=True)
         if not target.is_relative_to(ancestors[0]):
-            raise ValueError(f"{escape_bytes(name)} is a link out of the folder")
+            raise ValueError(f"{escape_bytes(name)} is a link out of the directory")
         if target in ancestors:
-            raise ValueError(f"{escape_bytes(name)} is a link to a folder that contains it")
+            raise ValueError(f"{escape_bytes(name)} is a link to a directory that contains it")
         if target.is_dir():
             yield from _read_directory(target, name + b"/", (*ancestors, target))
         elif target.is_file():
             yield name, StoredSetting(_normalize_file_value(target.read_bytes()))
         else:
-            raise ValueError(f"{escape_bytes(name)} is neither a file nor a folder")
+            raise ValueError(f"{escape_bytes(name)} is neither a file nor a directory")
 
 
 def _normalize_file_value(data: bytes) -> bytes:
@@ -161,7 +161,7 @@ def _parse_float(text: str) -> _NumberLiteral:
 def _parse_file(path: Path) -> Any:
     suffix = path.suffix.lower()
     if suffix not in (".yaml", ".yml", ".toml", ".json"):
-        raise ValueError("a source is a folder, or a file that ends with .yaml, .yml, .toml or .json")
+        raise ValueError("a source is a directory, or a file that ends with .yaml, .yml, .toml or .json")
     text = decode_text(path.read_bytes())
     if suffix == ".toml":
         return tomllib.loads(text, parse_float=_parse_float)

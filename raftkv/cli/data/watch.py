@@ -22,7 +22,7 @@ COLOURS = {"put": "green", "delete": "red"}
 
 def _report_failover(reason: str) -> None:
     if is_stdout_terminal():
-        click.echo(f"{reason}. Continuing at another node", err=True)
+        click.echo(f"{reason}. Reconnecting to another node", err=True)
 
 
 STREAM_OPTIONS: dict[str, Any] = {"on_moved": _report_failover}
@@ -86,8 +86,11 @@ def _resolve_start_revision(client: Client, key: bytes | None, prefix: bytes, si
 
     # In a sharded store, a point-in-time read returns the revision of a single Raft group, which may not have
     # owned these keys at that time.
-    if client.shards.table().version:
-        raise CliError("in a sharded store, --from must be a revision. raftkv history shows those of a key")
+    is_sharded = bool(client.shards.table().version)
+    if is_sharded:
+        raise CliError(
+            "in a sharded store, --from must be a revision. raftkv history shows a key's revisions"
+        )
     key_range: dict[str, Any] = {"prefix": prefix} if key is None else {"start": key, "end": key + b"\0"}
     # Read at that time, only to learn which revision was current.
     return client.page(**key_range, limit=1, keys_only=True, at=since).revision + 1

@@ -62,7 +62,7 @@ class InClusterClient:
                 response = connection.getresponse()
                 document: dict[str, Any] = json.load(response)
         except (OSError, HTTPException, ValueError) as error:
-            raise CliError(f"Kubernetes didn't answer {method} {path}: {error}. Try again") from error
+            raise CliError(f"Kubernetes didn't respond to {method} {path}: {error}. Try again") from error
         if response.status == (HTTPStatus.CONFLICT if method == "POST" else HTTPStatus.NOT_FOUND):
             return None
         if response.status >= HTTPStatus.MULTIPLE_CHOICES:  # not 2xx

@@ -131,5 +131,5 @@ def _explain_pending_restore(endpoints: tuple[str, ...], fingerprint: str) -> st
         except RaftkvError as error:
             return str(error)
         if not client.cluster_id.startswith(fingerprint):
-            return "the former cluster still answers"
+            return "the old cluster is still responding"
         return "" if leader else "there is no leader yet"

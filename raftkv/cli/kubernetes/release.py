@@ -73,7 +73,7 @@ class HelmRelease:
         if change.is_rollback:
             if is_restore:
                 raise self._make_rollback_error(
-                    "that revision has other restore values, and would replace the data"
+                    "that revision has different restore values, and would replace the data"
                 )
             if change.replicas != current_replicas:
                 raise self._make_rollback_error(resize_reason)
@@ -128,7 +128,7 @@ class HelmRelease:
             try:
                 membership = client.members()
             except RaftkvError as error:
-                raise _make_upgrade_error([f"the cluster doesn't answer ({error})"]) from error
+                raise _make_upgrade_error([f"the cluster doesn't respond ({error})"]) from error
             # A member's id is its pod's name. A member outside this release gets the ordinal -1, so it must
             # be healthy, and is never removed.
             ordinals = {member.id: self._parse_ordinal(member.id) for member in membership.members}
@@ -204,5 +204,5 @@ def _require_no_blockers(blockers: Sequence[str]) -> None:
 def _make_upgrade_error(blockers: Sequence[str]) -> CliError:
     return CliError(
         f"Upgrade refused: {', and '.join(blockers)}. Restarting another member could stop the store. "
-        f"{_UNCHANGED}. Try again when all members work, or force the upgrade with --no-hooks"
+        f"{_UNCHANGED}. Try again when all members are healthy, or force the upgrade with --no-hooks"
     )

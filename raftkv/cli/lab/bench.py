@@ -67,7 +67,7 @@ class BenchWorkload:
 
 def _validate_value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
     if not 0 <= value <= 1 << 20:
-        raise click.BadParameter("a value must have from 0 bytes to 1MiB")
+        raise click.BadParameter("the value size must be between 0 bytes and 1MiB")
     return value
 
 

@@ -45,7 +45,9 @@ def read_trace(file: BinaryIO, param_hint: str) -> list[Story]:
     try:
         return decode_stories(file.read())
     except ValueError as error:
-        raise click.BadParameter(f"it is not a recorded simulation: {error}", param_hint=param_hint) from None
+        raise click.BadParameter(
+            f"the file is not a recorded simulation: {error}", param_hint=param_hint
+        ) from None
 
 
 def write_trace(path: Path, stories: Iterable[Story]) -> None:

@@ -103,7 +103,7 @@ def _print_report(report: Mapping[str, Any]) -> None:
             click.secho(f"a snapshot that can't be used: {snapshot['damage']}", fg="yellow")
             continue
         size = f"{format_count(snapshot['chunks'], 'chunk')}, {format_size(snapshot['size_bytes'])}"
-        usage_note = "; a start restores it" if snapshot["used"] else ""
+        usage_note = "; restored at startup" if snapshot["used"] else ""
         click.echo(f"snapshot up to {snapshot['index']} of term {snapshot['term']}: {size}{usage_note}")
     # A torn tail is an incomplete write at the end of the log, as left by a crash.
     if report["torn_tail"]:
@@ -121,7 +121,7 @@ def _make_missing_log_error(directory: Path) -> CliError:
     from raftkv.storage.identity import IDENTITY_NAME  # noqa: PLC0415
 
     if (directory / IDENTITY_NAME).exists():
-        return CliError(f"there is no log in {directory} yet: its node has not joined a cluster so far")
+        return CliError(f"there is no log in {directory}: its node has not joined a cluster yet")
     node_dirs = sorted(path.parent.name for path in directory.glob("*/wal-*.log"))
     hint = f": did you mean {directory / node_dirs[0]}?" if node_dirs else ": give a node's --data-dir"
     return CliError(f"there is no log in {directory}{hint}")

@@ -279,7 +279,7 @@ class AsyncKeptLease(BackgroundService):
             return
         self._loss_reason = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
         key_suffix = "" if self._key is None else f" for {self._key!r}"
-        logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, key_suffix, reason)
+        logger.warning("Lease %d%s is lost, along with its keys and locks: %s", self.id, key_suffix, reason)
         self._mark_ended()
 
     def _start_renewals(self, lease: int) -> None:
@@ -385,7 +385,7 @@ class AsyncKeptLease(BackgroundService):
             with suppress(TimeoutError):
                 async with suspend_aware_timeout(self._runtime, remaining_s + SUSPEND_CHECK_INTERVAL_S):
                     return await self._client.keep_alive(lease, timeout=remaining_s)
-        raise Unreachable("no renewal was answered in time")
+        raise Unreachable("no renewal was confirmed in time")
 
     async def __aexit__(
         self,

@@ -195,7 +195,7 @@ class AsyncWatch:
         try:
             return await self._next_event() if poll_task.done() else None
         except StopAsyncIteration:
-            raise RuntimeError("this watch has ended: it was closed, or has raised an error before") from None
+            raise RuntimeError("this watch has ended: it was closed, or already raised an error") from None
 
     def together(self) -> AsyncIterator[tuple[Event, ...]]:
         """Iterate over whole revisions instead of single changes. Don't mix the two styles.

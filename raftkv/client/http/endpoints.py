@@ -62,7 +62,7 @@ class EndpointPool:
 
     def __init__(self, endpoints: str | Sequence[str]) -> None:
         if not isinstance(endpoints, Iterable):
-            raise TypeError(f"endpoints are text such as 'http://127.0.0.1:8001', got {endpoints!r}")
+            raise TypeError(f"endpoints must be strings such as 'http://127.0.0.1:8001', got {endpoints!r}")
         urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         self.configured = tuple(dict.fromkeys(parse_endpoint(text) for text in urls if text.strip()))
         if not self.configured:

@@ -150,7 +150,8 @@ class FailureTracker:
             and response_error is not None
             and not isinstance(response_error, InvalidResponse)
         ):
-            unknown_outcome_error.detail += f". A node has answered: {response_error.detail}"
+            # A proxy's error says little, so add the reason that a node gave.
+            unknown_outcome_error.detail += f". A node responded: {response_error.detail}"
         return unknown_outcome_error or response_error or Unreachable(self._reasons)
 
 

@@ -126,7 +126,8 @@ class RequestSender:
         ):
             outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
             return WrongCluster(
-                f"{endpoint} belongs to another cluster than the first node that answered", outcome=outcome
+                f"{endpoint} belongs to a different cluster than the first node that responded",
+                outcome=outcome,
             )
         if not self.process_response(request, response):
             return parse_error(response)

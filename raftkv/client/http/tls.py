@@ -88,7 +88,7 @@ def _describe_load_error(error: OSError) -> str:
         return error.strerror or str(error)
     match error.reason:
         case "KEY_VALUES_MISMATCH":
-            return "the private key isn't that of the certificate"
+            return "the private key doesn't match the certificate"
         case "NO_CERTIFICATE_OR_CRL_FOUND":
             return "the CA's file has no certificate in PEM format"
         case _:

@@ -76,9 +76,7 @@ async def _run_campaign_loop(
             async with AsyncExitStack() as exit_stack:
                 # Entering ``leadership`` waits until this process is elected. Leaving the block resigns.
                 await activity.wait_unless_stopped(partial(exit_stack.enter_async_context, leadership))
-                logger.info(
-                    "This process has %s, with fencing token %d", leadership, leadership.fencing_token
-                )
+                logger.info("Acquired %s, with fencing token %d", leadership, leadership.fencing_token)
                 started_at = runtime.time()
                 failure = await work(leadership, retry_state)
                 if runtime.time() - started_at > _HEALTHY_AFTER_S or failure is None:

@@ -18,7 +18,7 @@ RELEASE_TIMEOUT_S = 3.0
 
 # A request that follows a failed one within this time belongs to the same cleanup.
 _CLEANUP_WINDOW_S = 0.5
-_NO_RESPONSE_DETAIL = "the cluster has not answered in time, and this process is stopping"
+_NO_RESPONSE_DETAIL = "the cluster didn't respond in time, and this process is shutting down"
 
 
 class ReleaseTimeoutPolicy:

@@ -97,7 +97,7 @@ def _verify_bcrypt(password: str, stored_hash: str) -> bool:
         import bcrypt  # noqa: PLC0415 - optional
     except ImportError:
         raise RaftkvError(
-            f"for etcd's passwords, this node needs bcrypt. {format_install_hint('etcd')}"
+            f"this node needs bcrypt to verify passwords imported from etcd. {format_install_hint('etcd')}"
         ) from None
     # Truncate, because etcd ignored everything after 72 bytes, whereas bcrypt 5 raises an error.
     return bcrypt.checkpw(password.encode("utf-8", "surrogatepass")[:72], stored_hash.encode())

@@ -177,7 +177,7 @@ def remove_permission(permissions: Iterable[Permission], revoked: Permission) ->
         ):
             raise BadRequest(
                 f"the role's permission {format_permission(*permission)} would still allow that. "
-                "Nothing was changed. Grant what is to remain, and revoke that wider permission"
+                "Nothing was changed. Grant the access that should remain, and revoke that wider permission"
             )
     return remaining
 

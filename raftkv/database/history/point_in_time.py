@@ -76,8 +76,8 @@ class PointInTime(Struct, frozen=True, array_like=True):
             return PointInTime(wall_ms=max(0, (timestamp - _UNIX_EPOCH) // _MS))
         except (ValueError, msgspec.DecodeError):
             raise BadRequest(
-                f"{text[:100]!r} is not a moment: give a time such as 2026-12-27T09:00:00Z, an age such as "
-                "10m, or a revision"
+                f"{text[:100]!r} is not a point in time: give a time such as 2026-12-27T09:00:00Z, "
+                "an age such as 10m, or a revision"
             ) from None
 
     def encode(self) -> str:

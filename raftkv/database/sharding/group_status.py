@@ -72,7 +72,7 @@ async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str
         {name: group.state(deadline=deadline) for name, group in groups.items()}
     )
     for name, error in errors.items():
-        logger.debug("Group doesn't answer", group=name, reason=error.detail)
+        logger.debug("Group didn't respond", group=name, reason=error.detail)
     return {
         name: GroupReport(state, shards)
         for name, state in states.items()
@@ -270,4 +270,4 @@ async def report_to_home_cluster(
         await send_step(
             groups[name], membership.home, steps.Leave(membership.changed_revision), deadline=deadline
         )
-        logger.warning("Group was removed from the store: it serves no client", group=name)
+        logger.warning("Group was removed from the store, and no longer serves clients", group=name)

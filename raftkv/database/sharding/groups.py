@@ -321,7 +321,7 @@ class GroupRpcHandler:
         if incarnation == self._host.service.cluster_id:
             # Any cluster may send a ``Fence``, so it needs no home cluster id.
             await self.steps("", [encode(Fence())], deadline=deadline)
-            logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
+            logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
 
     async def report(
         self, incarnation: str, home: str, urls: Sequence[str], /, *, deadline: float

@@ -302,7 +302,7 @@ class ShardLocator:
             raise CrossShard(str(error)) from None
         if shard is None and isinstance(command, KeepAlive | Revoke) and not self.is_home:
             raise ShardMoved(
-                f"lease {command.lease} is older than the shards: only the home cluster has those"
+                f"lease {command.lease} predates sharding: only the home cluster has such leases"
             )
         self.require_local_shard(shard)
         return shard

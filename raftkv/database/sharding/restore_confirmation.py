@@ -155,8 +155,8 @@ class RestoreConfirmation:
         if not new_groups:
             if all(cluster.is_live for cluster in clusters.values()):
                 raise ChangeRefused(
-                    "all groups serve, so there is nothing to confirm. If a restored one is elsewhere, name "
-                    "it with --group NAME=URLS"
+                    "all groups are serving, so there is nothing to confirm. If a restored one is elsewhere, "
+                    "name it with --group NAME=URLS"
                 )
             # An earlier run has already stored the decision.
             return ConfirmationResult(old_table, incomplete_shards=[])
@@ -231,7 +231,7 @@ class RestoreConfirmation:
         for name, urls in group_urls.items():
             if urls in errors:
                 raise ChangeRefused(
-                    f"nothing was changed: group {name} doesn't answer at {','.join(urls)} "
+                    f"nothing was changed: group {name} doesn't respond at {','.join(urls)} "
                     f"({errors[urls].detail}). All groups must be running. If it is at new addresses, name "
                     f"them with --group {name}=URLS. If it is lost, name a restored or an empty cluster"
                 )
@@ -368,7 +368,7 @@ class RestoreConfirmation:
             {name: cluster.client for name, cluster in clusters.items()}, deadline
         )
         if unresponsive := [name for name in clusters if name not in reports]:
-            raise NoQuorum(f"there is no answer from {', '.join(unresponsive)}")
+            raise NoQuorum(f"no response from {', '.join(unresponsive)}")
         return reports
 
     def _build_new_table(
@@ -394,7 +394,7 @@ class RestoreConfirmation:
             return current_table
         is_home_restored = current_table.home_incarnation != home_id
         if not is_home_restored and current_ids != _collect_cluster_ids(old_table.groups):
-            raise ChangeRefused("the groups have changed meanwhile")
+            raise ChangeRefused("the groups were changed concurrently")
 
         # Find the incarnations that are being replaced.
         former_ids = {group.cluster_id for name, group in old_table.groups.items() if name in clusters}
@@ -450,7 +450,9 @@ class RestoreConfirmation:
             }
         )
         if errors:
-            logger.warning("Replaced clusters don't answer: stop them if they still run", groups=list(errors))
+            logger.warning(
+                "Replaced clusters didn't respond: stop them if they are still running", groups=list(errors)
+            )
 
 
 def _probe_deadline(deadline: float) -> float:

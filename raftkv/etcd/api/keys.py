@@ -175,7 +175,7 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
     await database.service.read_barrier(call.deadline)
     # ``oldest_revision`` is 0 if nothing was compacted yet. Revision 0 is then accepted too.
     if request.revision <= (database.etcd.oldest_revision or -1):
-        raise RevisionCompacted("it is compacted already")
+        raise RevisionCompacted("the revision is already compacted")
     result: CompactResult = await database.execute(Compact(request.revision), deadline=call.deadline)
     return {"header": call.make_header(result.revision)}
 

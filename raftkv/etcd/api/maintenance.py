@@ -106,7 +106,7 @@ async def check_alarms(call: EtcdCall, *, needs_space: bool) -> None:
     if CORRUPT in alarm_types:
         raise GrpcError(StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")
     if NO_SPACE in alarm_types and needs_space:
-        raise QuotaExceeded("there is an alarm")
+        raise QuotaExceeded("the NOSPACE alarm is active")
 
 
 async def activate_no_space_alarm(call: EtcdCall) -> None:
@@ -154,9 +154,9 @@ async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
     async with _open_mvcc_snapshot(call) as snapshot:
         slicer = TimeSlicer()
         if 0 < revision <= snapshot.compact_revision:
-            raise RevisionCompacted("it is compacted")
+            raise RevisionCompacted("the revision is compacted")
         if revision > snapshot.revision:
-            raise FutureRevision("it doesn't exist yet")
+            raise FutureRevision("the revision doesn't exist yet")
         revision = revision or snapshot.revision
         # NB: etcd omits a key's pre-compaction version if the key has changed since, unless the store has no
         # keys at ``revision``.

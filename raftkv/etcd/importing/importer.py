@@ -259,10 +259,10 @@ class EtcdImporter:
             if self._import_queued_changes(changes):
                 last_progress_at_s = time.monotonic()
             elif time.monotonic() > last_progress_at_s + _CATCH_UP_TIMEOUT_S:
-                raise EtcdSourceError("etcd doesn't send its latest changes")
+                raise EtcdSourceError("timed out waiting for etcd's latest changes")
         self._sync_compaction_and_leases(source)
         if source.fetch_revision() > self.revision:
-            self.skipped.append(f"changes after revision {self.revision}: a client still writes to etcd")
+            self.skipped.append(f"changes after revision {self.revision}: a client is still writing to etcd")
 
     def _sync_compaction_and_leases(self, source: EtcdSource) -> None:
         self._compact(source.find_compact_revision(self._compact_revision, self.revision))

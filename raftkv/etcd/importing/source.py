@@ -101,7 +101,7 @@ class EtcdSource:
             if message.compact_revision:
                 raise ImportFailed("etcd has compacted changes that weren't copied yet. Run the import again")
             if message.canceled:
-                raise EtcdSourceError(f"etcd has ended the watch: {message.cancel_reason}")
+                raise EtcdSourceError(f"etcd cancelled the watch: {message.cancel_reason}")
             for revision, events in groupby(message.events, key=lambda event: event.kv.mod_revision):
                 if revision > after_revision:
                     yield [
@@ -157,4 +157,4 @@ class EtcdSource:
         """Remember the first cluster id, and reject any other. 0 means that the response has no id."""
         self._cluster_id = self._cluster_id or cluster_id
         if cluster_id not in (0, self._cluster_id):
-            raise EtcdSourceError(f"{url} belongs to another cluster than the one that is being imported")
+            raise EtcdSourceError(f"{url} doesn't belong to the cluster that is being imported")

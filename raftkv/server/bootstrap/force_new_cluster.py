@@ -68,7 +68,7 @@ def read_surviving_node(
 def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bool) -> SurvivingNodeState:
     identity = read_identity(files, directory)
     if identity is None or not identity.cluster_id:
-        problem = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
+        problem = f"no member of a cluster has used it (there is no {IDENTITY_NAME} file with a cluster id)"
         raise FatalNodeError(f"{directory}: {problem}", EXIT_CORRUPT)
     owner = identity.owner
     if allow_shortened_log:
@@ -79,8 +79,8 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     log = recovery.log
     if log.is_repairing:
         raise FatalNodeError(
-            f"{directory}: this node has lost entries to damage, and hasn't got them back yet. Nothing was "
-            "changed. Recover from another node, or restore a backup",
+            f"{directory}: this node has lost entries to corruption, and hasn't got them back yet. Nothing "
+            "was changed. Recover from another node, or restore a backup",
             EXIT_CORRUPT,
         )
     choice = choose_snapshot(snapshots, recovery)

@@ -314,5 +314,5 @@ class _StartupRestore:
             finally:
                 file.close()
             self._files.sync_directory(self._staging_dir)
-        logger.info("Restored the backup", moment=restore_point.time or "its only one")
+        logger.info("Restored the backup", moment=restore_point.time or "the backup's only point in time")
         return restore_point

@@ -364,8 +364,8 @@ def decode_bootstrap_message(data: bytes) -> BootstrapMessage:
         if kind == "beginning":
             return _parse_new_cluster(**document)
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise ValueError(f"this is not an answer from a raftkv node: {error!r}") from None
-    raise ValueError("this is not an answer from a raftkv node")
+        raise ValueError(f"the message is not from a raftkv node: {error!r}") from None
+    raise ValueError("the message is not from a raftkv node")
 
 
 def _parse_initial_member(
@@ -410,7 +410,7 @@ def _parse_new_cluster(
     *, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]], min_revision: int = 0
 ) -> InitialClusterState:
     if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:
-        raise ValueError("not a revision")
+        raise ValueError("min_revision is not a valid revision")
     decoded_entries = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
     if decoded_entries:
         first_kind, _ = decoded_entries[0]

@@ -262,7 +262,7 @@ class HttpGroupTransport:
                     watchdog = asyncio.create_task(self._abort_if_hung(node, fallback_nodes, attempt))
                 response = await self._send_and_verify_responder(node, pool, timed_request, headers_timeout_s)
         except TimeoutError:
-            raise NoResponse("the node doesn't answer health checks") from None
+            raise NoResponse("the node doesn't respond to health checks") from None
         finally:
             if watchdog is not None:
                 watchdog.cancel()

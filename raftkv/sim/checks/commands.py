@@ -70,7 +70,7 @@ _COMMAND_WEIGHTS = {
     "grant": 2,
     "keep_alive": 3,
     "revoke": 1,
-    "costly": 4,
+    "expensive": 4,
 }
 
 # Range ends that cover some or all of the ordinary keys.
@@ -181,7 +181,7 @@ class CommandGenerator:
     def _draw_idempotent_command(self, command: GeneratedCommand, mod_revisions: dict[bytes, int]) -> None:
         """Fill in ``command`` with a random write under a numbered, user-chosen or reused idempotency key."""
         random = self._random
-        kind = random.choice(("txn", "batch", "put", "increment", "increment", "costly"))
+        kind = random.choice(("txn", "batch", "put", "increment", "increment", "expensive"))
         inner = self._draw_single_or_batch(kind, mod_revisions, command)
 
         # Don't track the value: even if this attempt fails, a retry may write it.
@@ -209,7 +209,7 @@ class CommandGenerator:
     ) -> BatchableCommand | Batch:
         if kind != "batch":
             return self._draw_single(kind, mod_revisions, command)
-        kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "costly"), k=2)
+        kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "expensive"), k=2)
         parts = [self._draw_single(part_kind, mod_revisions, command) for part_kind in kinds]
         command.value = None
         return Batch([*parts, Delete(self.draw_key())])
@@ -238,7 +238,7 @@ class CommandGenerator:
                 # least 1000 apart, so that the assigned ids don't reach the next one.
                 lease = random.choice((_ANY_LEASE, _ANY_LEASE, _ANY_LEASE, 1000 * self._count, REUSED_LEASE))
                 return Grant(lease, random.choice(self._plan.features.ttl_ms))
-            case "costly":
+            case "expensive":
                 return self._draw_expensive_operation()
             case "keep_alive":
                 return KeepAlive(random.choice(self.recent_leases))

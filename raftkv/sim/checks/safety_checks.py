@@ -143,7 +143,7 @@ class SafetyChecker:
                 registered = decode_membership(disk.entries[0].data).get_incarnation(name)
                 if not joins and registered is not None and registered.directory != identity.directory:
                     raise InvariantViolation(
-                        f"identity: {name} is admitted with another disk than the member's"
+                        f"identity: {name} is admitted with a disk other than its registered disk"
                     )
 
     def check_restart(self, name: NodeId, startup: StartupState, snapshot: SnapshotMeta | None) -> None:
@@ -373,7 +373,7 @@ class SafetyChecker:
             else:
                 self._check_committed(entry, f"commit: {name} commits")
         if len(self.committed) < new_commit:
-            raise InvariantViolation(f"commit: {name} commits {new_commit}, but its log ends before")
+            raise InvariantViolation(f"commit: {name} commits {new_commit}, beyond the end of its log")
         if len(self.committed) > highest_commit:
             self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
             if self._world.has_details:
@@ -479,7 +479,7 @@ def check_membership_changes(
         and node.commit_index < role.term_start_index
     ):
         raise InvariantViolation(
-            f"{node.node_id} changes members before it has committed anything of its term"
+            f"{node.node_id} changes the membership before it has committed an entry of its term"
         )
     for entry in config_entries:
         before = node.membership_at(Index(entry.index - 1))
@@ -487,7 +487,9 @@ def check_membership_changes(
         check_membership_transition(before, after)
         for voter in after.voters:
             if voter not in before.voters and after.get_incarnation(voter) is None and voter not in forced:
-                raise InvariantViolation(f"identity: {voter} becomes a voter before its start is registered")
+                raise InvariantViolation(
+                    f"identity: {voter} becomes a voter without a registered incarnation"
+                )
 
 
 def check_election_quorum(

@@ -189,13 +189,13 @@ def check_leader_lease(
 
     def fail(reason: str) -> NoReturn:
         raise InvariantViolation(
-            f"lease: {leader.name} has one in term {term} for another {remaining_ms} ms, but {reason}"
+            f"lease: {leader.name} holds a lease in term {term} for another {remaining_ms} ms, but {reason}"
         )
 
     if checks.has_sent_timeout_now(term):
         fail("has sent a TimeoutNow")
     if node.commit_index < len(checks.committed):
-        fail(f"only {node.commit_index} of {len(checks.committed)} entries")
+        fail(f"has committed only {node.commit_index} of {len(checks.committed)} entries")
     for other in servers.values():
         if other.consensus is not None and other.consensus.current_term > term and other.is_leader:
             fail(f"{other.name} leads term {other.consensus.current_term}")
@@ -220,4 +220,6 @@ def check_no_older_lease(leader: ClockedServer, term: Term) -> None:
         if other.consensus is not None and other.consensus.current_term < term:
             remaining_ms = other.consensus.lease_until_ms - other.clock_ms
             if remaining_ms > 0:
-                raise InvariantViolation(f"lease: {other.name} has one while {leader.name} leads term {term}")
+                raise InvariantViolation(
+                    f"lease: {other.name} holds a lease while {leader.name} leads term {term}"
+                )

@@ -187,7 +187,7 @@ class HistorySimulation:
         """Diff the settings since ``when``. Raise ``RaftkvError`` if an unpurged key lacks history."""
         preview = await self.clients.preview_diff(server, SETTINGS, when)
         if unknown := set(preview.unknown) - self.workload.purged_keys:
-            raise RaftkvError(f"it doesn't know {sorted(unknown)} at {preview.since.text}")
+            raise RaftkvError(f"it lacks the history of {sorted(unknown)} at {preview.since.text}")
 
     async def _retry_until_success(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
         for remaining_attempts in reversed(range(_ATTEMPTS)):
@@ -222,8 +222,9 @@ class HistorySimulation:
             )
             self.workload.write(key, Put(key, self.workload.next_unique_value()))
             await asyncio.sleep(0.5)
-            if await self.clients.roll_back(rollback_server, KeySelector("key", key), before):
-                raise RaftkvError(f"it skips {key!r}")
+            skipped_keys = await self.clients.roll_back(rollback_server, KeySelector("key", key), before)
+            if skipped_keys:
+                raise RaftkvError(f"the rollback skipped {key!r}")
 
         await self._retry_until_success(rollback_server, write_and_roll_back)
 

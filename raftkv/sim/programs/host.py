@@ -173,10 +173,12 @@ class ProgramLoop(HostLoop):
         raise error
 
     def run_in_executor(self, *args: Any) -> NoReturn:  # type: ignore[override]
-        self.raise_not_simulated("A thread of asyncio.to_thread() or run_in_executor()", USE_TASKS_HINT)
+        self.raise_not_simulated(
+            "Using a thread with asyncio.to_thread() or run_in_executor()", USE_TASKS_HINT
+        )
 
     getaddrinfo = _make_unsupported_method("A host name lookup by getaddrinfo()")
-    create_server = _make_unsupported_method("A server of asyncio.start_server() or create_server()")
+    create_server = _make_unsupported_method("asyncio.start_server() or create_server()")
     create_unix_server = _make_unsupported_method("create_unix_server()")
     create_unix_connection = _make_unsupported_method("create_unix_connection()")
     create_datagram_endpoint = _make_unsupported_method("create_datagram_endpoint()")

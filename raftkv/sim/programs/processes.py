@@ -84,7 +84,7 @@ class SimProcess:
         if loop.longest_sleep_ms > self._run.duration_ms:
             return (
                 f"{self.name} sleeps for {loop.longest_sleep_ms / 1000:.0f} s, so what follows isn't tested. "
-                "Sleep less, or raise duration=. To wait for ever, use await asyncio.Event().wait()"
+                "Sleep less, or raise duration=. To wait forever, use await asyncio.Event().wait()"
             )
         # ``waiting_since_ms`` is infinite unless the process is waiting for a lock.
         if loop.held_locks and self._world.now_ms - loop.waiting_since_ms > self._run.duration_ms / 2:
@@ -128,7 +128,7 @@ class SimProcess:
         try:
             awaitable = self._main(self._run.new_client())
             if not inspect.isawaitable(awaitable):
-                raise TypeError(f"the function of the process {self.name!r} must be defined by async def")
+                raise TypeError(f"the function of the process {self.name!r} must be defined with async def")
             await awaitable
         except KeyboardInterrupt:
             raise

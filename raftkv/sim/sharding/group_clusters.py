@@ -162,7 +162,7 @@ class ReplicaAgreementChecker(ReferenceChecker):
     def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
         digest = blake2b(b"".join(chunks)).digest()
         if self._snapshots.setdefault(batches, digest) != digest:
-            raise InvariantViolation(f"{name} has another state after {batches} batches than other nodes")
+            raise InvariantViolation(f"{name}'s snapshot after {batches} batches differs from other nodes'")
 
 
 class SimGroup(Simulation):

@@ -302,7 +302,7 @@ class SimClients:
             raise InvariantViolation(f"real time: {request.min_revision} was acknowledged before the request")
         changes = self._reference.changes_at(revision)
         if changes != {request.key: request.value}:
-            raise InvariantViolation(f"revision {revision} is {changes!r}")
+            raise InvariantViolation(f"revision {revision} doesn't match the write: it changed {changes!r}")
 
     def _check_read(self, request: ClientRequest) -> int:
         """Read the key now that the read barrier has completed, check it, and return the store's revision."""

@@ -76,7 +76,7 @@ class ForwardedWriteWorkload:
             return
         self._world.trace(f"{server.name} answers the write of {key} with {response.status}")
         if response.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise InvariantViolation(f"{server.name} fails at the write of {key}: {response.body!r}")
+            raise InvariantViolation(f"{server.name} returned 500 for the write of {key}: {response.body!r}")
         if response.status == HTTPStatus.OK:
             self._world.probes["write forwarded"] += FORWARDED_HEADER.lower() in response.headers
         elif parse_error(response).outcome is Outcome.NOT_APPLIED:

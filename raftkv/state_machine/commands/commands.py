@@ -380,11 +380,11 @@ class AppliedBatches:
                 raise ValueError("not a session")
         # The ``int()`` patterns above also match bools.
         if type(incarnation) is not int or type(low_watermark) is not int or low_watermark < 1:
-            raise ValueError("a session has invalid numbers")
+            raise ValueError("a session has an invalid incarnation or low watermark")
         if applied and (
             applied[0] < low_watermark or any(earlier >= later for earlier, later in pairwise(applied))
         ):
-            raise ValueError("a session's applied numbers are out of order or below its lowest")
+            raise ValueError("a session's sequence numbers are out of order or below its low watermark")
         if self._sessions and node <= next(reversed(self._sessions)):
             raise ValueError("sessions are out of order")
         self._sessions[node] = _NodeSession(incarnation, low_watermark, set(applied))

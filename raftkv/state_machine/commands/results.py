@@ -324,4 +324,4 @@ def unpack_results(data: bytes) -> tuple[Result, ...]:
     try:
         return _result_tuple_decoder.decode(data)
     except DecodeError as error:
-        raise ValueError(f"not results: {error}") from None
+        raise ValueError(f"not a tuple of results: {error}") from None

@@ -63,7 +63,8 @@ VERSION_WITHOUT_ETCD = 3
 
 # More than a header needs, so that a later version's longer header can be distinguished from garbage.
 _MAX_HEADER_VALUES = 64
-_ETCD_SECTION = "states of etcd's API"
+# Section names appear in error messages.
+_ETCD_SECTION = "etcd API records"
 # In the *metadata* sections (all but the keys), a chunk is complete once it reaches either of these limits.
 CHUNK_VALUES = 1_024
 _CHUNK_BYTES = 64 << 10
@@ -321,7 +322,7 @@ class StateRestorer(Generic[Machine]):
         leases = self._state.leases
         for lease_id, ttl_ms, expires_ms, origin in self._decode_rows(chunk, "leases"):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_ms)):
-                raise ValueError("not a lease")
+                raise ValueError("a lease record has a field of the wrong type")
             # ``next_id`` exceeds every id in use, except for ids above ``MAX_CHOSEN_ID`` (the limit for ids
             # that REST clients choose), which etcd clients can choose without advancing it.
             is_unallocated = leases.next_id <= lease_id <= MAX_CHOSEN_ID
@@ -332,7 +333,7 @@ class StateRestorer(Generic[Machine]):
                 0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= PAUSED_WITHOUT_SHARD_MS
             )
             if not has_valid_id or not has_valid_times or leases.get(lease_id) is not None:
-                raise ValueError("a lease has invalid numbers")
+                raise ValueError("a lease has an invalid or duplicate id, or invalid times")
             leases.add(lease_id, Lease.from_origin(ttl_ms, expires_ms, origin))
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
@@ -344,7 +345,7 @@ class StateRestorer(Generic[Machine]):
                 or type(fingerprint) is not bytes
                 or type(result) is not bytes
             ):
-                raise ValueError("not an idempotency key")
+                raise ValueError("an idempotency key record has a field of the wrong type")
             if table.get(name) is not None:
                 raise ValueError("an idempotency key is repeated")
             table.add(name, StoredResult(time_ms, fingerprint, result).validate())
@@ -370,13 +371,13 @@ class StateRestorer(Generic[Machine]):
             if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")
             if type(key) is not bytes or (old is False and key not in latest_rows):
-                raise ValueError("not a change")
+                raise ValueError("a change has an invalid key, or refers to a missing earlier change")
             old_row = latest_rows[key] if old is False else old
             for row in (old_row, new):
                 if type(row) is bytes:
                     check_row(row, revision)
                 elif row is not None:
-                    raise ValueError("not a row")
+                    raise ValueError("a change has a row that is neither bytes nor nil")
             if new is None and old_row is None:
                 raise ValueError("a change in the history changes nothing")
             changes.append((revision, key, old_row, new))
@@ -427,7 +428,7 @@ class StateRestorer(Generic[Machine]):
     def _count_rows(self, values: list[Any], width: int, section: str) -> None:
         """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
         if not values or len(values) % width:
-            raise ValueError("a chunk has no rows, or an incomplete one")
+            raise ValueError("a chunk has no records, or an incomplete record")
         self._remaining_counts[section] -= len(values) // width
         if self._remaining_counts[section] < 0:
             raise ValueError(f"more than {self._expected_counts[section]} {section}")
@@ -489,7 +490,7 @@ def decode_state_header(chunk: bytes) -> StateHeader:
         )
     values = unpack_chunk(chunk, _MAX_HEADER_VALUES)
     if not values or not all(type(value) is int for value in values):
-        raise ValueError("the first chunk has other values than numbers")
+        raise ValueError("the first chunk must be a non-empty array of whole numbers")
     version = values[0]
     if version not in (VERSION_WITHOUT_ETCD, VERSION):
         raise UnknownSnapshotVersion(f"snapshot version {version} (this release reads {VERSION})")

@@ -154,7 +154,7 @@ class NumberedKeyTable:
             self._clients.move_to_end(key.client)
             self._advance_low_watermark(session, key.low_watermark)
             if key.seq < session.low_watermark:
-                detail = "this copy of the write was not applied: its client has already given it up"
+                detail = "this copy of the write was not applied: its client is no longer waiting for it"
                 return RejectionReason(RejectionCode.KEY_RELEASED, detail)
             if key.seq in session.results:
                 return session.results[key.seq]
@@ -166,9 +166,7 @@ class NumberedKeyTable:
         share_hint = (
             f": {format_share_exhausted(user, 'space for them')}" if self._clients_by_user[user] else ""
         )
-        detail = (
-            f"too many clients are writing, or have written in the last minutes{share_hint}; try again later"
-        )
+        detail = f"too many clients are writing, or have written recently{share_hint}; try again later"
         return RejectionReason(RejectionCode.TOO_MANY_CLIENTS, detail)
 
     def select_new_writes(
@@ -272,7 +270,7 @@ class NumberedKeyTable:
     def restore_row(self, row: ClientRow) -> None:
         """Add a row from ``export_rows``. Rows must be restored in order. Raises ValueError if invalid."""
         if row.client in self._clients or row.low_watermark < 1 or row.last_used_ms < 0:
-            raise ValueError("a client entry has invalid numbers")
+            raise ValueError("a client entry is a duplicate, or has invalid numbers")
         session = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
         for seq, result in row.results:
             if seq in session.results or not row.low_watermark <= seq:

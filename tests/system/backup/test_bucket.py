@@ -49,7 +49,7 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 def test_an_object_is_never_replaced(bucket: BackupBucket) -> None:
     bucket.create("one", b"first")
     bucket.create("one", b"first")  # as after a lost response
-    with pytest.raises(BackupError, match="exists already, with other content"):
+    with pytest.raises(BackupError, match="already exists with different content"):
         bucket.create("one", b"second")
     assert bucket.read("one") == b"first"
 

@@ -56,7 +56,7 @@ def test_a_cluster_with_other_keys_is_noticed(file: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(Node, "barrier", write)
     result = run("snapshot", "verify", "--restore", file)
     assert result.exit_code == 1
-    assert "of the restored cluster has other keys than the backup" in result.output
+    assert "the keys of the restored" in result.output
 
 
 def test_it_works_within_an_event_loop(file: Path) -> None:

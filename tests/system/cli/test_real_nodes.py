@@ -157,7 +157,7 @@ def test_snapshots_and_logs(single: LocalCluster, url: str, client: Client, tmp_
     output(url, f"backup {file}")
     assert "intact" in output(url, f"snapshot verify {file}")
     output(url, f"restore {file} --data-dir {tmp_path}/n1 --id n1 --cluster n1=127.0.0.1:1")
-    assert "its node has not joined a cluster so far" in output(url, f"wal verify {tmp_path}/n1", code=1)
+    assert "its node has not joined a cluster yet" in output(url, f"wal verify {tmp_path}/n1", code=1)
     output(url, f"wal verify {own}")
     output(url, f"wal dump {own}")
     assert client.take_snapshot().index > 0

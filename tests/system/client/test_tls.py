@@ -107,7 +107,7 @@ def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Pa
         (
             url(node),
             {"ca": OWN_CA, "cert": alice.certificate, "key": other.key},
-            "isn't that of the certificate",
+            "doesn't match the certificate",
         ),
         (url(node), {"ca": OWN_CA, "cert": alice.certificate}, "Give the key with --cert-key"),
         (url(node), {"ca": alice.key}, "the CA's file has no certificate"),

@@ -54,7 +54,7 @@ async def test_old_revisions_survive_restarts_and_reach_a_node_that_was_away(tmp
         await cluster.leader()
         for node in cluster.nodes:
             await check(cluster, node, revision)
-        await cluster.logged(away, "The archive has all that the other members have")
+        await cluster.logged(away, "The archive backfill has finished")
 
 
 async def test_a_busy_prefix_gives_way_and_other_keys_raise_a_warning(tmp_path: Path) -> None:

@@ -267,7 +267,7 @@ def test_in_an_outage_requests_pass_and_few_of_them_wait(
         for now_s, calls in ((0.0, 1), (4.9, 1), (5.1, 2)):
             clock.monotonic = lambda now_s=now_s: now_s
             assert {visit(view).status_code for _ in range(5)} == {200}
-            assert caplog.text.count("Requests pass without a rate limit") == calls
+            assert caplog.text.count("Rate limiting is bypassed") == calls
 
 
 @pytest.mark.parametrize(

@@ -581,7 +581,7 @@ def test_mistakes_are_named() -> None:
         work("male")
     with pytest.raises(CommandError, match="must have the BACKEND"):
         work("--backend", "other")
-    for options, text in (({"RESULT_TTL": "1d"}, "RESULT_TTL is"), ({"RETRIES": 1}, "unknown option")):
+    for options, text in (({"RESULT_TTL": "1d"}, "RESULT_TTL must"), ({"RETRIES": 1}, "unknown option")):
         with override_settings(TASKS=tasks_with(**options)), pytest.raises(ImproperlyConfigured, match=text):
             checks.run_checks()
 

@@ -135,7 +135,7 @@ def test_an_interrupted_rollback_is_continued(page: Page, ada: Client) -> None:
     good = ada.put("app/k", "good").revision
     ada.put("app/k", "bad")
     preview(page, "soon")
-    see(page, "is not a moment")
+    see(page, "is not a point in time")
     preview(page, good)
     page.route("**/v1/rollback*", lambda route: route.abort(), times=1)
     roll_back(page)

@@ -202,7 +202,7 @@ def test_a_reader_that_takes_nothing_is_cut_off(limited: Callable[..., RestNode]
         node.wait_for_no_connections()
         assert not node.store._open_snapshots
         cut_off(answer)
-    assert reasons(log_lines) == ["the client accepted nothing for 50ms"]
+    assert reasons(log_lines) == ["the client read nothing for 50ms"]
 
 
 def test_a_reader_too_slow_for_what_is_written_is_cut_off(

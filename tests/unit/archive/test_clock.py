@@ -53,5 +53,5 @@ def test_moments_are_times_or_ages() -> None:
 
 @pytest.mark.parametrize("text", ["", "17", "20261227", "yesterday", "2026-13-01", "999999999d", "-5m"])
 def test_anything_else_is_no_moment(text: str) -> None:
-    with pytest.raises(ValueError, match="not a moment"):
+    with pytest.raises(ValueError, match="not a point in time"):
         parse_time_or_age(text)

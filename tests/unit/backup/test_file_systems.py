@@ -35,7 +35,7 @@ def test_without_hard_links_other_writers_wait_for_the_rename(
     monkeypatch.setattr(os, "rename", rename_while_locked)
     bucket = BackupBucket.from_url(str(tmp_path))
     bucket.create("one", b"first")
-    with pytest.raises(BackupError, match="exists already"):
+    with pytest.raises(BackupError, match="already exists"):
         bucket.create("one", b"second")
     assert bucket.read("one") == b"first"
     assert list(tmp_path.iterdir()) == [tmp_path / "one"]

@@ -116,7 +116,7 @@ OBSTACLES = {
     ),
     "n9 doesn't respond": lambda world: world.listed.update(n9=Member("n9", "", "voter", 1, 0, False)),
     "has no leader": lambda world: setattr(world, "leader", None),
-    "doesn't answer": lambda world: setattr(world, "answers", False),
+    "the cluster doesn't respond": lambda world: setattr(world, "answers", False),
 }
 
 
@@ -189,7 +189,9 @@ def verify_backup(source: Path, moment: str) -> Result:
     return CliRunner().invoke(main, ["kubernetes", "verify-backup"], env=env)
 
 
-@pytest.mark.parametrize(("moment", "reason"), [("latest", "has no backup"), ("noon", "is not a moment")])
+@pytest.mark.parametrize(
+    ("moment", "reason"), [("latest", "has no backup"), ("noon", "is not a point in time")]
+)
 def test_restore_is_refused_if_backup_cannot_be_read(moment: str, reason: str, tmp_path: Path) -> None:
     result = verify_backup(tmp_path, moment)
     assert result.exit_code == 1

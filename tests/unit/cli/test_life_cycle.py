@@ -335,7 +335,7 @@ def test_a_waiter_queues_again(
     result = supervise(node, name, "--timeout", "2s")
     disturbing.result()
     assert (result.exit_code, len(children)) == (0, 1)
-    assert 1 <= result.stderr.count("Trying again for the ") < 10
+    assert 1 <= result.stderr.count("Retrying the ") < 10
 
 
 def test_a_waiter_gives_up_when_its_wait_is_over(

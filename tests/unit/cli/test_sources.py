@@ -125,7 +125,7 @@ def test_yaml_names_and_anchors(tmp_path: Path) -> None:
         ("s.yaml", "types: {text/html: 1}", "has a slash"),
         ("s.yaml", "a: [.nan]", "can't be stored"),
         ("s.yaml", "a: !!set {b}", "can't be stored"),
-        ("s.ini", "a = 1", "a source is a folder"),
+        ("s.ini", "a = 1", "a source is a directory"),
     ],
 )
 def test_an_unclear_file_is_refused(tmp_path: Path, name: str, text: str, reason: str) -> None:
@@ -153,11 +153,11 @@ def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Pat
 @pytest.mark.parametrize(
     ("target", "reason"),
     [
-        ("../source-2/secret", "out of the folder"),
-        ("../source-2", "out of the folder"),
+        ("../source-2/secret", "out of the directory"),
+        ("../source-2", "out of the directory"),
         ("missing", "No such file"),
         (".", "contains it"),
-        (".pipe", "neither a file nor a folder"),
+        (".pipe", "neither a file nor a directory"),
     ],
 )
 def test_an_unclear_folder_is_refused(tmp_path: Path, target: str, reason: str) -> None:

@@ -273,7 +273,7 @@ def test_verify_shows_the_snapshots_and_where_the_log_begins(shortened: Path) ->
     result = run("verify", shortened)
     assert result.exit_code == 0
     assert "log: 1 entry, 6 to 6, the last of term 2, after 5 of term 2; in term 2" in result.stdout
-    assert "snapshot up to 5 of term 2: 1 chunk, 571 bytes; a start restores it\n" in result.stdout
+    assert "snapshot up to 5 of term 2: 1 chunk, 571 bytes; restored at startup\n" in result.stdout
     assert "snapshot up to 2 of term 2: 1 chunk, 571 bytes\n" in result.stdout
     report = json.loads(run("verify", shortened, "--output", "json").stdout)
     assert [(one["index"], one["used"], one["damage"]) for one in report["snapshots"]] == [

@@ -58,8 +58,8 @@ async def test_a_failover_is_only_for_debugging(caplog: pytest.LogCaptureFixture
         await client.put("k", "v")
         await read(client, 1, key="k")
     assert not logged(caplog)
-    assert f"A PUT request has failed at {one.url}" in caplog.text
-    assert f"A stream leaves {two.url}" in caplog.text
+    assert f"A PUT request to {one.url} failed" in caplog.text
+    assert f"A stream disconnected from {two.url}" in caplog.text
 
 
 @pytest.mark.parametrize("answer", [problem(412, "condition_failed"), problem(429, "too_many_requests")])
@@ -91,4 +91,4 @@ async def test_a_lost_lease_is_logged_with_what_it_was_for(caplog: pytest.LogCap
         with pytest.raises(LeaseLost):
             async with client.kept_lease(0.1, key="report") as lease:
                 await lease.wait_lost()
-    assert "Lease 7 for 'report' is lost, and so is all that it holds: the lease" in caplog.text
+    assert "Lease 7 for 'report' is lost, along with its keys and locks: the lease" in caplog.text

@@ -19,7 +19,7 @@ def test_endpoints_are_urls_or_hosts_with_ports() -> None:
 @pytest.mark.parametrize(
     ("given", "error", "message"),
     [
-        (8001, TypeError, "text such as 'http://127.0.0.1:8001', got 8001"),
+        (8001, TypeError, "strings such as 'http://127.0.0.1:8001', got 8001"),
         ("", ValueError, "at least one endpoint"),
         ("http://a:1/v1/", ValueError, "leave out /v1"),
         ("http://a:1/kv?x", ValueError, "is not an endpoint"),

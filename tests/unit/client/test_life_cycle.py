@@ -458,7 +458,7 @@ async def test_a_part_outlasts_a_wrong_role(
         await kind.offer(account.admin)
         await asyncio.sleep(for_s)
         assert PermissionDenied in map(type, process.client.background_errors.values())
-        assert 1 <= caplog.text.count("Trying again for") <= 6
+        assert 1 <= caplog.text.count("Retrying ") <= 6
         await account.allow()
         await works_again(kind, process, account.admin)
         await asyncio.sleep(2 * TTL_S)

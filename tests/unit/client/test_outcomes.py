@@ -50,7 +50,7 @@ async def test_a_write_without_a_key_is_not_repeated_but_the_next_one_goes_elsew
         AsyncClient([other.url, node.url], idempotent=False) as client,
     ):
         with pytest.raises(
-            InvalidResponse, match=f"{other.url} answered with HTTP status {status}"
+            InvalidResponse, match=f"{other.url} responded with HTTP status {status}"
         ) as caught:
             await client.put("k", "v")
         assert (caught.value.outcome, node.requests) == (Outcome.UNKNOWN, [])

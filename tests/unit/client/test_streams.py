@@ -125,7 +125,7 @@ async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
 
 async def test_what_is_no_stream_of_a_node_is_said_to_be_none() -> None:
     async with Stub([Stream("id: 4\ndata: 7\n\n")]) as node, AsyncClient(node.url) as client:
-        with pytest.raises(InvalidResponse, match="without a JSON object"):
+        with pytest.raises(InvalidResponse, match="isn't a JSON object"):
             await read(client, 1, key="a")
 
 

@@ -137,7 +137,7 @@ async def test_groups_that_are_named_wrongly_change_nothing() -> None:
     swapped = {"g2": COPIES["g3"], "g3": COPIES["g2"]}
     with pytest.raises(ChangeRefused, match="is not group g2 of this store"):
         await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses=swapped)
-    with pytest.raises(ChangeRefused, match="group g3 doesn't answer at nowhere"):
+    with pytest.raises(ChangeRefused, match="group g3 doesn't respond at nowhere"):
         await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses={"g3": ["nowhere"]})
     with pytest.raises(ChangeRefused, match="send the command to the home cluster, with --group g2="):
         await store.admins["copy of g2"].confirm_restore(store.deadline, replace=True)
@@ -286,7 +286,7 @@ async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
         return False
 
     store.fails = cut_off_when_decided
-    with pytest.raises(RaftkvError, match=r"as soon as all of them answer.* g3"):
+    with pytest.raises(RaftkvError, match=r"as soon as all of them respond.* g3"):
         await store.admins[HOME_GROUP_NAME].confirm_restore(
             store.deadline, replace=True, addresses={"g2": ["new"]}
         )
@@ -401,7 +401,7 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     (why,) = await g2.call(
         "steps", old, [encode(steps.Freeze(shard_of_key(b"g2"), 9))], deadline=store.deadline
     )
-    assert "no member of a store with that home cluster" in why
+    assert "isn't a member of a store with that home cluster" in why
     assert store.owners(shard_of_key(b"g2")) == ["g2"]
 
 

@@ -214,7 +214,7 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
     [
         (
             lambda salt: encode_record(salt, RecordType.ENTRY, struct.pack("<QQBQ", 2, 2, 1, 0)),
-            "entry 2 has term 2, and the one before it 3",
+            "entry 2 has term 2, but the previous entry has 3",
         ),
         (lambda salt: encode_boot_record(salt, 2**31), "incarnation 2147483648 exceeds the limit"),
     ],

@@ -242,7 +242,7 @@ async def deadlock(client: AsyncClient) -> None:
         (lambda client: client.delete_range(), "0:none", "keeps crashing even without faults: BadRequest"),
         (lambda client: asyncio.sleep(86_400), "0:none", "what follows isn't tested"),
         (deadlock, "0:none", "deadlock"),
-        (lambda client: client.get("k"), "0:99", "didn't strike"),
+        (lambda client: client.get("k"), "0:99", "weren't injected"),
     ],
 )
 def test_a_pass_that_proves_nothing_is_pointed_out(worker: Any, replay: str, told: str) -> None:

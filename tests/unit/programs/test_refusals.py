@@ -16,8 +16,8 @@ from tools.mutants.refusals import everything_that_lasts
 
 def test_a_refusal_is_drawn_and_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     only(monkeypatch, "request", "lose_request")
-    monkeypatch.setattr(faults, "_REJECTION_PROBABILITY", 1)
-    monkeypatch.setattr(faults, "_REJECTION_TRIGGERS", ("step",))
+    monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 1)
+    monkeypatch.setattr(faults, "_REFUSAL_TRIGGERS", ("step",))
 
     @simulate(seeds=2, duration=4)
     async def run(sim: Sim) -> None:
@@ -41,5 +41,5 @@ def test_a_refusal_is_drawn_and_passes(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_everything_that_lasts_goes_on_after_refusals_and_other_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(faults, "_REJECTION_PROBABILITY", 1)
+    monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 1)
     simulate(seeds=scaled(2), duration=20)(everything_that_lasts)()

@@ -79,7 +79,7 @@ WRONG: list[tuple[dict[str, object], str]] = [
     ({"condition": "sometimes"}, "not a valid ConditionKind"),
     ({"condition": "revision_in", "revisions": ["1"]}, "must be integers"),
     ({"op": "get", "value": None, "result": {"revision": 1}}, "has no 'found'"),
-    ({"op": "get", "value": None, "result": {"refused": True}}, "'result' is not that of a get"),
+    ({"op": "get", "value": None, "result": {"refused": True}}, "'result' is not valid for a get"),
     ({"op": "delete", "value": None, "result": {"deleted": 2}}, "'deleted' can't be 2"),
 ]
 

@@ -166,7 +166,7 @@ def read_metadata_page(
         (local.stage, local.epoch) != (ShardStage.FROZEN, shards[shard])
         for shard, local in local_shards.items()
     ):
-        raise ShardNotFrozenError("the source still serves it, or takes part in another move")
+        raise ShardNotFrozenError("the source still serves a shard, or has frozen it for another move")
     frozen = {shard: (local.frozen_revision, local.frozen_ms) for shard, local in local_shards.items()}
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]] = []
     # The chunk that is being filled for each shard, as one list per metadata section.
@@ -279,7 +279,7 @@ def _build_chunk(
         if row is not None and (lease := unpack_lease_id(row)):
             if lease < first_sharded_id:
                 raise ShardPinnedError(
-                    f"{format_stored_key(key)!r} is attached to lease {lease}, which is older than the shards"
+                    f"{format_stored_key(key)!r} is attached to lease {lease}, which predates sharding"
                 )
             lease_ids_by_shard.setdefault(shard, set()).add(lease)
     leases_by_shard = {

@@ -52,9 +52,9 @@ def execute(state: MachineState, home: str, step: ShardingStep) -> Result:
         elif state.shards is not None and state.shards.accepts_steps_from(home):
             result = _execute_move_step(state, state.shards, step)
         else:
-            result = _reject_step(state, "this cluster is no member of a store with that home cluster")
+            result = _reject_step(state, "this cluster isn't a member of a store with that home cluster")
     except ValueError as error:
-        return MalformedResult(f"not a step of a move: {error}")
+        return MalformedResult(f"invalid sharding step: {error}")
     succeeded = isinstance(result, EmptyResult)
     if succeeded and state.shards is not None:
         state.store.put(STATE_KEY, state.shards.encode(), content_type=None)
@@ -92,12 +92,14 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
     # ``pieces`` is the number of the last chunk that was sent. If it differs, this isn't the complete copy.
     if isinstance(step, steps.Activate) and step.pieces != local.last_chunk:
         return _reject_step(
-            state, f"shard {shard} has piece {local.last_chunk} as its last, not {step.pieces}"
+            state, f"the last imported chunk of shard {shard} is {local.last_chunk}, not {step.pieces}"
         )
     updated = apply_move_step(local, type(step), epoch)
     if updated is None:
         return _reject_step(
-            state, f"shard {shard} is {local.stage.name} in move {local.epoch}: no {step.op} in {epoch}"
+            state,
+            f"{step.op} of move {epoch} isn't allowed: shard {shard} is {local.stage.name} in move "
+            f"{local.epoch}",
         )
     match step:
         case steps.Activate():
@@ -132,7 +134,7 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     is_next = (number == local.last_chunk + 1) if local.last_chunk else is_first
     # ``has_rows`` means that leftovers from before this copy haven't been swept yet.
     if local.stage is not ShardStage.STAGING or local.epoch != chunk.epoch or local.has_rows or not is_next:
-        return _reject_step(state, f"shard {shard} doesn't expect piece {number} of move {chunk.epoch}")
+        return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
     _check_chunk(shards, chunk)
     # Decode the client sessions and results that deduplicate retries. This can fail, so it comes first.
     clients = [_with_local_time(unpack_client(values), state.time_ms) for values in chunk.clients]
@@ -163,14 +165,14 @@ def _check_chunk(shards: GroupShardState, chunk: steps.Import) -> None:
     """Raise ValueError if the chunk has invalid rows or leases, which would make snapshots unreadable."""
     lease_ids = {lease for lease, _, _, _ in chunk.leases}
     if any(shards.shard_of_lease(lease) != chunk.shard for lease in lease_ids):
-        raise ValueError("a lease of another shard")
+        raise ValueError("a lease belongs to another shard")
     for key, row in chunk.rows or ():
         if shard_of_row(key) != chunk.shard:
-            raise ValueError("a key of another shard")
+            raise ValueError("a key belongs to another shard")
         if row is not None:
             check_row(row, chunk.revision)
             if (lease := unpack_lease_id(row)) and lease not in lease_ids:
-                raise ValueError("a key without its lease")
+                raise ValueError("a key's lease is missing from the chunk")
 
 
 def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.Sweep) -> Result:
@@ -184,7 +186,7 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     ):
         return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_row(key) != shard for key in step.keys):
-        raise ValueError("a key of another shard")
+        raise ValueError("a key belongs to another shard")
     if step.keys:
         # A row of None deletes the key. Then remove the leases that have lost their last key.
         state.store.import_rows([(key, None) for key in step.keys])

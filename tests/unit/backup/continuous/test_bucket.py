@@ -45,12 +45,12 @@ def test_each_change_of_an_object_is_noticed() -> None:
     bucket.create("one", b"content")
     data = bytes(store.get("one").bytes())
     store.put("renamed", data)
-    with pytest.raises(UnreadableObjectError, match="damaged"):
+    with pytest.raises(UnreadableObjectError, match="corrupt"):
         bucket.read("renamed")
     for at in range(len(data)):
         for changed in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
             store.put("one", changed)
-            with pytest.raises(UnreadableObjectError, match="damaged"):
+            with pytest.raises(UnreadableObjectError, match="corrupt"):
                 bucket.read("one")
 
 

@@ -77,7 +77,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Kept:
     return world
 
 
-@pytest.mark.parametrize("how", ["missing", "damaged"])
+@pytest.mark.parametrize("how", ["missing", "corrupt"])
 @pytest.mark.parametrize("what", ["segment", "first piece", "last piece"])
 def test_a_lost_object_raises_the_lag_until_a_new_snapshot(world: Kept, what: str, how: str) -> None:
     times = written(world, 5)
@@ -188,7 +188,7 @@ def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
     world.bucket.claim_ownership(HOME_ID)
     chain = world.chain()
     if is_newest_damaged:
-        world.spoil(chain.chunk_names(chain.snapshots[-1])[0], "damaged")
+        world.spoil(chain.chunk_names(chain.snapshots[-1])[0], "corrupt")
     world.small.max_objects = len(world.bucket.list_object_sizes())
     world.write(9)
     with pytest.raises(DestinationFull, match="there is full"):

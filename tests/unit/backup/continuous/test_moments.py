@@ -163,7 +163,7 @@ def test_a_copier_that_is_too_far_behind_leaves_a_gap_and_says_so(world: World) 
     assert world.value_at(world.chain().list_restore_windows()[1].first_ms) == world.value_at(None) == 3
 
 
-@pytest.mark.parametrize("how", ["missing", "damaged"])
+@pytest.mark.parametrize("how", ["missing", "corrupt"])
 def test_a_bad_segment_names_the_last_moment(world: World, how: str) -> None:
     times, chain = written(world, 5), world.chain()
     name = chain.segment_name(chain.segments[3])  # of the value 2
@@ -171,7 +171,7 @@ def test_a_bad_segment_names_the_last_moment(world: World, how: str) -> None:
     for moment in (None, times[2], times[4]):
         message = refusal(world, moment)
         assert advised_ms(message) == chain.segments[2].until_ms
-        assert ("are missing" if how == "missing" else f"{name} is damaged") in message
+        assert ("are missing" if how == "missing" else f"{name} is corrupt") in message
     assert world.value_at(advised_ms(message)) == 1
 
 
@@ -193,7 +193,7 @@ def test_a_copier_begins_anew_after_a_missing_object(world: World) -> None:
     assert world.value_at(None) == 2
 
 
-@pytest.mark.parametrize("how", ["missing", "damaged"])
+@pytest.mark.parametrize("how", ["missing", "corrupt"])
 def test_an_older_snapshot_replaces_a_bad_one(
     world: World, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
