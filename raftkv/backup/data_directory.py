@@ -83,7 +83,12 @@ def restore(
         checksum = None
         if not dry_run:
             checksum = populate_data_dir(
-                config, part, verified.summary, progress, revision=revision, by_clock=bump_revision is None
+                config,
+                part,
+                verified.summary,
+                progress,
+                revision=revision,
+                is_clock_revision=bump_revision is None,
             )
     return {
         "node": node_id,
@@ -145,7 +150,7 @@ def populate_data_dir(
     progress: Progress | None,
     *,
     revision: int,
-    by_clock: bool,
+    is_clock_revision: bool,
 ) -> str:
     """Write a backup part to an empty data directory, and return the checksum of the node's initial data.
 
@@ -173,8 +178,8 @@ def populate_data_dir(
             last=summary.meta,
             cluster_ids=summary.cluster_ids,
             # Only one of the two minimums is used. A minimum of 0 has no effect.
-            chunks=convert_for_new_cluster(read_chunks(), min_revision=0 if by_clock else revision),
-            min_revision=revision if by_clock else 0,
+            chunks=convert_for_new_cluster(read_chunks(), min_revision=0 if is_clock_revision else revision),
+            min_revision=revision if is_clock_revision else 0,
         )
     assert identity.starting_data is not None
     return identity.starting_data.checksum

@@ -64,7 +64,7 @@ class S3Reader(io.RawIOBase):
         if self._offset >= self._size_bytes:
             return 0
         with translate_store_errors(self._url):
-            self._fill_buffer()
+            self._load_chunk_at_offset()
         start = self._offset - self._chunk_offset
         data = self._chunk[start : start + len(buffer)]
         buffer[: len(data)] = data
@@ -80,7 +80,7 @@ class S3Reader(io.RawIOBase):
     def _chunk_end(self) -> int:
         return self._chunk_offset + len(self._chunk)
 
-    def _fill_buffer(self) -> None:
+    def _load_chunk_at_offset(self) -> None:
         """Receive chunks until ``_chunk`` contains the byte at the current offset."""
         failures = 0
         while not self._chunk_offset <= self._offset < self._chunk_end:

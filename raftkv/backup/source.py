@@ -73,7 +73,7 @@ class BackupFile(NamedTuple):
         return {"file": self.source} | ({} if self.point_in_time is None else {"moment": self.point_in_time})
 
 
-def is_continuous(source: str | Path) -> bool:
+def may_be_continuous(source: str | Path) -> bool:
     """Return whether ``source`` may be a continuous backup: a URL or a directory."""
     return "://" in str(source) or Path(source).is_dir()
 
@@ -93,7 +93,7 @@ def open_backup(
         )
     with translate_node_errors():
         location = parse_location(source)
-        if is_continuous(source) and not location.is_file():
+        if may_be_continuous(source) and not location.is_file():
             from raftkv.backup.continuous.bucket import BackupBucket  # noqa: PLC0415 - needs an extra
             from raftkv.backup.continuous.replay import open_backup_at  # noqa: PLC0415
 

@@ -77,7 +77,7 @@ def restore_to_temporary_cluster(
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
             configs = _build_node_configs(Path(directory))
             checksums = {
-                populate_data_dir(config, part, summary, progress, revision=revision, by_clock=True)
+                populate_data_dir(config, part, summary, progress, revision=revision, is_clock_revision=True)
                 for config in configs
             }
             if len(checksums) > 1:

@@ -32,7 +32,7 @@ _SOURCES_BY_PRECEDENCE = (
 )
 
 # A config file may give these options in seconds without a unit, so that files from 0.3.0 still start a node.
-_NODE_RETENTIONS = ("history_retention", "archive_retention")
+_NODE_RETENTION_OPTIONS = ("history_retention", "archive_retention")
 
 
 class CommandLineOnlyOption(click.Option):
@@ -176,7 +176,7 @@ class _ConfigFileReader:
         only if it needs the value, so a mistake in another command's table doesn't prevent a node from
         starting.
         """
-        if get_config_key(option) in _NODE_RETENTIONS and lacks_unit(value):
+        if get_config_key(option) in _NODE_RETENTION_OPTIONS and lacks_unit(value):
             # Warn once, and only if the command uses the value.
             return cache(lambda: self._read_unitless_retention(option, value))
         if isinstance(value, str):

@@ -60,14 +60,14 @@ class ClientCloser:
         """
         runtime = self._executor.runtime
         try:
-            await self._stop_loops()
+            await self._stop_activities()
         finally:
             if self._lifecycle.is_within_activity:
                 self._close_task = runtime.spawn(self._close(calling_task=None))
             else:
                 await runtime.shield(self._close(runtime.current_task()))
 
-    async def _stop_loops(self) -> None:
+    async def _stop_activities(self) -> None:
         """Tell all activities to stop, without waiting for them to finish. Safe to call repeatedly."""
         self._lifecycle.stop()
 
@@ -83,7 +83,7 @@ class ClientCloser:
         """
         self._close_task = cast("Task[None]", self._executor.runtime.current_task())
         try:
-            await self._stop_loops()
+            await self._stop_activities()
             await self._lifecycle.wait_for_activities(calling_task)
             await self._executor.runtime.wait_for_cleanups()
         finally:

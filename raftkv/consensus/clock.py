@@ -45,7 +45,7 @@ ZERO_TIMESTAMP = ClusterTimestamp(Term(0), 0)
 class LeaderClock:
     """A leader's source of cluster time for one term. ``now_ms`` is always the node's monotonic time."""
 
-    # The cluster time at ``last_progress_ms``, before subtracting ``stopped_ms``.
+    # The cluster time at ``last_progress_at_ms``, before subtracting ``stopped_duration_ms``.
     time_ms: float
 
     # The most that the clock advances between two calls to ``record_progress``.
@@ -53,18 +53,18 @@ class LeaderClock:
 
     # When this leader was last able to commit. Initially infinite, so that the clock doesn't advance until
     # the first call to ``record_progress``.
-    last_progress_ms: float = float("inf")
+    last_progress_at_ms: float = float("inf")
 
     # The cluster time at which the clock stops, if any. Set while the leader is behind in applying entries.
     limit_ms: int | None = None
 
     # The total time that the clock has spent stopped at earlier limits.
-    stopped_ms: int = 0
+    stopped_duration_ms: int = 0
 
     def time_at(self, now_ms: float) -> int:
         """Return the cluster time at ``now_ms``. It never decreases or outpaces the node's clock."""
-        elapsed_ms = min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms)
-        unlimited_ms = int(self.time_ms + elapsed_ms) - self.stopped_ms
+        elapsed_ms = min(max(0.0, now_ms - self.last_progress_at_ms), self.max_gap_ms)
+        unlimited_ms = int(self.time_ms + elapsed_ms) - self.stopped_duration_ms
         return unlimited_ms if self.limit_ms is None else min(unlimited_ms, self.limit_ms)
 
     def set_limit(self, now_ms: float, limit_ms: int | None) -> None:
@@ -76,10 +76,10 @@ class LeaderClock:
         # Lift the old limit to measure how long it has held the clock back, and discount that time.
         self.limit_ms = None
         unlimited_ms = self.time_at(now_ms)
-        self.stopped_ms += unlimited_ms - reached_ms
+        self.stopped_duration_ms += unlimited_ms - reached_ms
         self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 
     def record_progress(self, now_ms: float) -> None:
         """Record that the leader committed a write at ``now_ms``, or was idle and confirmed by a quorum."""
-        self.time_ms += min(max(0.0, now_ms - self.last_progress_ms), self.max_gap_ms)
-        self.last_progress_ms = now_ms
+        self.time_ms += min(max(0.0, now_ms - self.last_progress_at_ms), self.max_gap_ms)
+        self.last_progress_at_ms = now_ms

@@ -202,7 +202,7 @@ class MembershipHistory:
         """Return the membership in effect at ``index``, which must be at least ``first_index``."""
         return self.memberships_from(index)[0]
 
-    def entry_at(self, index: Index) -> tuple[Index, Membership]:
+    def start_and_membership_at(self, index: Index) -> tuple[Index, Membership]:
         """Return ``(start index, membership)`` for the membership in effect at ``index``."""
         return self._memberships[self._find_position(index)]
 

@@ -104,7 +104,9 @@ class PaxosElection(RaftElection):
         previous_peers = self._core.peers
         if (core.log.last_term, core.log.last_index) >= (last_entry.term, last_entry.index):
             return True
-        if not core.log.matches(promise.prev_log_index, promise.prev_log_term) or self._is_obsolete(promise):
+        if not core.log.matches(promise.prev_log_index, promise.prev_log_term) or self._lacks_committed_entry(
+            promise
+        ):
             return False
         core.splice_entries(promise.entries)
         if isinstance(core.role, Candidate):
@@ -114,7 +116,7 @@ class PaxosElection(RaftElection):
                     core.send_when_durable(peer, self._build_request_vote(transfer=False))
         return True
 
-    def _is_obsolete(self, promise: Promise) -> bool:
+    def _lacks_committed_entry(self, promise: Promise) -> bool:
         """Return whether the voter's log lacks our last committed entry.
 
         This can happen if our commit index advanced after we requested the vote.

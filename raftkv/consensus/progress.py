@@ -51,17 +51,17 @@ class SendPacer:
     is_needed_for_quorum: bool = True
 
     # When the last message was allowed, and when the next message will be.
-    last_ms: float = float("-inf")
-    next_ms: float = float("-inf")
+    last_send_at_ms: float = float("-inf")
+    next_send_at_ms: float = float("-inf")
 
     def postpone(self, now_ms: float, timing: RaftTiming) -> None:
         """Restart the delay for an idle follower, because a request has just succeeded without it.
 
         If requests stall or stop, the follower still receives its message within ``pace_ms``.
         """
-        if now_ms < self.next_ms:
+        if now_ms < self.next_send_at_ms:
             max_delay_ms = min(_MAX_IDLE_PACE_INTERVALS * timing.pace_ms, timing.heartbeat_ms)
-            self.next_ms = min(now_ms + timing.pace_ms, self.last_ms + max_delay_ms)
+            self.next_send_at_ms = min(now_ms + timing.pace_ms, self.last_send_at_ms + max_delay_ms)
 
 
 @dataclass(slots=True)
@@ -120,13 +120,13 @@ class Progress:
 
     # The value of ``Leader.appended_bytes`` when ``entry_pacer`` last allowed a message. The difference from
     # the current value is the amount of data that pacing is holding back.
-    paced_bytes: int = 0
+    appended_bytes_at_last_send: int = 0
 
     # Whether the follower reports no clients waiting for entries, and the leader knows of none either.
     is_idle: bool = False
 
     # When the leader last learned that an operation is waiting for this follower (see ``wake``).
-    awaited_ms: float = float("-inf")
+    awaited_at_ms: float = float("-inf")
 
     # The round of the last heartbeat sent to the follower. Rounds are the leader's heartbeat sequence
     # numbers.
@@ -173,7 +173,7 @@ class Progress:
 
         If the follower was idle, the deferred entries and commit index are sent without further delay.
         """
-        self.awaited_ms = now_ms
+        self.awaited_at_ms = now_ms
         if self.is_idle:
             self.is_idle = False
             self.entry_pacer.is_needed_for_quorum = True

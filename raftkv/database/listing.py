@@ -78,7 +78,7 @@ class RangeView:
 
     async def count(self) -> int:
         """Return the number of keys in the range."""
-        if self._hidden_key_filter is None and await self._catch_up():
+        if self._hidden_key_filter is None and await self._try_catch_up():
             return self._reader.count()
 
         # Slow path, needed only during a shard move or when reading from the archive.
@@ -127,7 +127,7 @@ class RangeView:
             ended_early = len(part.items) + len(part.folders) < step_limit
             has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
             # A paused page is short only because the step had done enough work, so reading continues.
-            if bound is None or ((ended_early or has_enough) and not part.is_paused):
+            if bound is None or ((ended_early or has_enough) and not part.hit_skip_limit):
                 return ListingPage(items, folders, bound, size_bytes)
             await yield_to_event_loop()
 
@@ -135,7 +135,7 @@ class RangeView:
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Return up to ``limit`` (key, row) pairs and the next bound, like ``RangeReader.read_rows``."""
-        if await self._catch_up():
+        if await self._try_catch_up():
             return self._reader.read_rows(limit, bound, reverse=reverse)
         start, end = self._remaining_range(bound, reverse=reverse)
         reader, archive_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
@@ -147,7 +147,7 @@ class RangeView:
             return self._start, self._end
         return (self._start, bound) if reverse else (bound, self._end)
 
-    async def _catch_up(self) -> bool:
+    async def _try_catch_up(self) -> bool:
         """Update the reader with the changes since the last step, and return whether it is usable.
 
         False means that the changes are no longer in memory, so the caller must read from the archive.
@@ -164,7 +164,7 @@ class RangeView:
         self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any
     ) -> ListingPage:
         """Perform one step of ``read_page``, from memory if possible, and otherwise from the archive."""
-        if await self._catch_up():
+        if await self._try_catch_up():
             return self._reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining_range(bound, reverse=reverse)
         reader, next_bound = await self._open_archive_reader(
@@ -184,7 +184,7 @@ class RangeView:
                 next_bound = min(next_bound, folder_bound)
             else:
                 next_bound = max(next_bound, folder_bound)
-        return replace(part, next_bound=next_bound, is_paused=next_bound is not None)
+        return replace(part, next_bound=next_bound, hit_skip_limit=next_bound is not None)
 
     async def _open_archive_reader(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool

@@ -60,7 +60,7 @@ class PlaygroundCluster:
         self._http = http
         # A random id that changes with each new cluster. Empty until the cluster has started.
         self._run_id = ""
-        # The nodes from ``start_group``. They aren't in ``nodes``, and their traffic isn't relayed.
+        # The nodes from ``start_second_group``. They aren't in ``nodes``, and their traffic isn't relayed.
         self._second_group: list[NodeProcess] = []
         self._relays: list[TcpRelay] = []
         self._paused: set[str] = set()
@@ -86,7 +86,7 @@ class PlaygroundCluster:
         self._run_id = token_hex(4)
         return leader
 
-    async def start_group(self, size: int) -> list[NodeProcess]:
+    async def start_second_group(self, size: int) -> list[NodeProcess]:
         """Start a second cluster, which can join the first as a group of a sharded store."""
         self._second_group = self._plan_nodes("g2", size, self._port + len(self.nodes))
         for node in self._second_group:

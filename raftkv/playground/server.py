@@ -82,7 +82,9 @@ class _PlaygroundServer:
             play_scenario(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS
         ]
         self._encoded_traces = encode_stories([*settings.traces, *comparisons])
-        self.application = web.Application(middlewares=[self._check_origin], client_max_size=_MAX_TRACE_BYTES)
+        self.application = web.Application(
+            middlewares=[self._check_origin_and_convert_errors], client_max_size=_MAX_TRACE_BYTES
+        )
         self.application.add_routes(
             [
                 *(web.get(path, self._serve_page) for path in ("/", "/ui", "/ui/")),
@@ -95,7 +97,9 @@ class _PlaygroundServer:
         )
 
     @web.middleware
-    async def _check_origin(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _check_origin_and_convert_errors(
+        self, request: web.Request, handler: Handler
+    ) -> web.StreamResponse:
         """Reject cross-site requests, and convert handler errors to 400 responses.
 
         ``api/http/origin_check.py`` explains why cross-site requests are dangerous.

@@ -52,7 +52,7 @@ class ReadGroup:
     is_sent: bool = False
 
     # Time of the first attempt; inf until then. A grant covers every write acknowledged before this time.
-    first_sent_ms: float = inf
+    first_sent_at_ms: float = inf
 
 
 class PendingReads:
@@ -96,7 +96,7 @@ class PendingReads:
         # Granted reads, waiting for their read index to be applied.
         self.granted: list[tuple[Index, list[Waiter]]] = []
 
-        # (read index, ``first_sent_ms``) of recent grants, used to advance ``read_confirmed_ms`` once the
+        # (read index, ``first_sent_at_ms``) of recent grants, used to advance ``read_confirmed_ms`` once the
         # index is applied. Dropping the oldest only delays that.
         self._granted_times: deque[tuple[Index, float]] = deque(maxlen=16)
 
@@ -167,12 +167,12 @@ class PendingReads:
         self._resend_due_ms = now_ms + self._limits.resend_ms
 
         # Retries fall back to ReadIndex: a silent leader may run an older release without lease reads.
-        is_first_attempt = group.first_sent_ms == inf
+        is_first_attempt = group.first_sent_at_ms == inf
         if not self._node.request_read_index(self._next_id, by_lease=self._by_lease and is_first_attempt):
             return
         group.is_sent = True
         if is_first_attempt:
-            group.first_sent_ms = now_ms
+            group.first_sent_at_ms = now_ms
         self._next_id += READ_ID_STRIDE
 
     def _prepare_resend(self, now_ms: float) -> None:
@@ -215,7 +215,7 @@ class PendingReads:
             # The grant is for the other ``PendingReads``.
             return
         self.granted.append((grant.index, group.waiters))
-        self._granted_times.append((grant.index, group.first_sent_ms))
+        self._granted_times.append((grant.index, group.first_sent_at_ms))
         self.group = None
         self._resend_due_ms = inf
 

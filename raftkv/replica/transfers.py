@@ -124,11 +124,11 @@ class PendingTransfers:
         if leader is not None and _has_succeeded(request, leader):
             return leader, term
         if now_ms >= request.deadline_ms:
-            return self._timeout_error(request)
+            return self._failure_error(request)
         if leader is None:
             return None
         if request.sent_to is not None:
-            return self._timeout_error(request) if self._has_failed(request, request.sent_to) else None
+            return self._failure_error(request) if self._has_failed(request, request.sent_to) else None
         if rejection_reason := node.transfer_leadership(request.target, request.context):
             return _rejection_error(request, rejection_reason)
         request.sent_to = (leader, term)
@@ -145,7 +145,7 @@ class PendingTransfers:
         is_superseded = request.target is not None and node.transfer_target != request.target
         return node.leader == node.node_id and (node.transfer_target is None or is_superseded)
 
-    def _timeout_error(self, request: _TransferRequest) -> RaftkvError:
+    def _failure_error(self, request: _TransferRequest) -> RaftkvError:
         """Build the error for a transfer that timed out, was abandoned, or elected the wrong node."""
         leader = self._node.leader
         if leader is None and request.sent_to is None:

@@ -40,11 +40,11 @@ T = TypeVar("T")
 class LogWriter(Storage, Protocol):
     """The writer of the write-ahead log. Implemented by ``storage.disk.WalWriterThread``."""
 
-    def drop_before(self, index: Index, on_done: Callable[[], None]) -> None:
+    def finalize_and_remove_through(self, index: Index, on_done: Callable[[], None]) -> None:
         """Compact the log: queue the removal of segments up to ``index``, which snapshots must cover."""
         ...
 
-    def discard_before(self, index: Index) -> None:
+    def discard_through(self, index: Index) -> None:
         """Free space on a full disk: remove the segments up to ``index``, although no snapshot covers them.
 
         No more entries are written until ``limit_size`` is called.

@@ -39,16 +39,16 @@ class SkippedCommandMonitor:
     def __init__(self, node_id: str, machine: KvMachine) -> None:
         self._node_id = node_id
         self._machine = machine
-        self._next_report_s = -math.inf
+        self._next_report_at_s = -math.inf
 
     def after_turn(self) -> None:
         """Log the error if it is due. Called after the node has applied entries."""
         if not self._machine.has_skipped_custom_command:
             return
         now_s = asyncio.get_running_loop().time()
-        if now_s < self._next_report_s:
+        if now_s < self._next_report_at_s:
             return
-        self._next_report_s = now_s + _REPEAT_INTERVAL_S
+        self._next_report_at_s = now_s + _REPEAT_INTERVAL_S
         logging.getLogger(__name__).error(
             "node %s skips custom commands, because it runs without the cluster's custom state machine. "
             "Its next snapshot discards them permanently. Stop it now, and start it from your program with "

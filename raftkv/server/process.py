@@ -207,17 +207,17 @@ class StopSignalHandler:
         self.stop = stop
         self.received = False
         self._loop = asyncio.get_running_loop()
-        self._first_signal_s = 0.0
+        self._first_signal_at_s = 0.0
         for signum in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(signum, self._on_signal, signum.name)
 
     def _on_signal(self, name: str) -> None:
         now_s = self._loop.time()
-        if self.received and now_s - self._first_signal_s < _SIGNAL_DEBOUNCE_S:
+        if self.received and now_s - self._first_signal_at_s < _SIGNAL_DEBOUNCE_S:
             return
         if not self.received:
             self.received = True
-            self._first_signal_s = now_s
+            self._first_signal_at_s = now_s
         self.stop(name)
 
 

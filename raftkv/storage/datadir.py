@@ -18,7 +18,7 @@ from raftkv.storage.segment import EXIT_UNUSABLE, disk_failure_error
 
 _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
-_MAX_DISK_SHARE = 32
+_DISK_SHARE_DIVISOR = 32
 # Maximum total size of the reserve.
 _MAX_BYTES = 32 << 20
 # The reserve is split into up to this many files, so that it can be released in steps.
@@ -43,7 +43,7 @@ class DiskSpaceReserve:
         """Allocate any missing or incomplete reserve files, unless the disk is low on space."""
         with suppress(OSError):
             usage = self._files.disk_usage(self._directory)
-            reserve_bytes = min(_MAX_BYTES, usage.total_bytes // _MAX_DISK_SHARE)
+            reserve_bytes = min(_MAX_BYTES, usage.total_bytes // _DISK_SHARE_DIVISOR)
             file_bytes = max(_MIN_FILE_BYTES, reserve_bytes // _RESERVE_FILES)
             existing_names = self._list_files()
             # Allocate only if more than the reserve's own size would remain free.

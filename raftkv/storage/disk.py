@@ -38,16 +38,16 @@ from raftkv.storage.wal import Wal
 
 # A group commit takes no further writes once it has this much entry data.
 MAX_GROUP_BYTES = 8 << 20
-CLOSE_DEADLINE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 # The retry interval while the disk is full or the log is at its size limit.
 _FULL_RETRY_S = 0.2
 # Blocks are zero-filled in advance only for appends up to this size. For larger appends, writing each block
 # twice would cost more than it saves.
 _SMALL_APPEND_BYTES = 16 << 10
 # Number of bytes to zero-fill at a time, ahead of small appends.
-_ZEROED_BYTES = 128 << 10
+_ZERO_FILL_BYTES = 128 << 10
 # Synced data is evicted from the page cache in multiples of this size.
-_CACHED_BYTES = 1 << 20
+_EVICTION_STEP_BYTES = 1 << 20
 _MAX_PID_BYTES = 32
 _Callback = Callable[[], None]
 
@@ -111,10 +111,10 @@ class WalWriterThread:
         """
         self._wal = wal
         self._release_reserve = release_reserve
-        # The highest log index passed to ``drop_before`` or ``discard_before``. When space runs out, the
-        # segments up to this index are removed without waiting for the queue.
+        # The highest log index passed to ``finalize_and_remove_through`` or ``discard_through``. When space
+        # runs out, the segments up to this index are removed without waiting for the queue.
         self._removable_index = Index(0)
-        # Segments up to this index are removed even though no snapshot covers them (``discard_before``).
+        # Segments up to this index are removed even though no snapshot covers them (``discard_through``).
         self._discarded_index = Index(0)
         # The limit on ``DiskStatistics.bytes`` (``limit_size``).
         self._max_bytes = float("inf")
@@ -126,15 +126,15 @@ class WalWriterThread:
         self._on_fsync = on_fsync
         self._slow_fsync_ms = slow_fsync_ms
         self._on_slow_fsync = on_slow_fsync
-        # Each item is (write, callback), (index for ``drop_before``, callback), or None to stop the thread.
-        # SimpleQueue is implemented in C, and wakes a waiting thread in under a microsecond.
+        # Each item is (write, callback), (index for ``finalize_and_remove_through``, callback), or None to
+        # stop the thread. SimpleQueue is implemented in C, and wakes a waiting thread in under a microsecond.
         self._queue: SimpleQueue[tuple[StorageWrite | Index, _Callback] | None] = SimpleQueue()
         self._closed = False
         self._statistics = DiskStatistics()
         # When the fsync in progress started; infinity if there is none.
         self._syncing_since_s = float("inf")
         # When the last fsync finished.
-        self._synced_s = perf_counter()
+        self._synced_at_s = perf_counter()
         self._thread = threading.Thread(target=self._run, name="raftkv-disk", daemon=True)
         self._thread.start()
 
@@ -146,28 +146,28 @@ class WalWriterThread:
         if not (self._statistics.failed or self._closed):
             self._queue.put((write, on_durable))
 
-    def drop_before(self, index: Index, on_done: _Callback) -> None:
+    def finalize_and_remove_through(self, index: Index, on_done: _Callback) -> None:
         """Queue the removal of the segments that end at or before ``index``, which snapshots must cover.
 
-        This is normal log compaction (``Wal.drop_before``). ``on_done`` is posted once the earlier writes are
-        durable and the segments are gone.
+        This is normal log compaction (``Wal.finalize_and_remove_through``). ``on_done`` is posted once the
+        earlier writes are durable and the segments are gone.
         """
         if not (self._statistics.failed or self._closed):
             self._removable_index = max(self._removable_index, index)
             self._queue.put((index, on_done))
 
-    def discard_before(self, index: Index) -> None:
+    def discard_through(self, index: Index) -> None:
         """Remove the segments that end at or before ``index``, even though no snapshot covers them.
 
-        This is the last resort on a full disk. Unlike ``drop_before``, it doesn't wait for blocked writes. No
-        more entries are written until ``limit_size`` is called.
+        This is the last resort on a full disk. Unlike ``finalize_and_remove_through``, it doesn't wait for
+        blocked writes. No more entries are written until ``limit_size`` is called.
         """
         self._max_bytes = 0
         self._discarded_index = index
         self._removable_index = max(self._removable_index, index)
 
         # Queue a no-op to wake the thread in case it is idle.
-        self.drop_before(Index(0), lambda: None)
+        self.finalize_and_remove_through(Index(0), lambda: None)
 
     def limit_size(self, max_bytes: float) -> None:
         """Hold back writes whose entry data would raise ``DiskStatistics.bytes`` above ``max_bytes``.
@@ -179,14 +179,14 @@ class WalWriterThread:
     def close(self) -> None:
         """Finish the queued writes and close the log (``Wal.close_cleanly``). Idempotent.
 
-        This blocks for at most ``CLOSE_DEADLINE_S``, so that a hung disk can't prevent the process from
+        This blocks for at most ``CLOSE_TIMEOUT_S``, so that a hung disk can't prevent the process from
         exiting. Writes that are still pending at that point were never acknowledged.
         """
         if not self._closed:
             self._closed = True
             self._closing.set()
             self._queue.put(None)
-        self._thread.join(CLOSE_DEADLINE_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
         if not self._thread.is_alive():
             self._wal.close()
 
@@ -196,7 +196,7 @@ class WalWriterThread:
             self._statistics,
             waiting=self._queue.qsize(),
             running_fsync_s=max(0.0, now_s - self._syncing_since_s),
-            since_fsync_s=now_s - self._synced_s,
+            since_fsync_s=now_s - self._synced_at_s,
         )
 
     def _run(self) -> None:
@@ -210,11 +210,11 @@ class WalWriterThread:
                     break
                 self._append_and_sync(writes)
                 if drop_index is not None:
-                    self._wal.drop_before(drop_index)
+                    self._wal.finalize_and_remove_through(drop_index)
                     if self._discarded_index:
                         # Unlike the call above, this only deletes files. It doesn't mark the entries as
                         # covered by a snapshot.
-                        self._wal.remove_before(self._discarded_index)
+                        self._wal.remove_segments_through(self._discarded_index)
             except BaseException as error:
                 # No write may be acknowledged after an error, so the thread exits.
                 self._statistics.failed = True
@@ -229,7 +229,7 @@ class WalWriterThread:
         while size_bytes and self._statistics.bytes + size_bytes > self._max_bytes:
             self._statistics.is_full = True
             self._statistics.blocked_batch_bytes = size_bytes
-            self._wal.remove_before(self._removable_index)
+            self._wal.remove_segments_through(self._removable_index)
             if self._closing.wait(_FULL_RETRY_S):
                 return False
         self._statistics.blocked_batch_bytes = 0
@@ -241,7 +241,7 @@ class WalWriterThread:
         Return whether to retry the write: False if nothing was freed and ``close`` has been called.
         """
         self._statistics.is_full = True
-        freed_space = self._release_reserve() or self._wal.remove_before(self._removable_index) > 0
+        freed_space = self._release_reserve() or self._wal.remove_segments_through(self._removable_index) > 0
         return freed_space or not self._closing.wait(_FULL_RETRY_S)
 
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
@@ -277,8 +277,8 @@ class WalWriterThread:
         started_s = self._syncing_since_s = perf_counter()
         self._wal.sync()
         self._syncing_since_s = float("inf")
-        self._synced_s = perf_counter()
-        duration_s = self._synced_s - started_s
+        self._synced_at_s = perf_counter()
+        duration_s = self._synced_at_s - started_s
         is_slow = duration_s * 1000 > self._slow_fsync_ms
         statistics = self._statistics
         statistics.consecutive_slow_fsyncs = statistics.consecutive_slow_fsyncs + 1 if is_slow else 0
@@ -332,12 +332,12 @@ class OsAppendFile:
 
     __slots__ = (
         "_ahead_bytes",
+        "_allocated_end",
         "_cached_from",
-        "_extended_bytes",
+        "_data_end",
         "_fd",
-        "_file_bytes",
-        "_size_bytes",
-        "_zeroed_bytes",
+        "_min_file_bytes",
+        "_zeroed_end",
     )
 
     def __init__(self, path: Path, ahead_bytes: int = 0, *, is_new: bool = True) -> None:
@@ -346,46 +346,46 @@ class OsAppendFile:
         # How far to preallocate beyond the data; 0 disables preallocation.
         self._ahead_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
         # The size of the appended data.
-        self._size_bytes = 0
+        self._data_end = 0
         # The end of the allocated space.
-        self._file_bytes = 0
+        self._allocated_end = 0
         # The minimum file size, as set by ``resize``; 0 if that was never called.
-        self._extended_bytes = 0
+        self._min_file_bytes = 0
         # The end of the zero-filled blocks.
-        self._zeroed_bytes = 0
+        self._zeroed_end = 0
         # Data before this offset has been evicted from the page cache.
         self._cached_from = 0
 
     def append(self, data: bytes) -> None:
-        end = self._size_bytes + len(data)
-        if self._ahead_bytes and end > self._file_bytes:
+        end = self._data_end + len(data)
+        if self._ahead_bytes and end > self._allocated_end:
             self._preallocate(end + self._ahead_bytes)
         written = os.write(self._fd, data)
         # A write can be partial if the disk is full, or if it exceeds Linux's limit of 2 GiB per call.
         while written < len(data):
             written += os.write(self._fd, memoryview(data)[written:])
-        self._size_bytes = end
-        if self._ahead_bytes and end > self._zeroed_bytes and len(data) <= _SMALL_APPEND_BYTES:
-            self._zeroed_bytes = min(end + _ZEROED_BYTES, self._file_bytes)
+        self._data_end = end
+        if self._ahead_bytes and end > self._zeroed_end and len(data) <= _SMALL_APPEND_BYTES:
+            self._zeroed_end = min(end + _ZERO_FILL_BYTES, self._allocated_end)
             try:
-                os.pwrite(self._fd, bytes(self._zeroed_bytes - end), end)
+                os.pwrite(self._fd, bytes(self._zeroed_end - end), end)
             except OSError as error:
                 if not is_out_of_space(error):
                     raise
 
     def rewind(self, size_bytes: int) -> None:
         os.lseek(self._fd, size_bytes, os.SEEK_SET)
-        self._size_bytes = size_bytes
+        self._data_end = size_bytes
 
     def resize(self, file_bytes: int) -> None:
         os.ftruncate(self._fd, file_bytes)
-        self._file_bytes = self._zeroed_bytes = self._size_bytes
-        self._extended_bytes = file_bytes
+        self._allocated_end = self._zeroed_end = self._data_end
+        self._min_file_bytes = file_bytes
 
     def sync(self) -> None:
         _fdatasync(self._fd)
         # Round down to keep the end of the data cached, because the next append rewrites its last block.
-        end = self._size_bytes - self._size_bytes % _CACHED_BYTES
+        end = self._data_end - self._data_end % _EVICTION_STEP_BYTES
         if end > self._cached_from and hasattr(os, "posix_fadvise"):
             # This is only advice to the kernel, so errors don't matter.
             with suppress(OSError):
@@ -395,23 +395,23 @@ class OsAppendFile:
     def close(self) -> None:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
-            if self._file_bytes > self._size_bytes and not self._extended_bytes:
+            if self._allocated_end > self._data_end and not self._min_file_bytes:
                 # Trim the unused preallocated space. If this fails, the file just keeps its trailing zeros.
                 with suppress(OSError):
-                    os.ftruncate(fd, self._size_bytes)
+                    os.ftruncate(fd, self._data_end)
             os.close(fd)
 
     def _preallocate(self, file_bytes: int) -> None:
         try:
-            os.posix_fallocate(self._fd, self._size_bytes, file_bytes - self._size_bytes)
-            self._file_bytes = file_bytes
+            os.posix_fallocate(self._fd, self._data_end, file_bytes - self._data_end)
+            self._allocated_end = file_bytes
         except OSError:
             # Either preallocation is unsupported or the disk is nearly full. The write itself will report a
             # full disk.
             self._ahead_bytes = 0
             # Free any space that was allocated before the failure.
             with suppress(OSError):
-                os.ftruncate(self._fd, max(self._size_bytes, self._extended_bytes))
+                os.ftruncate(self._fd, max(self._data_end, self._min_file_bytes))
 
 
 class _HeldLock(NamedTuple):

@@ -43,7 +43,7 @@ from raftkv.storage.segment import CorruptionError, FileOwner, newer_format_erro
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import choose_snapshot
 
-_TYPES = frozenset(RecordType)
+_KNOWN_RECORD_TYPES = frozenset(RecordType)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +109,7 @@ def _check_live_log_end(
 
 def _describe_record(path: Path, batch: int, record: WalRecord) -> WalDumpRow:
     try:
-        if record.type not in _TYPES:
+        if record.type not in _KNOWN_RECORD_TYPES:
             raise UnknownFormatError(f"a record of type {record.type}")
         record_type = RecordType(record.type)
         detail = _decode_record_fields(record_type, record)

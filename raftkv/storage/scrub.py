@@ -64,7 +64,7 @@ def scrub(
         # Segment names sort from oldest to newest.
         if path < active_path:
             checks[path] = partial(_check_sealed_segment, files, path, next_path)
-    checks[active_path] = partial(_check_last_segment, files, active_path, durable_bytes)
+    checks[active_path] = partial(_check_active_segment, files, active_path, durable_bytes)
     for path in snapshots.list_paths():
         checks[path] = partial(_check_snapshot, snapshots, path)
     for path, check in checks.items():
@@ -122,7 +122,7 @@ def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Ite
         raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
 
 
-def _check_last_segment(files: FileSystem, path: Path, durable_bytes: int) -> Iterator[int]:
+def _check_active_segment(files: FileSystem, path: Path, durable_bytes: int) -> Iterator[int]:
     # The WAL may have removed this segment in the meantime, but only after creating a newer one. If only
     # older segments remain, it was lost.
     if all(name < path.name for _, name in parse_segment_names(files.list_directory(path.parent))):

@@ -64,11 +64,11 @@ _U32 = struct.Struct("<I")
 SYNC_BYTES = 4 << 20
 
 # The part of a record's header that precedes its checksum: payload length, type, three zero bytes.
-_RECORD = struct.Struct("<IB3x")
+_RECORD_PREFIX = struct.Struct("<IB3x")
 # A record's whole header, for reading: payload length, type (with the zero bytes), checksum.
-_CHECKED_RECORD = struct.Struct("<III")
+_RECORD_HEADER = struct.Struct("<III")
 
-_extend = google_crc32c.extend
+_extend_crc = google_crc32c.extend
 
 
 class SnapshotRecordType(IntEnum):
@@ -88,7 +88,7 @@ class SnapshotEncoder:
         self._owner = owner
         self._meta = meta
         self._running_crc = 0
-        self._chunks = 0
+        self._chunk_count = 0
         # The number of bytes encoded so far.
         self.size_bytes = 0
 
@@ -103,17 +103,17 @@ class SnapshotEncoder:
     def encode_chunk(self, chunk: bytes) -> bytes:
         """Encode a CHUNK record. Raises ValueError if ``chunk`` is larger than ``MAX_CHUNK_BYTES``."""
         record = self._encode_record(SnapshotRecordType.CHUNK, chunk)
-        self._chunks += 1
+        self._chunk_count += 1
         return record
 
     def encode_trailer(self) -> bytes:
-        return self._encode_record(SnapshotRecordType.END, _END.pack(self._chunks, self.size_bytes))
+        return self._encode_record(SnapshotRecordType.END, _END.pack(self._chunk_count, self.size_bytes))
 
     def _encode_record(self, record_type: SnapshotRecordType, payload: bytes) -> bytes:
         if len(payload) > MAX_CHUNK_BYTES:
             raise ValueError(f"a chunk has at most {MAX_CHUNK_BYTES} bytes, got {len(payload)}")
-        header = _RECORD.pack(len(payload), record_type)
-        self._running_crc = _extend(_extend(self._running_crc, header), payload)
+        header = _RECORD_PREFIX.pack(len(payload), record_type)
+        self._running_crc = _extend_crc(_extend_crc(self._running_crc, header), payload)
         record = b"".join((header, _U32.pack(self._running_crc), payload))
         self.size_bytes += len(record)
         return record
@@ -152,7 +152,7 @@ class SnapshotWriter:
             header = self._encoder.encode_header(extra)
             with self._translate_disk_errors():
                 self._file = files.create(temp_path)
-                self._append(header)
+                self._write_encoded(header)
         except Exception:
             self.abort()
             raise
@@ -166,7 +166,7 @@ class SnapshotWriter:
         """Append a chunk. This blocks on a sync every ``SYNC_BYTES``."""
         file = self._require_open_file()
         with self._translate_disk_errors():
-            self._append(self._encoder.encode_chunk(chunk))
+            self._write_encoded(self._encoder.encode_chunk(chunk))
             if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
                 file.sync()
                 self._synced_bytes = self.size_bytes
@@ -175,7 +175,7 @@ class SnapshotWriter:
         """Make the snapshot durable under its final name, and return its path."""
         file = self._require_open_file()
         with self._translate_disk_errors():
-            self._append(self._encoder.encode_trailer())
+            self._write_encoded(self._encoder.encode_trailer())
             file.sync()
             self._close()
             self._files.rename(self._temp_path, self._path)
@@ -190,7 +190,7 @@ class SnapshotWriter:
             if self._temp_path.name in self._files.list_directory(self._temp_path.parent):
                 self._files.unlink(self._temp_path)
 
-    def _append(self, data: bytes) -> None:
+    def _write_encoded(self, data: bytes) -> None:
         """Write ``data``, which must be the encoder's most recent output.
 
         On a full disk, this deletes the placeholder files that reserve space, one per retry, because the log
@@ -248,7 +248,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         self._file = file
         # The number of bytes read and verified so far.
         self.offset = 0
-        self._chunks = 0
+        self._chunk_count = 0
         self._is_done = False
         try:
             header = self._read(HEADER_BYTES)
@@ -278,12 +278,14 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         start = self.offset
         record_type, payload = self._read_record()
         if record_type == SnapshotRecordType.CHUNK:
-            self._chunks += 1
+            self._chunk_count += 1
             return payload
         if record_type != SnapshotRecordType.END:
             raise CorruptSnapshotError(self.path, start, f"unexpected record of type {record_type}")
-        if payload != _END.pack(self._chunks, start):
-            raise CorruptSnapshotError(self.path, start, f"{self._chunks} chunks don't match the end record")
+        if payload != _END.pack(self._chunk_count, start):
+            raise CorruptSnapshotError(
+                self.path, start, f"{self._chunk_count} chunks don't match the end record"
+            )
         if self._read(1):
             raise CorruptSnapshotError(self.path, self.offset, "the file continues after its end record")
         self._is_done = True
@@ -292,20 +294,22 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
     def _read_record(self) -> tuple[int, bytes]:
         """Read and verify the next record, and return its (type, payload)."""
         start = self.offset
-        header = self._read(_CHECKED_RECORD.size)
-        if len(header) < _CHECKED_RECORD.size:
+        header = self._read(_RECORD_HEADER.size)
+        if len(header) < _RECORD_HEADER.size:
             raise CorruptSnapshotError(self.path, start, "the file ends without its end record")
         # The type and the reserved bytes are read as one u32, so nonzero reserved bytes give an unknown type.
-        length, record_type, checksum = _CHECKED_RECORD.unpack(header)
+        length, record_type, checksum = _RECORD_HEADER.unpack(header)
         if length > MAX_CHUNK_BYTES:
             raise CorruptSnapshotError(self.path, start, f"a record of {length} bytes")
         payload = self._read(length)
         if len(payload) < length:
             raise CorruptSnapshotError(self.path, start, "the file ends within a record")
-        self._running_crc = _extend(_extend(self._running_crc, header[: _RECORD.size]), payload)
+        self._running_crc = _extend_crc(
+            _extend_crc(self._running_crc, header[: _RECORD_PREFIX.size]), payload
+        )
         if self._running_crc != checksum:
             raise CorruptSnapshotError(self.path, start, "a record doesn't match its checksum")
-        if record_type not in _TYPES:
+        if record_type not in _KNOWN_RECORD_TYPES:
             raise newer_format_error(self.path, start, f"a record of type {record_type}")
         self.offset = start + len(header) + length
         return record_type, payload
@@ -324,4 +328,4 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         self.close()
 
 
-_TYPES = frozenset(map(int, SnapshotRecordType))
+_KNOWN_RECORD_TYPES = frozenset(map(int, SnapshotRecordType))

@@ -75,9 +75,9 @@ SEGMENT_BYTES = 16 << 20
 # The maximum disk space to allocate ahead of the appended data.
 PREALLOCATE_BYTES = 1 << 20
 # Preallocate at most 1/16 of the free disk space.
-_PREALLOCATE_SHARE = 16
+_PREALLOCATE_DIVISOR = 16
 # Limit segments to 1/32 of the disk, because the active segment can't be removed to free space.
-_SEGMENT_SHARE = 32
+_SEGMENT_SIZE_DIVISOR = 32
 _MIN_SEGMENT_BYTES = 4096
 # Extra space at the end of a segment file, for the batch that crosses the segment size limit.
 _SPARE_BYTES = 4096
@@ -107,7 +107,7 @@ class Wal:
         self._directory = directory
         self._directory_id = files.file_id(directory)
         self._owner = owner
-        self._segment_bytes = segment_bytes
+        self._segment_limit_bytes = segment_bytes
         # How many times this node has started, including this time.
         self.incarnation = recovery.incarnation + 1
         # The latest term and vote.
@@ -132,7 +132,7 @@ class Wal:
         # The active segment's file; None once the log is closed or has failed.
         self._file: AppendFile | None = None
         # The number of bytes written to the active segment, and thus the offset of the next batch.
-        self._size_bytes = 0
+        self._written_bytes = 0
         # The active segment's (path, file id). Safe to read from any thread.
         self._open_file_identity = directory, self._directory_id
         # Whether data has been appended since the last sync.
@@ -164,7 +164,7 @@ class Wal:
         Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
         """
         try:
-            disk_share_bytes = files.disk_usage(directory).total_bytes // _SEGMENT_SHARE
+            disk_share_bytes = files.disk_usage(directory).total_bytes // _SEGMENT_SIZE_DIVISOR
             segment_bytes = min(segment_bytes, max(_MIN_SEGMENT_BYTES, disk_share_bytes))
             wal = Wal(files, directory, owner, segment_bytes, recovery)
             # Clean up only now that the data has been verified, because a node that rejects its data
@@ -179,7 +179,7 @@ class Wal:
         else:
             wal._rewrite_last_segment(recovery.last_scan)
             wal._write_manifest()
-        wal.durable_position = wal._path, wal._size_bytes
+        wal.durable_position = wal._path, wal._written_bytes
         return wal
 
     @property
@@ -244,7 +244,7 @@ class Wal:
             needed_bytes = max_batch_bytes(writes)
             if self._needs_new_segment(needed_bytes):
                 self._rotate_segment(needed_bytes)
-            batch = self._encode_writes(self._validate_writes(writes))
+            batch = self._encode_writes(self._validate_and_track_writes(writes))
             if self._hard_state.current_term > self._max_term:
                 # Raise the manifest's term limit before the new term reaches the log.
                 self._write_manifest()
@@ -264,9 +264,9 @@ class Wal:
             self.close()
             raise disk_failure_error(self._path, "fdatasync", error) from error
         self._is_dirty = False
-        self.durable_position = self._path, self._size_bytes
+        self.durable_position = self._path, self._written_bytes
 
-    def drop_before(self, index: Index) -> int:
+    def finalize_and_remove_through(self, index: Index) -> int:
         """Make the entries through ``index`` final, and remove the oldest segments that hold no later entry.
 
         Return the number of segments removed.
@@ -283,9 +283,9 @@ class Wal:
             # that a crash can't lose the replacements.
             self.sync()
         self._summary.finalize_through(index)
-        return self.remove_before(index)
+        return self.remove_segments_through(index)
 
-    def remove_before(self, index: Index) -> int:
+    def remove_segments_through(self, index: Index) -> int:
         """Remove the oldest segments that hold no entries after ``index``, and return how many were removed.
 
         This neither syncs the log nor makes entries final, so it can be called from ``wait_for_space``, in
@@ -332,7 +332,7 @@ class Wal:
             if not is_same_directory or self._files.file_id(self._path) is None:
                 return False
             self._write_manifest(is_open=False)
-            file.resize(self._size_bytes)
+            file.resize(self._written_bytes)
         except (FatalNodeError, OSError):
             return False
         finally:
@@ -350,7 +350,7 @@ class Wal:
             raise FatalNodeError(f"{self._path}: the log is closed or has failed", EXIT_INVARIANT)
         return self._file
 
-    def _validate_writes(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
+    def _validate_and_track_writes(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
         """Validate ``writes``, apply them to the log summary, and return the writes to encode.
 
         Every entry must either follow an existing entry, or replace an entry that isn't final.
@@ -398,7 +398,7 @@ class Wal:
             records += [encode_entry(salt, entry) for entry in write.entries]
         if not records:
             return b""
-        return self._encode_batch([*records, *self._encode_repeated_state()], self._size_bytes)
+        return self._encode_batch([*records, *self._encode_repeated_state()], self._written_bytes)
 
     def _encode_hard_state_records(self) -> list[bytes]:
         """Encode the hard state (term and vote), followed by a LOST record if a repair is in progress.
@@ -456,8 +456,8 @@ class Wal:
                 if not self._wait_if_disk_full(error):
                     self.close()
                     raise disk_failure_error(self._path, "writing", error) from error
-                file.rewind(self._size_bytes)
-        self._size_bytes += len(batch)
+                file.rewind(self._written_bytes)
+        self._written_bytes += len(batch)
         self._is_dirty = True
 
     def _wait_if_disk_full(self, error: OSError) -> bool:
@@ -479,7 +479,13 @@ class Wal:
         else:
             max_end = max(LogEnd.from_entry(self._summary.tail), self._lost_end)
         manifest = Manifest(
-            self.incarnation, header.number, header.first_index, self._size_bytes, is_open, max_term, max_end
+            self.incarnation,
+            header.number,
+            header.first_index,
+            self._written_bytes,
+            is_open,
+            max_term,
+            max_end,
         )
         while True:
             try:
@@ -494,9 +500,9 @@ class Wal:
 
     def _needs_new_segment(self, needed_bytes: int) -> bool:
         """Return whether a batch of up to ``needed_bytes`` must go to a new segment."""
-        if self._size_bytes + needed_bytes > self._file_bytes:
+        if self._written_bytes + needed_bytes > self._file_bytes:
             return True
-        return self._size_bytes >= self._segment_bytes or self._retired_path == self._path
+        return self._written_bytes >= self._segment_limit_bytes or self._retired_path == self._path
 
     def _rotate_segment(self, needed_bytes: int) -> None:
         """Seal the active segment, and start a new segment with space for a batch of ``needed_bytes``."""
@@ -511,10 +517,10 @@ class Wal:
             raise
         # Free the unused space, but keep a few trailing zeros so that the segment doesn't look truncated.
         with suppress(OSError):
-            self._require_open_file().resize(self._size_bytes + ALIGNMENT_BYTES)
+            self._require_open_file().resize(self._written_bytes + ALIGNMENT_BYTES)
         self.close()
         self._create_segment(self._header.number + 1, needed_bytes)
-        self.durable_position = self._path, self._size_bytes
+        self.durable_position = self._path, self._written_bytes
 
     def _create_segment(self, number: int, needed_bytes: int = 0) -> None:
         """Create a segment durably, and make it the active segment.
@@ -579,7 +585,7 @@ class Wal:
         except OSError as error:
             self.close()
             raise disk_failure_error(self._path, "rewriting the last segment", error) from error
-        self._size_bytes = len(valid_data) + len(boot_batch)
+        self._written_bytes = len(valid_data) + len(boot_batch)
 
     def _write_segment_atomically(self, content: bytes, needed_bytes: int = 0) -> None:
         """Write ``content`` to ``_path`` atomically and durably, and leave the file open for appending.
@@ -590,7 +596,7 @@ class Wal:
         while True:
             try:
                 free_bytes = self._files.disk_usage(self._directory).free_bytes
-                ahead_bytes = min(PREALLOCATE_BYTES, free_bytes // _PREALLOCATE_SHARE)
+                ahead_bytes = min(PREALLOCATE_BYTES, free_bytes // _PREALLOCATE_DIVISOR)
                 self._file = self._files.create(temp_path, ahead_bytes=ahead_bytes)
                 self._extend_file(len(content), needed_bytes)
                 self._file.append(content)
@@ -607,11 +613,11 @@ class Wal:
         except OSError as error:
             self.close()
             raise disk_failure_error(temp_path, "writing a new segment", error) from error
-        self._size_bytes = len(content)
+        self._written_bytes = len(content)
 
     def _extend_file(self, content_bytes: int, needed_bytes: int = 0) -> None:
         """Extend the file to its final size, enough for its content plus a batch of ``needed_bytes``."""
-        self._file_bytes = max(self._segment_bytes, content_bytes + needed_bytes) + _SPARE_BYTES
+        self._file_bytes = max(self._segment_limit_bytes, content_bytes + needed_bytes) + _SPARE_BYTES
         self._require_open_file().resize(self._file_bytes)
 
     @property

@@ -15,8 +15,8 @@ from raftkv.client.sync.client import Client
 from raftkv.launcher import NodeProcess, kill_all
 from raftkv.testing import isolation
 
-_START_DEADLINE_S = 60.0
-_ELECTION_DEADLINE_S = 10.0
+_START_TIMEOUT_S = 60.0
+_ELECTION_WAIT_S = 10.0
 _POLL_INTERVAL_S = 0.05
 _LOG_TAIL_LINES = 20
 
@@ -86,7 +86,7 @@ class LocalCluster:
         Raises:
             RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
         """
-        deadline = time.monotonic() + _START_DEADLINE_S
+        deadline = time.monotonic() + _START_TIMEOUT_S
         for node in self.nodes:
             while node.process is not None and not is_ready(node):
                 if not node.alive or time.monotonic() > deadline:
@@ -125,7 +125,7 @@ class LocalCluster:
             KeyError: No leader was elected in time.
             Unreachable: No node responded.
         """
-        deadline = time.monotonic() + _ELECTION_DEADLINE_S
+        deadline = time.monotonic() + _ELECTION_WAIT_S
         with self.client() as client:
             while (name := client.cluster()["leader"]) is None and time.monotonic() < deadline:
                 time.sleep(_POLL_INTERVAL_S)

@@ -57,12 +57,12 @@ class RevisionGaps:
     first_write: dict[bytes, float] = field(default_factory=dict)
     first_delete: dict[bytes, float] = field(default_factory=dict)
 
-    def may_hide_write(self, key: bytes, since: int, until: int, *, deletes: bool = False) -> bool:
+    def may_hide_write(self, key: bytes, since: int, until: int, *, only_deletes: bool = False) -> bool:
         """Return whether an unknown write may have changed ``key`` at a revision in (``since``, ``until``].
 
         With ``deletes``, only unknown deletes are considered.
         """
-        first_call = (self.first_delete if deletes else self.first_write).get(key)
+        first_call = (self.first_delete if only_deletes else self.first_write).get(key)
         # Checking the last missing revision in the range is enough, because it has the latest deadline.
         index = bisect_right(self.missing, until) - 1
         if first_call is None or index < 0:

@@ -227,15 +227,15 @@ class _LinearizationSearch:
         )
         self._chain = [self.completed[index] for *_, index in chain]
         # Each completed operation's position in the chain, or None if it isn't in the chain.
-        self._rank: list[int | None] = [None] * len(self.completed)
+        self._chain_positions: list[int | None] = [None] * len(self.completed)
         for position, (*_, index) in enumerate(chain):
-            self._rank[index] = position
-        self._previous_equal = self._previous_equal_writes()
+            self._chain_positions[index] = position
+        self._previous_equivalent_masks = self._find_previous_equivalent_writes()
         # The circular linked list of remaining completed operations. ``len(completed)`` is its sentinel.
         self._next: list[int] = []
         self._previous: list[int] = []
 
-    def _previous_equal_writes(self) -> list[int]:
+    def _find_previous_equivalent_writes(self) -> list[int]:
         """Return, for each unknown write, the bit mask of the previous equivalent write, or 0 if none.
 
         An unknown write that can take effect now can also take effect later, so the search only needs to try
@@ -355,7 +355,7 @@ class _LinearizationSearch:
             unknown_bits |= 1 << (index - len(self.completed))
             return first, window, unknown_bits, chain_position
         new_first = self._next[index] if index == first else first
-        if self._rank[index] is not None:
+        if self._chain_positions[index] is not None:
             chain_position += 1
         window |= 1 << (index - first)
         return new_first, window >> (new_first - first), unknown_bits, chain_position
@@ -374,7 +374,7 @@ class _LinearizationSearch:
         state_changes = []
         for index in self._iter_eligible_operations():
             # An operation of the chain may only be linearized when it is the next one in the chain.
-            if self._rank[index] in (None, chain_position):
+            if self._chain_positions[index] in (None, chain_position):
                 next_state = step(state, self.completed[index])
                 # An operation that writes nothing gains nothing from being postponed, so it is the only
                 # candidate. That doesn't apply to a put of the current value, which would change the state if
@@ -393,7 +393,7 @@ class _LinearizationSearch:
         for index, operation in enumerate(self.unknown):
             if operation.call > earliest_return:
                 return
-            previous_mask = self._previous_equal[index]
+            previous_mask = self._previous_equivalent_masks[index]
             # Skip a write that is already linearized, or whose earlier equivalent is still unused.
             if (unknown_bits >> index) & 1 or (unknown_bits & previous_mask) != previous_mask:
                 continue

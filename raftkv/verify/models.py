@@ -184,7 +184,7 @@ def _apply_delete(
 ) -> KeyState | None:
     revision = result.revision if result else None
     if result and result.deleted == 0:
-        return _raise_revision_floor(state, revision) if state.is_absent else None
+        return _advance_revision_floor(state, revision) if state.is_absent else None
     if state.is_absent or (revision is not None and revision <= state.floor):
         return None
     return _INITIAL_STATE._replace(floor=next_free_revision(state.floor) if revision is None else revision)
@@ -193,7 +193,7 @@ def _apply_delete(
 def _apply_read(state: KeyState, read: ReadResult) -> KeyState | None:
     item = read.item
     if item is None or state.is_absent:
-        return _raise_revision_floor(state, read.revision) if item is None and state.is_absent else None
+        return _advance_revision_floor(state, read.revision) if item is None and state.is_absent else None
     if item.value not in (None, state.value) or item.version not in (None, state.version):
         return None
     refined = _observe_mod_revision(state, item.mod_revision, read.revision)
@@ -243,12 +243,12 @@ def _observe_mod_revision(state: KeyState, mod: int | None, revision: int | None
     Returns None if the response contradicts the state.
     """
     if mod is None:
-        return _raise_revision_floor(state, revision)
+        return _advance_revision_floor(state, revision)
     if not _is_revision_compatible(state.mod, mod) or (revision is not None and mod > revision):
         return None
     # A key at version 1 was created by its last modification.
     create = mod if state.version == 1 else state.create
-    return _raise_revision_floor(
+    return _advance_revision_floor(
         state._replace(mod=mod, create=create, floor=max(state.floor, mod)), revision
     )
 
@@ -258,5 +258,5 @@ def _is_revision_compatible(expected: int, observed: int) -> bool:
     return observed == expected if expected >= 0 else observed >= -expected
 
 
-def _raise_revision_floor(state: KeyState, revision: int | None) -> KeyState:
+def _advance_revision_floor(state: KeyState, revision: int | None) -> KeyState:
     return state if revision is None or revision <= state.floor else state._replace(floor=revision)

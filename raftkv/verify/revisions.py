@@ -222,7 +222,7 @@ class _HistoryReplayer:
         # Only a response without a mod revision can reveal a hidden write, because a put whose revision was
         # observed has already been replayed.
         may_reveal = item is None or item.mod_revision is None
-        if may_reveal and self._gaps.may_hide_write(key, state.since, revision, deletes=item is None):
+        if may_reveal and self._gaps.may_hide_write(key, state.since, revision, only_deletes=item is None):
             self._set_key_state(key, item, revision, operation)
             return
         merged = _merge_items(state.item, item)
@@ -258,7 +258,7 @@ class _HistoryReplayer:
             )
         if result.more is False and beyond:
             state = self._get_key_state(beyond[0])
-            if not self._gaps.may_hide_write(beyond[0], state.since, revision, deletes=True):
+            if not self._gaps.may_hide_write(beyond[0], state.since, revision, only_deletes=True):
                 reason = f"a page says that there are no more keys, but {beyond[0]!r} follows"
                 raise self._make_violation(operation, state, reason)
 

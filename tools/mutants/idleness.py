@@ -190,11 +190,11 @@ async def _without_waiting(self: IdleMonitor, deadline: float) -> None:
 
 
 def _all_are_idle(self: IdleMonitor) -> None:
-    self._node.set_idle_followers(dict.fromkeys(self._node.membership.members, self._core.clock() * 1000))
+    self._node.set_idle_followers(dict.fromkeys(self._node.membership.members, self._context.clock() * 1000))
 
 
 def _until_the_heartbeat(self: SendPacer, now_ms: float, timing: RaftTiming) -> None:
-    self.next_ms = self.last_ms + timing.heartbeat_ms
+    self.next_send_at_ms = self.last_send_at_ms + timing.heartbeat_ms
 
 
 ALL = (

@@ -116,7 +116,7 @@ def compacted_beyond() -> Patch:
     original = ConsensusNode.compact
 
     def compact(self: ConsensusNode, index: Index) -> None:
-        original(self, self._returned_index)
+        original(self, self._last_handed_out_index)
 
     return ConsensusNode, "compact", compact
 

@@ -25,8 +25,8 @@ class _ByTimeAlone(ClusterTimestamp):
 
 def _all_counts(self: LeaderClock, now_ms: float) -> None:
     """All the time since this leader last served, though nobody could write meanwhile."""
-    self.time_ms += max(0.0, now_ms - self.last_progress_ms)
-    self.last_progress_ms = now_ms
+    self.time_ms += max(0.0, now_ms - self.last_progress_at_ms)
+    self.last_progress_at_ms = now_ms
 
 
 def _of_the_last_entry(self: RaftState) -> ClusterTimestamp:

@@ -30,7 +30,7 @@ from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Una
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 
 # How long a status request (``shows_state``) waits for the accounts to catch up.
-_STATE_TIMEOUT_S = 0.5
+_STATUS_TIMEOUT_S = 0.5
 
 
 class RequestCredentials(Protocol):
@@ -103,7 +103,7 @@ class AdmissionController:
         ``AccountSyncBarrier.catch_up``.
         """
         accounts = self._accounts
-        deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
+        deadline = asyncio.get_running_loop().time() + (_STATUS_TIMEOUT_S if shows_state else timeout_s)
         # First bring the accounts up to date, if necessary.
         if accounts.auth_required:
             must_catch_up = (

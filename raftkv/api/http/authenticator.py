@@ -58,13 +58,13 @@ class RequestAuthenticator:
 
     def __init__(self, database: NodeDatabase) -> None:
         self.database = database
-        self._authentication = Authenticator(database.accounts)
+        self._credential_verifier = Authenticator(database.accounts)
 
         # Keyed by the ``Authorization`` header value, ``_COMMON_NAME_PREFIX`` plus a certificate's common
         # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_ONLY_PREFIX`` plus a token that was sent to etcd's API.
         self._cache: dict[str, UserDatabase] = {}
 
-    def _get_cached_user(self, headers: MultiMapping[str]) -> UserDatabase | None:
+    def _get_cached_database(self, headers: MultiMapping[str]) -> UserDatabase | None:
         """Return the cached database for the ``Authorization`` header, or None if it must be verified."""
         cached = self._cache.get(headers.get(AUTHORIZATION_HEADER, ""))
         if cached is None or not cached.session.is_valid or len(headers.getall(AUTHORIZATION_HEADER)) > 1:
@@ -83,7 +83,7 @@ class RequestAuthenticator:
         if not name:
             return None
         return self._authenticate_cached(
-            _COMMON_NAME_PREFIX + name, self._authentication.authenticate_certificate, name
+            _COMMON_NAME_PREFIX + name, self._credential_verifier.authenticate_certificate, name
         )
 
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
@@ -92,7 +92,7 @@ class RequestAuthenticator:
             return False
         tokens = http.headers.get(NODE_TOKEN_HEADER, "").split()[:_MAX_NODE_TOKENS]
         return is_node_certificate(_get_peer_certificate(http.transport)) or any(
-            map(self._authentication.is_root_token, tokens)
+            map(self._credential_verifier.is_root_token, tokens)
         )
 
     def resolve_client_address(self, http: web.BaseRequest) -> str:
@@ -118,14 +118,14 @@ class RequestAuthenticator:
         """Return whether an etcd call's token, or else its certificate, needs an account lookup."""
         if not token:
             return bool(_get_peer_certificate(transport))
-        return not self._authentication.is_root_token(token.removeprefix("Bearer "))
+        return not self._credential_verifier.is_root_token(token.removeprefix("Bearer "))
 
     def _has_root_token(self, http: web.BaseRequest) -> bool:
         scheme, _, token = http.headers.get(AUTHORIZATION_HEADER, "").partition(" ")
         if scheme.lower() == "basic":
             name, password = _parse_basic_auth(token)
-            return name == ROOT and self._authentication.is_root_token(password)
-        return scheme.lower() == "bearer" and self._authentication.is_root_token(token.strip())
+            return name == ROOT and self._credential_verifier.is_root_token(password)
+        return scheme.lower() == "bearer" and self._credential_verifier.is_root_token(token.strip())
 
     async def authenticate(self, http: web.BaseRequest) -> UserDatabase:
         """Authenticate a request, and return the user's database.
@@ -145,7 +145,9 @@ class RequestAuthenticator:
         # precedence, because the token may be valid only in the sender's group.
         is_group_rpc = SENDER_HEADER in http.headers and FORWARDED_HEADER not in http.headers
         if certificate_name == NODE_URI and (is_group_rpc or not auth_headers):
-            return self._authenticate_cached(_NODE_CERTIFICATE_KEY, self._authentication.create_node_session)
+            return self._authenticate_cached(
+                _NODE_CERTIFICATE_KEY, self._credential_verifier.create_node_session
+            )
         if not auth_headers:
             database = self._authenticate_common_name(unquote(certificate_name or ""))
             if database is None:
@@ -157,7 +159,7 @@ class RequestAuthenticator:
             raise Unauthenticated(
                 f"the request has {len(auth_headers)} {AUTHORIZATION_HEADER} headers: send one"
             )
-        if (cached := self._get_cached_user(http.headers)) is not None:
+        if (cached := self._get_cached_database(http.headers)) is not None:
             # A cache hit would confirm a guessed password, so the rate limit applies here too.
             if cached.session.has_password:
                 self._throttle_password_login(http, cached.session)
@@ -165,11 +167,11 @@ class RequestAuthenticator:
         scheme, _, credentials = auth_headers[0].partition(" ")
         match scheme.lower():
             case "bearer":
-                session = self._authentication.authenticate_token(credentials.strip())
+                session = self._credential_verifier.authenticate_token(credentials.strip())
             case "basic":
                 user, password = _parse_basic_auth(credentials)
                 login_source = (self.resolve_client_address(http), user)
-                session = await self._authentication.authenticate_password(login_source, password)
+                session = await self._credential_verifier.authenticate_password(login_source, password)
                 if (connection := _get_connection(http)) is not None:
                     connection.password_session = session
             case _:
@@ -182,7 +184,7 @@ class RequestAuthenticator:
         """Apply the password-guessing rate limit, unless this connection has logged in with ``session``."""
         connection = _get_connection(http)
         if connection is None or connection.password_session is not session:
-            self._authentication.password_verifier.check_rate_limit(
+            self._credential_verifier.password_verifier.check_rate_limit(
                 (self.resolve_client_address(http), session.user)
             )
         if connection is not None:
@@ -195,9 +197,9 @@ class RequestAuthenticator:
         token is returned. Raises the same errors as ``authenticate``.
         """
         _, user = source
-        if (session := self._authentication.try_user_token(user, password)) is not None:
+        if (session := self._credential_verifier.try_user_token(user, password)) is not None:
             return password, UserDatabase(self.database, session)
-        session = await self._authentication.authenticate_password(source, password)
+        session = await self._credential_verifier.authenticate_password(source, password)
         token = await self.database.etcd_tokens.issue_token(
             session, asyncio.get_running_loop().time() + timeout_s
         )
@@ -222,7 +224,7 @@ class RequestAuthenticator:
             session = (
                 login_tokens.create_session(token)
                 if is_login_token
-                else self._authentication.authenticate_token(token.removeprefix("Bearer "))
+                else self._credential_verifier.authenticate_token(token.removeprefix("Bearer "))
             )
             database = self._cache_session(cache_key, session)
         # Reading the permissions raises if the session is no longer valid.

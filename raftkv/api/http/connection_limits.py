@@ -89,7 +89,7 @@ class ClientConnection(Protocol):
         ...
 
     @property
-    def unused_since_s(self) -> float | None:
+    def idle_since_s(self) -> float | None:
         """The event loop time at which the connection became idle, or None if it is busy."""
         ...
 
@@ -101,7 +101,7 @@ class ClientConnection(Protocol):
         """Start closing the connection if it is idle, and return whether it is closing."""
         ...
 
-    def close_if_unused(self) -> bool:
+    def evict_if_idle(self) -> bool:
         """Like ``close_if_idle``, but don't wait for the rest of a request body that is no longer needed."""
         ...
 
@@ -207,14 +207,14 @@ class ConnectionRegistry:
         now_s = asyncio.get_running_loop().time()
         idle = []
         for tiebreaker, connection in enumerate(self._transports):
-            idle_since_s = connection.unused_since_s
+            idle_since_s = connection.idle_since_s
             if idle_since_s is None:
                 continue
             min_idle_s = _MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S
             if now_s - idle_since_s >= min_idle_s:
                 idle.append((idle_since_s, tiebreaker, connection))
         longest_idle = nsmallest(_CLOSE_BATCH_SIZE, idle)
-        closed = [connection for *_, connection in longest_idle if connection.close_if_unused()]
+        closed = [connection for *_, connection in longest_idle if connection.evict_if_idle()]
         if closed:
             logger.info(
                 "Closed idle connections to accept new ones", closed=len(closed), connections=len(self)

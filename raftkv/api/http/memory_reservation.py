@@ -14,7 +14,7 @@ between events.
 
 Invariants:
 
-- Up to ``SMALL_BYTES`` need no reservation, so small requests never wait.
+- Up to ``MAX_UNRESERVED_BYTES`` need no reservation, so small requests never wait.
 - A request that holds a reservation never waits for more. Its reservation grows immediately, and later
   requests wait longer.
 - Requests forwarded by other groups (the clusters of a sharded store) use a separate pool and never call a
@@ -32,9 +32,9 @@ from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import NO_USER
 
 # The reservation threshold: a request may use this much memory without reserving it.
-SMALL_BYTES = 128 << 10
+MAX_UNRESERVED_BYTES = 128 << 10
 # The lower reservation threshold for responses over a WebSocket, because one socket carries many calls.
-TINY_BYTES = 4 << 10
+MAX_UNRESERVED_WEBSOCKET_BYTES = 4 << 10
 # The total size of the keys and values in one page of a listing.
 PAGE_BYTES = 4 << 20
 # The memory overhead per key in a response.
@@ -119,12 +119,12 @@ class MemoryReservation:
         again, it must make its first reservation before it changes anything. Streams use ``wait_and_reserve``
         instead.
         """
-        if size_bytes > SMALL_BYTES and not self.try_reserve(size_bytes):
+        if size_bytes > MAX_UNRESERVED_BYTES and not self.try_reserve(size_bytes):
             raise MemoryUnavailable(size_bytes)
 
     def try_reserve(self, size_bytes: int) -> bool:
         """Reserve memory like ``reserve``, but return False instead of raising."""
-        if size_bytes <= max(SMALL_BYTES, self.reserved_bytes):
+        if size_bytes <= max(MAX_UNRESERVED_BYTES, self.reserved_bytes):
             return True
         # Only a first reservation can fail. It must fit, and must not overtake waiting requests.
         if not self.reserved_bytes and (self._pool.waiters or not self._pool.can_reserve(size_bytes)):

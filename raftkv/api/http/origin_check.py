@@ -101,7 +101,7 @@ class OriginCheck:
             # that this node doesn't know about yet.
             previous_ids = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
             if requested_id not in previous_ids:
-                self._require_shard_table()
+                self._require_caught_up_once()
             raise WrongCluster(
                 f"this node belongs to cluster {service.cluster_id}, not to {headers[CLUSTER_HEADER][:64]!r}",
                 extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous_ids},
@@ -131,10 +131,10 @@ class OriginCheck:
             try:
                 self._sharding.check_sender(sender)
             except GroupNotInStore:
-                self._require_shard_table()
+                self._require_caught_up_once()
                 raise
 
-    def _require_shard_table(self) -> None:
+    def _require_caught_up_once(self) -> None:
         """Raise ``NoQuorum`` if this node hasn't caught up with a leader since it started.
 
         Call this before rejecting an unknown cluster: the shard table, which lists the groups, may still be
@@ -150,7 +150,7 @@ class OriginCheck:
         if name is None:
             raise BadRequest(f"the Host header isn't HOST or HOST:PORT: {host[:100]!r}")
         if (
-            _is_private_host(name)
+            _is_ip_or_private_name(name)
             or name in self._hosts
             or WILDCARD in self._hosts
             or name.endswith(self._domains)
@@ -261,7 +261,7 @@ def _parse_hostname(host: str) -> str | None:
 
 
 @lru_cache(maxsize=256)
-def _is_private_host(name: str) -> bool:
+def _is_ip_or_private_name(name: str) -> bool:
     """Return whether ``name`` is an IP address or a name that no public site can have.
 
     This includes the empty name, which HTTP/1.0 health checks send.

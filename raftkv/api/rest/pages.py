@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.api.http.memory_reservation import ITEM_BYTES, PAGE_BYTES, SMALL_BYTES
+from raftkv.api.http.memory_reservation import ITEM_BYTES, MAX_UNRESERVED_BYTES, PAGE_BYTES
 from raftkv.api.http.request import Request
 from raftkv.database.listing import ListingPage, RangeView
 
@@ -24,10 +24,10 @@ async def read_page(
     """
     if view.is_in_memory and not request.exchange.memory.reserved_bytes:
         small_limit = min(limit or _SMALL_PAGE_ITEMS, _SMALL_PAGE_ITEMS)
-        page = await view.read_page(small_limit, max_bytes=SMALL_BYTES, **options)
+        page = await view.read_page(small_limit, max_bytes=MAX_UNRESERVED_BYTES, **options)
         is_last_page = page.next_bound is None
         is_complete = is_last_page or len(page.items) + len(page.folders) == limit
-        if is_complete and page.size_bytes <= SMALL_BYTES:
+        if is_complete and page.size_bytes <= MAX_UNRESERVED_BYTES:
             return page
 
     # Reserve a full page for each group (Raft cluster) that may contribute to the listing. The second call

@@ -35,7 +35,7 @@ _ABANDONED_IF_FULL_MS = 600_000
 
 
 def find_expired_objects(
-    chain: BackupChain, oldest_ms: int, now_ms: int, *, is_followed: bool, is_full: bool = False
+    chain: BackupChain, oldest_ms: int, now_ms: int, *, is_active: bool, is_full: bool = False
 ) -> list[str]:
     """Return the objects that aren't needed to restore the time ``oldest_ms`` or later, in deletion order.
 
@@ -50,7 +50,7 @@ def find_expired_objects(
     first_needed = (
         chain.find_segment_before(min(oldest_ms, last_restorable_ms)) if restorable_ranges else None
     )
-    if not is_followed and chain.segments and all(segment.until_ms < oldest_ms for segment in chain.segments):
+    if not is_active and chain.segments and all(segment.until_ms < oldest_ms for segment in chain.segments):
         # The cluster has left the store, and its whole backup has expired.
         retained_snapshots = []
         expired_segments = list(chain.segments)
@@ -72,7 +72,7 @@ def find_expired_objects(
                 if segment.last_index <= retained_snapshots[0].last_index
                 and segment.until_ms < first_needed.since_ms
             ]
-    if is_full and is_followed:
+    if is_full and is_active:
         # Drop old segments after the last restorable time. Keep the newest, so a restore reports the loss.
         expired_segments += [
             segment for segment in chain.segments[:-1] if last_restorable_ms < segment.until_ms < oldest_ms

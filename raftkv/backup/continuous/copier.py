@@ -95,13 +95,13 @@ class ClusterCopier:
         self.is_restorable = restore_plan is not None
 
         # The time of the latest restore point according to ``clock``, or None if none is known.
-        self.confirmed_s: float | None = None
+        self.restorable_until_s: float | None = None
 
         # The log index of the latest restore point. Reset to None when objects are lost.
-        self.confirmed_index: int | None = None
+        self.restorable_index: int | None = None
 
         # Guards the three fields above against ``request_new_snapshot``, which another thread calls.
-        self._confirmed_lock = threading.Lock()
+        self._restore_point_lock = threading.Lock()
 
         # When the last segment was stored. -inf makes the next one due, even if it is empty.
         self._segment_written_at_s = -inf
@@ -109,7 +109,7 @@ class ClusterCopier:
         # The snapshot that is being stored in the background. The result is its size in bytes.
         self._snapshot_future: Future[int] | None = None
 
-        self._snapshot_due_s = -inf
+        self._snapshot_due_at_s = -inf
 
         # The earliest time to retry a failed snapshot, or -inf if the last attempt didn't fail.
         self._snapshot_retry_at_s = -inf
@@ -121,7 +121,7 @@ class ClusterCopier:
         if restore_plan is not None:
             snapshot, segments = restore_plan
             # The next snapshot is due one interval after the stored one, but at most one interval from now.
-            self._snapshot_due_s = clock() + min(every_s, every_s + snapshot.taken_ms / 1000 - time.time())
+            self._snapshot_due_at_s = clock() + min(every_s, every_s + snapshot.taken_ms / 1000 - time.time())
             self._log_bytes = sum(segment.size_bytes for segment in segments)
             self._snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
             self._snapshot_index = snapshot.last_index
@@ -142,14 +142,14 @@ class ClusterCopier:
         ``is_restorable``, which makes a snapshot due.
         """
         windows = intact_chain.list_restore_windows()
-        with self._confirmed_lock:
-            if windows and self.confirmed_s is not None:
+        with self._restore_point_lock:
+            if windows and self.restorable_until_s is not None:
                 age_s = time.time() - windows[-1].last_ms / 1000
-                self.confirmed_s = min(self.confirmed_s, self._clock() - age_s)
+                self.restorable_until_s = min(self.restorable_until_s, self._clock() - age_s)
             else:
-                self.confirmed_s = None
+                self.restorable_until_s = None
             self.is_restorable = False
-            self.confirmed_index = None
+            self.restorable_index = None
         self._warn("the newest changes can't be restored, because objects are lost. Storing a new snapshot")
 
     def copy_new_entries(self, *, force_segment: bool = False) -> bool:
@@ -164,7 +164,7 @@ class ClusterCopier:
             if self._snapshot_future is not None:
                 return False
             self.is_restorable = False
-            self.confirmed_index = None
+            self.restorable_index = None
 
             # Start a snapshot, but wait only for its header, which says where in the log to continue.
             meta_future = Future[SnapshotMeta]()
@@ -194,13 +194,13 @@ class ClusterCopier:
         self._snapshot_bytes = future.result()
         self.is_restorable = True
         self._log_bytes = 0
-        self._snapshot_due_s = self._clock() + self._snapshot_interval_s
+        self._snapshot_due_at_s = self._clock() + self._snapshot_interval_s
         self._snapshot_retry_at_s = -inf
 
     def _is_snapshot_due(self) -> bool:
         if self._last_copied is None or self._clock() < self._snapshot_retry_at_s:
             return False
-        is_old = self._clock() >= self._snapshot_due_s and self._last_copied.index > self._snapshot_index
+        is_old = self._clock() >= self._snapshot_due_at_s and self._last_copied.index > self._snapshot_index
         return is_old or not self.is_restorable or self._log_bytes > max(MIN_LOG_BYTES, self._snapshot_bytes)
 
     def _copy_log(self, last_copied: SnapshotMeta) -> bool:
@@ -230,10 +230,10 @@ class ClusterCopier:
             self._segment_written_at_s = requested_at_s
             if excerpt.entries:
                 self._log_bytes += len(data)
-            with self._confirmed_lock:
+            with self._restore_point_lock:
                 if self.is_restorable and not excerpt.has_more:
-                    self.confirmed_s = requested_at_s
-                    self.confirmed_index = excerpt.last.index
+                    self.restorable_until_s = requested_at_s
+                    self.restorable_index = excerpt.last.index
         return excerpt.has_more
 
     def _copy_snapshot(self, meta_future: Future[SnapshotMeta]) -> int:

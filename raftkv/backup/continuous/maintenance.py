@@ -39,7 +39,7 @@ _REREAD_OBJECTS_PER_S = 1
 class BackupMaintenance:
     """The periodic tasks that check a bucket's objects, merge small segments and delete expired objects.
 
-    All methods may raise ``BackupError``. Only ``check_latest_restore_points`` may be called from another
+    All methods may raise ``BackupError``. Only ``list_and_check_restore_points`` may be called from another
     thread.
     """
 
@@ -73,9 +73,9 @@ class BackupMaintenance:
         self._is_pruned = True
         self._corrupt_objects = frozenset[str]()
         # When each object is next due for scrubbing, by name.
-        self._read_due_s: dict[str, float] = {}
+        self._scrub_due_at_s: dict[str, float] = {}
         # The rate limiter for scrubbing: each read advances this time, and reads stop when it reaches now.
-        self._next_read_s = -inf
+        self._throttled_until_s = -inf
 
     def detect_missing_objects(self, *, force: bool = False) -> None:
         """List the bucket if a listing is due, and warn about objects that have disappeared.
@@ -86,10 +86,10 @@ class BackupMaintenance:
         interval_s = min(_MAX_LISTING_AGE_S, len(self._sizes) / _LISTED_PER_S)
         if not force and not self.is_full and self._clock() < self._listed_at_s + interval_s:
             return
-        sizes = self.check_latest_restore_points()
+        sizes = self.list_and_check_restore_points()
         if self._find_missing_objects(sizes):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
-            sizes = self.check_latest_restore_points()
+            sizes = self.list_and_check_restore_points()
         if vanished := self._find_missing_objects(sizes):
             more = f", and so are {len(vanished) - 1:,} more" if len(vanished) > 1 else ""
             self._metrics.losses.inc()
@@ -102,9 +102,9 @@ class BackupMaintenance:
         self._is_pruned = False
         self._corrupt_objects &= frozenset(sizes)
         # New objects are due for scrubbing immediately.
-        self._read_due_s = {name: self._read_due_s.get(name, self._listed_at_s) for name in sizes}
+        self._scrub_due_at_s = {name: self._scrub_due_at_s.get(name, self._listed_at_s) for name in sizes}
 
-    def check_latest_restore_points(self) -> dict[str, int]:
+    def list_and_check_restore_points(self) -> dict[str, int]:
         """Request a new snapshot for each cluster whose latest restore point is lost.
 
         Returns the bucket's listing, as object sizes by name.
@@ -112,7 +112,7 @@ class BackupMaintenance:
         # NB: Read each restore point's log index (None if there is none) before listing, so that the listing
         # includes every object that the restore point depends on.
         restore_points = {
-            cluster_id: (copier, copier.confirmed_index)
+            cluster_id: (copier, copier.restorable_index)
             for cluster_id, copier in self._get_copiers().items()
             if copier
         }
@@ -152,7 +152,7 @@ class BackupMaintenance:
             self._delete_expired(cluster_id, is_full=is_full and not (copier and copier.is_taking_snapshot))
         self._retention.save()
         for chain in self._build_intact_chains(self._sizes).values():
-            for error in compaction.merge_segments(self._bucket, chain, self._now_ms(chain)):
+            for error in compaction.merge_segments(self._bucket, chain, self._capped_now_ms(chain)):
                 self._record_corruption(error.name)
 
     def scrub_objects(self) -> None:
@@ -162,18 +162,20 @@ class BackupMaintenance:
         """
         now_s = self._clock()
         # Unused read capacity accumulates for at most one interval.
-        self._next_read_s = max(self._next_read_s, now_s - MAINTENANCE_INTERVAL_S)
+        self._throttled_until_s = max(self._throttled_until_s, now_s - MAINTENANCE_INTERVAL_S)
         reread_interval_s = (
             len(self._sizes) / _REREAD_OBJECTS_PER_S + sum(self._sizes.values()) / _REREAD_BYTES_PER_S
         )
-        due = [name for name, due_s in self._read_due_s.items() if due_s <= now_s and name in self._sizes]
+        due = [name for name, due_s in self._scrub_due_at_s.items() if due_s <= now_s and name in self._sizes]
         # Read the most overdue objects first. On a tie, prefer snapshots, and then newer objects.
-        due.sort(key=lambda name: (-self._read_due_s[name], not name.endswith(".log"), name), reverse=True)
+        due.sort(
+            key=lambda name: (-self._scrub_due_at_s[name], not name.endswith(".log"), name), reverse=True
+        )
         for name in due[:_READS_PER_ROUND]:
-            if self._next_read_s >= now_s:
+            if self._throttled_until_s >= now_s:
                 break
-            self._read_due_s[name] = now_s + reread_interval_s
-            self._next_read_s += self._sizes[name] / _READ_BYTES_PER_S
+            self._scrub_due_at_s[name] = now_s + reread_interval_s
+            self._throttled_until_s += self._sizes[name] / _READ_BYTES_PER_S
             self._verify_object(name)
 
     def _list_objects(self) -> dict[str, int]:
@@ -203,7 +205,7 @@ class BackupMaintenance:
                 f"{self._bucket.url}: the object {name} is corrupt, so some restore points may be lost. "
                 "Check the disk or the server that stores it"
             )
-            self.check_latest_restore_points()
+            self.list_and_check_restore_points()
 
     def _delete_expired(self, cluster_id: str, *, is_full: bool) -> None:
         """Delete a cluster's expired objects.
@@ -248,15 +250,15 @@ class BackupMaintenance:
         if retain_ms is None:
             return {}
         # A full bucket stalls the backup, so use the uncapped time. Otherwise, no more objects would expire.
-        now_ms = int(time.time() * 1000) if is_full else self._now_ms(chain)
+        now_ms = int(time.time() * 1000) if is_full else self._capped_now_ms(chain)
         is_active = chain.cluster_id in self._get_copiers()
         return dict.fromkeys(
             compaction.find_expired_objects(
-                chain, now_ms - retain_ms, now_ms, is_followed=is_active, is_full=is_full
+                chain, now_ms - retain_ms, now_ms, is_active=is_active, is_full=is_full
             )
         )
 
-    def _now_ms(self, chain: BackupChain) -> int:
+    def _capped_now_ms(self, chain: BackupChain) -> int:
         """Return the current Unix time for calculating the age of a chain's objects.
 
         For a cluster that is still backed up, the time is capped at the end of its newest segment, so that

@@ -125,19 +125,19 @@ class _GroupBackup:
         self.last_warning: str | None = None
 
         # The lag is measured from this time while there is no restore point.
-        self._started_s = started_at_s
+        self._started_at_s = started_at_s
 
     @property
-    def confirmed_s(self) -> float | None:
+    def restorable_until_s(self) -> float | None:
         """The time of the newest restore point, or None if there is none."""
-        return None if self.copier is None else self.copier.confirmed_s
+        return None if self.copier is None else self.copier.restorable_until_s
 
     def is_restorable_to(self, time_s: float) -> bool:
         """Return whether all writes that were acknowledged before ``time_s`` can be restored."""
-        return (self.confirmed_s or -inf) >= time_s
+        return (self.restorable_until_s or -inf) >= time_s
 
     def lag_s(self) -> float:
-        return time.monotonic() - (self.confirmed_s or self._started_s)
+        return time.monotonic() - (self.restorable_until_s or self._started_at_s)
 
 
 class ContinuousBackup:
@@ -163,7 +163,7 @@ class ContinuousBackup:
             inform: Called from several threads with status messages, such as when a group has caught up.
             warn: Called from several threads with a message after a failure.
         """
-        self._started_s = time.monotonic()
+        self._started_at_s = time.monotonic()
         self.metrics = BackupMetrics(self._get_group_lags_s, self._is_ready)
         self._inform = inform
         self._warning_throttle = WarningThrottle(warn)
@@ -189,7 +189,7 @@ class ContinuousBackup:
         self._last_warning: str | None = None
 
         # When the first stop signal was noticed. Infinite until then, so that no group counts as finished.
-        self._stopped_s = inf
+        self._stop_requested_at_s = inf
         self._is_stopping = threading.Event()
         # Set once the final writes have been copied and checked.
         self._is_complete = threading.Event()
@@ -207,12 +207,12 @@ class ContinuousBackup:
         self._threads.append(run_in_daemon_thread(self._run_discovery_loop))
         while not get_signal_count():
             self._wait_and_check_threads()
-        self._stopped_s = time.monotonic()
+        self._stop_requested_at_s = time.monotonic()
         self._is_stopping.set()
         while not self._is_complete.is_set():
             if get_signal_count() > 1:
                 raise self._make_incomplete_error("before the second signal")
-            if time.monotonic() > self._stopped_s + stop_timeout_s:
+            if time.monotonic() > self._stop_requested_at_s + stop_timeout_s:
                 raise self._make_incomplete_error(f"within {stop_timeout_s:g} s (--stop-timeout)")
             self._wait_and_check_threads()
         self._inform(f"Stopped. {self._bucket.url} has all writes that were acknowledged before the signal")
@@ -220,7 +220,7 @@ class ContinuousBackup:
     def _get_group_lags_s(self) -> dict[str, float]:
         """Return the lag by group name, or this process's uptime until the groups are known."""
         lags_s = {group.name: group.lag_s() for group in self._groups.values()}
-        return lags_s or {"": time.monotonic() - self._started_s}
+        return lags_s or {"": time.monotonic() - self._started_at_s}
 
     def _is_ready(self) -> bool:
         """Return whether this process has stored a recent restore point for every group."""
@@ -238,8 +238,10 @@ class ContinuousBackup:
 
     def _make_incomplete_error(self, deadline_text: str) -> BackupError:
         """Build the error for a shutdown that couldn't copy the final writes."""
-        lagging = [group for group in self._groups.values() if not group.is_restorable_to(self._stopped_s)]
-        if lagging and all(group.confirmed_s for group in lagging):
+        lagging = [
+            group for group in self._groups.values() if not group.is_restorable_to(self._stop_requested_at_s)
+        ]
+        if lagging and all(group.restorable_until_s for group in lagging):
             lag = format_duration(1000 * max(group.lag_s() for group in lagging))
             state = f"may lack the writes of the last {lag}"
         else:
@@ -296,7 +298,7 @@ class ContinuousBackup:
                 if were_final_writes_copied:
                     with self._warn_on_failure("the backup can't be checked"):
                         # The check discards restore points whose objects are missing, hence the second test.
-                        self._maintenance.check_latest_restore_points()
+                        self._maintenance.list_and_check_restore_points()
                         if self._are_final_writes_copied():
                             break
         self._is_complete.set()
@@ -316,7 +318,7 @@ class ContinuousBackup:
                 return result
 
     def _are_final_writes_copied(self) -> bool:
-        return all(group.is_restorable_to(self._stopped_s) for group in self._groups.values())
+        return all(group.is_restorable_to(self._stop_requested_at_s) for group in self._groups.values())
 
     def _sleep(self, duration_s: float) -> None:
         """Sleep for ``duration_s``. A stop signal shortens this sleep and all later ones to ``_TICK_S``."""
@@ -342,7 +344,7 @@ class ContinuousBackup:
         old_groups = self._groups
         groups = {}
         # The lag of the initial groups counts from startup, and that of a later group from now.
-        started_at_s = time.monotonic() if old_groups else self._started_s
+        started_at_s = time.monotonic() if old_groups else self._started_at_s
         for listed_group in table.groups:
             group = old_groups.get(listed_group.cluster_id)
             if not group:
@@ -382,7 +384,7 @@ class ContinuousBackup:
                         )
                     copier = group.copier
                     # Keep copying unless a stop signal has arrived and the final writes are stored.
-                    if not group.is_restorable_to(self._stopped_s):
+                    if not group.is_restorable_to(self._stop_requested_at_s):
                         has_more_work = copier.copy_new_entries(force_segment=self._is_stopping.is_set())
                     is_up_to_date = (
                         group.is_restorable_to(pass_started_at_s) and not copier.has_failed_snapshot

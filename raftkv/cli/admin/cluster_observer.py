@@ -145,7 +145,7 @@ class ClusterObserver:
         # The last known leader. It remains set while the cluster is leaderless.
         self._leader: _Leader | None = None
 
-        self._leader_seen_s = now_s
+        self._leader_seen_at_s = now_s
         self._leaderless = False
         self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
 
@@ -219,9 +219,9 @@ class ClusterObserver:
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
         previous = self._leader
         current = _Leader(leader.name, leader.get_int("term") or 0)
-        gap_s = now_s - self._leader_seen_s
+        gap_s = now_s - self._leader_seen_at_s
         self._leader = current
-        self._leader_seen_s = now_s
+        self._leader_seen_at_s = now_s
         was_leaderless = self._leaderless
         self._leaderless = False
         if previous == current and not was_leaderless:

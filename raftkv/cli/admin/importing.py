@@ -155,7 +155,7 @@ def _import_accounts(importer: EtcdImporter, snapshot: EtcdSnapshot, output: str
         output,
         text,
     )
-    _check_complete(importer)
+    _fail_if_incomplete(importer)
 
 
 def _print_import_summary(importer: EtcdImporter, output: str) -> None:
@@ -183,9 +183,9 @@ def _print_import_summary(importer: EtcdImporter, output: str) -> None:
         output,
         text,
     )
-    _check_complete(importer)
+    _fail_if_incomplete(importer)
 
 
-def _check_complete(importer: EtcdImporter) -> None:
+def _fail_if_incomplete(importer: EtcdImporter) -> None:
     if importer.skipped:
         raise CliError("not everything was imported:\n  " + "\n  ".join(importer.skipped))

@@ -17,7 +17,7 @@ from raftkv.sim.explain.recording import ProtocolRecording
 MAX_PROSE_WIDTH = 100  # characters in a line of prose
 
 # The minimum terminal width, in columns, at which two diagrams fit side by side.
-MIN_WIDTH = 76
+MIN_SIDE_BY_SIDE_WIDTH = 76
 # The width of the vertical line between the two diagrams, including its padding.
 _DIVIDER_WIDTH = 3
 
@@ -66,7 +66,7 @@ def _render_legend() -> Table:
 
 def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) -> RenderableType:
     """Render the diagrams side by side if they fit, and stacked otherwise."""
-    is_wide = width >= MIN_WIDTH
+    is_wide = width >= MIN_SIDE_BY_SIDE_WIDTH
     table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
     headings = [Text.assemble((name.upper(), "bold"), f"  {ELECTION_RULES[name]}") for name in recordings]
     diagrams = [

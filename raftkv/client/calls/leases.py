@@ -339,7 +339,7 @@ class AsyncKeptLease(BackgroundService):
         tracked_tokens = self._tracked_tokens
         on_renewal = self._on_renewal
         try:
-            renewal = await self._renew_once(lease)
+            renewal = await self._send_keepalive(lease)
         except NoSuchLease:
             loss_reason = "the lease has expired or was revoked, or an earlier backup was restored"
         except RaftkvError as error:
@@ -376,7 +376,7 @@ class AsyncKeptLease(BackgroundService):
         retry_state.record_failure(error)
         return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / _REJECTION_RETRIES_PER_TTL))
 
-    async def _renew_once(self, lease: int) -> LeaseInfo:
+    async def _send_keepalive(self, lease: int) -> LeaseInfo:
         """Send a keepalive. It times out at ``renewed_until``, or after a TTL with ``survives_outages``."""
         remaining_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
         if remaining_s > 0:

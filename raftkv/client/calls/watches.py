@@ -68,7 +68,7 @@ class AsyncWatch:
         self._open_stream = partial(
             stream_events, executor, description, "/v1/watch", query, start=start_query, **options
         )
-        self._received = self._decode_groups(self._open_stream())
+        self._decoded_groups = self._decode_groups(self._open_stream())
 
         # The first group of events, if ``start`` has already received it.
         self._prefetched: list[tuple[Event, ...]] = []
@@ -103,8 +103,8 @@ class AsyncWatch:
         """Open the stream, and wait until a node has accepted the watch."""
         if timeout is not None:
             # Generators are lazy, so the stream that this replaces hasn't connected yet.
-            self._received = self._decode_groups(self._open_stream(timeout=timeout))
-        self._prefetched.append(await anext(self._received))
+            self._decoded_groups = self._decode_groups(self._open_stream(timeout=timeout))
+        self._prefetched.append(await anext(self._decoded_groups))
 
     async def _decode_groups(self, groups: AsyncGenerator[EventGroup]) -> AsyncGenerator[tuple[Event, ...]]:
         async with aclosing(groups):
@@ -139,8 +139,8 @@ class AsyncWatch:
     async def _iter_groups(self) -> AsyncGenerator[tuple[Event, ...]]:
         if self._prefetched:
             yield self._prefetched.pop()
-        async with aclosing(self._received):
-            async for events in self._received:
+        async with aclosing(self._decoded_groups):
+            async for events in self._decoded_groups:
                 yield events
 
     async def _iter_events(self) -> AsyncGenerator[Event]:
@@ -221,7 +221,7 @@ class AsyncWatch:
         await self._close_stream()
 
     async def _close_stream(self) -> None:
-        for generator in (self._delivered_groups, self._changes, self._groups, self._received):
+        for generator in (self._delivered_groups, self._changes, self._groups, self._decoded_groups):
             await generator.aclose()
 
     async def __aenter__(self) -> Self:

@@ -223,7 +223,7 @@ class RequestExecutor:
             endpoint = attempt.endpoint
             try:
                 response = await self.sender.open_stream(
-                    endpoint, attempt.request, head_s=attempt.limit_s, stall_s=stall_s
+                    endpoint, attempt.request, headers_timeout_s=attempt.limit_s, stall_s=stall_s
                 )
             except RaftkvError as error:
                 return error

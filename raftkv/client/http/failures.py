@@ -106,7 +106,7 @@ class FailureTracker:
                     error.outcome = Outcome.UNKNOWN
                 raise self._unknown_outcome_error or error
         elif _is_cluster_wide(error):
-            if self.may_be_applied(running) and not _holds_for_all_attempts(error, self._request):
+            if self.may_be_applied(running) and not _proves_no_attempt_succeeded(error, self._request):
                 error.outcome = Outcome.UNKNOWN
             raise error
         best_error = self._best_response_error
@@ -178,7 +178,7 @@ def _rank_error(error: RaftkvError) -> int:
     return _RANK_OTHER_SERVER if isinstance(error, InvalidResponse | WrongCluster) else _RANK_THIS_CLUSTER
 
 
-def _holds_for_all_attempts(error: RaftkvError, request: Request) -> bool:
+def _proves_no_attempt_succeeded(error: RaftkvError, request: Request) -> bool:
     """Return whether the error proves that no other attempt of the call succeeded.
 
     This is true of a state machine result that is recorded under the idempotency key. Other errors depend on

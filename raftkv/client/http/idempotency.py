@@ -82,15 +82,15 @@ class IdempotencyKeyGenerator:
         # The lock is reentrant, because a signal handler may write, too.
         self._lock = create_native_lock()
         # The start time of the last write. ``-inf`` makes the next write generate a new id.
-        self._last_used_s = -inf
+        self._last_used_at_s = -inf
 
     def allocate_key(self) -> AbstractContextManager[str]:
         """Return a context manager that yields the key for one write. Never send the key after the block."""
         with self._lock:
             now_s = self._now_s()
             # The wall clock may jump backwards.
-            idle_s = abs(now_s - self._last_used_s)
-            self._last_used_s = now_s
+            idle_s = abs(now_s - self._last_used_at_s)
+            self._last_used_at_s = now_s
             if not self._pending_numbers:
                 gap = self._draw_gap()
                 self._next_number += gap if idle_s >= SNAPSHOT_PAUSE_S else gap % _MAX_SHORT_GAP
@@ -122,7 +122,7 @@ class IdempotencyKeyGenerator:
             key = format_numbered_key(client_id, number, oldest_pending)
             return _PendingKey(key, self, client_id, number)
 
-    def release_key(self, client_id: str, number: int, *, is_shared: bool) -> None:
+    def release_key(self, client_id: str, number: int, *, is_id_shared: bool) -> None:
         """Record that a write will never be resent.
 
         ``is_shared`` means that another process has used the same client id, which forces a new id.
@@ -130,8 +130,8 @@ class IdempotencyKeyGenerator:
         with self._lock:
             if client_id == self._client_id:
                 del self._pending_numbers[number]
-                if is_shared:
-                    self._last_used_s = -inf
+                if is_id_shared:
+                    self._last_used_at_s = -inf
 
 
 class _PendingKey:
@@ -152,5 +152,5 @@ class _PendingKey:
         # ``IdempotencyKeyReleased`` means that the nodes consider this write acknowledged. This process never
         # acknowledges a pending write, so a clone must have done so.
         self._generator.release_key(
-            self._client_id, self._number, is_shared=exc_type is IdempotencyKeyReleased
+            self._client_id, self._number, is_id_shared=exc_type is IdempotencyKeyReleased
         )

@@ -252,7 +252,7 @@ class RequestSender:
     # -- streaming responses ---------------------------------------------------------------------------------
 
     async def open_stream(
-        self, endpoint: str, request: Request, *, head_s: float, stall_s: float
+        self, endpoint: str, request: Request, *, headers_timeout_s: float, stall_s: float
     ) -> StreamingResponse:
         """Send a request, and return the successful response as soon as its headers arrive.
 
@@ -261,7 +261,10 @@ class RequestSender:
         """
         try:
             response = await self._session.open_stream(
-                self._prepare_request(request, endpoint), endpoint, head_s=head_s, stall_s=stall_s
+                self._prepare_request(request, endpoint),
+                endpoint,
+                headers_timeout_s=headers_timeout_s,
+                stall_s=stall_s,
             )
         except (RequestNotSent, NoResponse) as error:
             self.endpoints.record_failure(endpoint, error)

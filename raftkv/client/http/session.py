@@ -116,7 +116,13 @@ class HttpSession:
         )
 
     async def open_stream(
-        self, request: Request, endpoint: str, *, head_s: float, connect_s: float = inf, stall_s: float = inf
+        self,
+        request: Request,
+        endpoint: str,
+        *,
+        headers_timeout_s: float,
+        connect_s: float = inf,
+        stall_s: float = inf,
     ) -> StreamingResponse:
         """Send a request, and return the response as soon as its headers arrive.
 
@@ -129,7 +135,7 @@ class HttpSession:
                 return response
             return response._replace(chunks=self._iter_with_stall_timeout(response, stall_s))
 
-        return await self._request(request, endpoint, add_stall_timeout, head_s, connect_s)
+        return await self._request(request, endpoint, add_stall_timeout, headers_timeout_s, connect_s)
 
     def reopen(self) -> None:
         self._is_closed = False

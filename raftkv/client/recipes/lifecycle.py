@@ -246,7 +246,7 @@ class StoppableActivity:
         # The end of the grace period; ``inf`` until a stop, or if the period is unlimited.
         self._grace_deadline = inf
         self._schedule_grace_period = runtime.make_threadsafe(self._start_grace_period)
-        self._has_ended = False
+        self._is_finished = False
 
         # A single task monitors all ``monitor_deadline`` blocks. It sleeps until ``_next_check_at``, even if
         # the current block finishes earlier.
@@ -262,7 +262,7 @@ class StoppableActivity:
 
     def mark_finished(self) -> None:
         """Mark the activity as finished, so that its monitor task, if any, exits."""
-        self._has_ended = True
+        self._is_finished = True
         self.changed.notify()
 
     def is_run_by(self, task: object) -> bool:
@@ -384,11 +384,11 @@ class StoppableActivity:
 
     async def _run_monitor(self) -> None:
         """Sleep until the latest block's deadline and handle it, repeating until the activity finishes."""
-        while not self._has_ended:
+        while not self._is_finished:
             block = self._latest_block
             self._next_check_at = self._get_deadline(block)
             woke_early = await self.changed.wait_until(
-                lambda: self._has_ended or self._get_deadline(self._latest_block) < self._next_check_at,
+                lambda: self._is_finished or self._get_deadline(self._latest_block) < self._next_check_at,
                 max(0.0, self._next_check_at - self._runtime.time()),
             )
             if block is not None and not woke_early:

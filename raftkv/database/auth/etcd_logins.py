@@ -33,7 +33,7 @@ class _IssuedToken(NamedTuple):
     token: str
     # The digest of the user's stored password hash, so that a password change invalidates the token.
     password_digest: bytes
-    issued_s: float  # the event loop's time
+    issued_at_s: float  # the event loop's time
 
 
 class EtcdTokenProvider:
@@ -57,7 +57,7 @@ class EtcdTokenProvider:
         if (
             issued is None
             or issued.password_digest != password_digest
-            or now_s - issued.issued_s >= _TOKEN_REUSE_S
+            or now_s - issued.issued_at_s >= _TOKEN_REUSE_S
         ):
             issued = self._latest_tokens[user] = _IssuedToken(
                 ETCD_LOGIN_PREFIX + token_urlsafe(24), password_digest, now_s

@@ -52,7 +52,7 @@ class UsageLimiter:
         # A token bucket for the request rate. It holds at most one second's worth of requests.
         self._bucket_tokens = 0.0
         # When the bucket was last refilled. The initial value makes the first request fill it.
-        self._refilled_s = float("-inf")
+        self._refilled_at_s = float("-inf")
 
     def admit_request(self, connection: Hashable, now_s: float) -> None:
         """Check and count a request on ``connection``. ``now_s`` is the event loop's time."""
@@ -61,8 +61,8 @@ class UsageLimiter:
             raise UserLimitExceeded(f"the user has {limit} connections to this node, and may not have more")
         rate = self.limits.requests_per_s
         if rate:
-            self._bucket_tokens = min(rate, self._bucket_tokens + (now_s - self._refilled_s) * rate)
-            self._refilled_s = now_s
+            self._bucket_tokens = min(rate, self._bucket_tokens + (now_s - self._refilled_at_s) * rate)
+            self._refilled_at_s = now_s
             if self._bucket_tokens < 1:
                 wait_ms = max(1, round((1 - self._bucket_tokens) / rate * 1000))
                 raise UserLimitExceeded(

@@ -110,7 +110,7 @@ class MvccSnapshot:
         return key_count > 0
 
     def iter_versions(
-        self, revision: int, *, is_pruned: bool = False
+        self, revision: int, *, omit_replaced: bool = False
     ) -> Iterator[tuple[int, int, bytes, bytes | None]]:
         """Yield (revision, sub-revision, client key, row) up to ``revision``. A deletion's row is None.
 
@@ -123,7 +123,7 @@ class MvccSnapshot:
             next_position = position + 1 if row_revision == last_revision else 0
             position = max(sub_revision, next_position)
             last_revision = row_revision
-            is_omitted = is_pruned and key in self._replaced_at and self._replaced_at[key] <= revision
+            is_omitted = omit_replaced and key in self._replaced_at and self._replaced_at[key] <= revision
             if not is_omitted:
                 # Only a key that starts with NUL is stored in an escaped form, and needs converting.
                 yield row_revision, position, key if key[0] else to_client_key(key), row

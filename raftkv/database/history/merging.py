@@ -121,7 +121,9 @@ def merge_key_states(
             next_key = gap.end if end is None or gap.end < end else None
     page_start = next_key if reverse and next_key is not None else start
     for past in past_ranges:
-        keys.update(key for key in past.iter_first_unknown_keys(rows, page_start) if end is None or key < end)
+        keys.update(
+            key for key in past.iter_first_unavailable_keys(rows, page_start) if end is None or key < end
+        )
 
     states = []
     for key in sorted(keys, reverse=reverse):
@@ -184,7 +186,7 @@ class _MergedPastRange(NamedTuple):
             return KeyAtTime(None, is_unavailable=True, was_leased=True)
         return state
 
-    def iter_first_unknown_keys(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
+    def iter_first_unavailable_keys(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
         """Yield each gap's first unavailable key at or after ``start``."""
         for gap in self.gaps:
             key = max(start, gap.start)

@@ -128,7 +128,7 @@ class HistoryReader:
         self._optional_archive = archive
         if archive is not None:
             # Let the archive know up to when the history is incomplete.
-            archive.lost_until_ms = lambda: self._group_removed_ms
+            archive.lost_until_ms = lambda: self._group_removed_at_ms
 
     @property
     def _archive(self) -> Archive:
@@ -137,14 +137,14 @@ class HistoryReader:
         return self._optional_archive
 
     @property
-    def _group_removed_ms(self) -> int:
+    def _group_removed_at_ms(self) -> int:
         """The wall-clock time at which a group last left the store, or 0 if none has left."""
         table = self._sharding.table
         return 0 if table is None else table.lost_ms
 
     @property
     def _last_group_removal(self) -> tuple[int, int]:
-        """The (revision, history time) of the removal at ``_group_removed_ms``.
+        """The (revision, history time) of the removal at ``_group_removed_at_ms``.
 
         It is (0, 0) if no group has left, if this isn't the home cluster, or if the removal was before the
         start of this cluster's history.
@@ -177,7 +177,7 @@ class HistoryReader:
             # The error suggests the oldest readable revision. Cap it at the revision at which the range's
             # shard left, because this group's later revisions are meaningless for that shard's keys.
             oldest = error.extra.get("oldest")
-            if isinstance(oldest, int) and (left_at_revision := self._shard_departure_revision(start, end)):
+            if isinstance(oldest, int) and (left_at_revision := self._revision_when_shard_left(start, end)):
                 error.extra["oldest"] = min(oldest, left_at_revision)
             raise
         exact_revisions = [
@@ -309,7 +309,7 @@ class HistoryReader:
         await self._archive.require_revision(revision, deadline)
         return revision
 
-    def _shard_departure_revision(self, start: bytes, end: bytes | None) -> int:
+    def _revision_when_shard_left(self, start: bytes, end: bytes | None) -> int:
         """Return the revision at which the range's shard left this group.
 
         Return 0 if the shard hasn't left, or if the range isn't within a single shard.
@@ -347,7 +347,7 @@ class HistoryReader:
                 revision = self._store.revision
             else:
                 revision = min(revision, self._store.revision)
-        elif self._group_removed_ms and revision < local_shard.departure_revision:
+        elif self._group_removed_at_ms and revision < local_shard.departure_revision:
             # The shard was still with a previous owner at ``revision``, which may be the removed group.
             error = self._history_lost_error()
             error.extra["oldest"] = local_shard.departure_revision
@@ -357,13 +357,13 @@ class HistoryReader:
         # rejected, in two cases: the group has never lost any history, or a group was removed, so that the
         # shard's owner rejects every revision that needs another group's history (above).
         timeline = self._machine.timeline
-        if timeline.is_complete or (self._group_removed_ms and not is_owner):
+        if timeline.is_complete or (self._group_removed_at_ms and not is_owner):
             return max(revision, timeline.begins_after)
         return revision
 
     def _history_lost_error(self) -> RevisionCompacted:
         return RevisionCompacted(
-            f"the history begins at {format_rfc3339(self._group_removed_ms)}, when a group was removed or "
+            f"the history begins at {format_rfc3339(self._group_removed_at_ms)}, when a group was removed or "
             "replaced: that group had a part of the earlier changes"
         )
 
@@ -390,7 +390,7 @@ class HistoryReader:
 
     @property
     def _history_start_ms(self) -> int:
-        return max(self._group_removed_ms, self._archive.history_start_ms)
+        return max(self._group_removed_at_ms, self._archive.history_start_ms)
 
     def _convert_to_wall_times(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
         """Convert the records' timestamps from history time to wall-clock time."""

@@ -151,7 +151,7 @@ class RestoreConfirmation:
         )
         _check_is_home_cluster(home, addresses)
         old_table, clusters = await self._discover_clusters(home, addresses, deadline)
-        new_groups = self._find_new_incarnations(old_table, clusters)
+        new_groups = self._validate_and_find_new_groups(old_table, clusters)
         if not new_groups:
             if all(cluster.is_live for cluster in clusters.values()):
                 raise ChangeRefused(
@@ -264,7 +264,7 @@ class RestoreConfirmation:
         _, latest_table = max(ranked_tables, key=itemgetter(0))
         return latest_table
 
-    def _find_new_incarnations(
+    def _validate_and_find_new_groups(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
     ) -> list[str]:
         """Return the names of the groups whose clusters differ from those in ``old_table``.

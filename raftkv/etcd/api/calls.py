@@ -33,7 +33,7 @@ from raftkv.api.extension import ClientPortContext
 from raftkv.api.http.admission import count_request
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import EventCache
-from raftkv.api.http.memory_reservation import ITEM_BYTES, SMALL_BYTES, MemoryReservation
+from raftkv.api.http.memory_reservation import ITEM_BYTES, MAX_UNRESERVED_BYTES, MemoryReservation
 from raftkv.database import Database
 from raftkv.database.auth.sessions import looks_like_token
 from raftkv.database.auth.usage import UsageLimiter
@@ -50,14 +50,14 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
 # As in etcd, transports accept this much more than ``--max-request-bytes``, so that a slightly oversized
 # request gets the clearer error from ``check_write_size``.
-_OVERHEAD_BYTES = 512 << 10
+_REQUEST_SIZE_MARGIN_BYTES = 512 << 10
 
 # Maximum size of a streamed request, excluding its ``key`` and ``range_end``.
-_FIELDS_BYTES = 4 << 10
+_MAX_STREAM_FIELDS_BYTES = 4 << 10
 # Memory overhead of a queued request, in addition to its own bytes.
 _MESSAGE_OVERHEAD_BYTES = 64
-# The threshold for a large response, instead of ``SMALL_BYTES``, if the client has unread responses.
-_TINY_BYTES = 4 << 10
+# The threshold for a large response, instead of ``MAX_UNRESERVED_BYTES``, if the client has unread responses.
+_SLOW_READER_RESPONSE_BYTES = 4 << 10
 
 # A large message is sent in parts of about this size, waiting for the client to read each part.
 PART_BYTES = 512 << 10
@@ -68,7 +68,7 @@ _CHUNK_BUDGET_DIVISOR = 8
 # Maximum total size of one stream's queued requests.
 _MAX_WAITING_BYTES = 8 << 20
 # How much of a stream's output a transport buffers before the handler has to wait.
-QUEUED_BYTES = 64 << 10
+OUTPUT_BUFFER_BYTES = 64 << 10
 # As in etcd, a node counts as leaderless after this long without a leader.
 _NO_LEADER_MS = 3_000
 # As in etcd, a call's timeout is the request timeout plus this grace period for an election: 7 s by default.
@@ -158,9 +158,9 @@ class ServerContext:
         self.budget = port.connections.budget
         self.cluster_id = derive_etcd_id(self.service.cluster_id)
         self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
-        self.max_message_bytes = self.limits.max_request_bytes + _OVERHEAD_BYTES
+        self.max_message_bytes = self.limits.max_request_bytes + _REQUEST_SIZE_MARGIN_BYTES
         # A lower limit for streams, because an incomplete message stays in memory while its stream is open.
-        self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _FIELDS_BYTES
+        self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _MAX_STREAM_FIELDS_BYTES
         self.event_cache = EventCache[bytes]()
         # Limits the number of concurrent calls that read the whole store.
         self.full_scan_semaphore = asyncio.Semaphore(self.limits.max_backups)
@@ -369,7 +369,7 @@ class EtcdCall:
         self.requests.append(request)
         if self.method.client_streaming:
             self.reservation.add_received_bytes(len(request) + _MESSAGE_OVERHEAD_BYTES)
-            max_bytes = SMALL_BYTES if self.context.budget.is_exhausted else _MAX_WAITING_BYTES
+            max_bytes = MAX_UNRESERVED_BYTES if self.context.budget.is_exhausted else _MAX_WAITING_BYTES
             if self.reservation.received_bytes > min(max_bytes, self.max_waiting_bytes):
                 self.abort(
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
@@ -486,7 +486,7 @@ class EtcdCall:
         """Count additional keys and bytes of the next response against the byte budget."""
         self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
 
-    def charge_response_memory(self, item_count: int, size_bytes: int) -> None:
+    def count_response_memory_or_fail(self, item_count: int, size_bytes: int) -> None:
         """Count memory like ``count_response_memory``, but fail a large response if the budget runs out."""
         self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
         if self.context.budget.is_exhausted and self._is_response_large:
@@ -502,7 +502,7 @@ class EtcdCall:
         """Return the memory tracker for the keys and values that this call reads. It is created lazily."""
         if self._row_tracker is None:
             self._row_tracker = RowMemoryTracker(
-                self.reservation.reserve, self.charge_response_memory, self.abort
+                self.reservation.reserve, self.count_response_memory_or_fail, self.abort
             )
         return self._row_tracker
 
@@ -520,7 +520,7 @@ class EtcdCall:
     @property
     def _is_response_large(self) -> bool:
         return self.reservation.response_bytes > (
-            _TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES
+            _SLOW_READER_RESPONSE_BYTES if self.connection.unread_bytes else MAX_UNRESERVED_BYTES
         )
 
     def release_memory(self) -> None:
@@ -539,10 +539,10 @@ class EtcdCall:
     @property
     def is_chunked(self) -> bool:
         """Whether the next response is encoded in chunks, so that it may contain a ``LazyRepeatedField``."""
-        return self.reservation.response_bytes > SMALL_BYTES
+        return self.reservation.response_bytes > MAX_UNRESERVED_BYTES
 
     async def encode_response(self, response: Fields) -> list[Chunk]:
-        if self.reservation.response_bytes <= SMALL_BYTES:
+        if self.reservation.response_bytes <= MAX_UNRESERVED_BYTES:
             return [self.codec.encode(self.method.response_type, response)]
         chunks = self.codec.encode_chunks(self.method.response_type, response, self.make_chunk)
         return list(filter(None, await TimeSlicer().collect(chunks)))
@@ -557,7 +557,7 @@ class EtcdCall:
         budget_bytes = self.context.limits.max_buffer_bytes
         response_bytes = self.reservation.response_bytes
         node_has_capacity = self.context.budget.used_bytes < budget_bytes // 2
-        if response_bytes <= SMALL_BYTES or (
+        if response_bytes <= MAX_UNRESERVED_BYTES or (
             node_has_capacity and response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
         ):
             self.count_response_memory(item_count=0, size_bytes=len(data))
@@ -616,7 +616,7 @@ class EtcdCall:
         """
         budget = self.context.budget
         sending_bytes = max(self.unsent_bytes, self.reservation.response_bytes)
-        size_bytes = sending_bytes + self.reservation.received_bytes + QUEUED_BYTES
+        size_bytes = sending_bytes + self.reservation.received_bytes + OUTPUT_BUFFER_BYTES
         other_bytes = budget.paused_bytes - self.paused_bytes
         self.paused_bytes = size_bytes if other_bytes + size_bytes <= budget.max_paused_bytes else 0
         budget.paused_bytes = other_bytes + self.paused_bytes

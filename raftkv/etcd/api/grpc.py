@@ -26,7 +26,7 @@ from raftkv.database.auth.usage import UsageLimiter
 from raftkv.database.large_requests import TimeSlicer, call_in_batches
 from raftkv.errors import Outcome, Overloaded
 from raftkv.etcd.api.authority import MAX_HEADERS_BYTES, AuthorityHeaderRewriter
-from raftkv.etcd.api.calls import GRPC_METHODS, QUEUED_BYTES, EtcdCall
+from raftkv.etcd.api.calls import GRPC_METHODS, OUTPUT_BUFFER_BYTES, EtcdCall
 from raftkv.etcd.api.server import EtcdServer
 from raftkv.etcd.api.status import (
     NO_CONNECTION_AVAILABLE,
@@ -260,7 +260,7 @@ class GrpcConnection(asyncio.Protocol):
             return 0
 
     @property
-    def unused_since_s(self) -> float | None:
+    def idle_since_s(self) -> float | None:
         """The event loop time of the last activity, or None while there are calls or unsent responses."""
         return None if self.calls or self.queued_bytes else self._last_active_s
 
@@ -272,14 +272,14 @@ class GrpcConnection(asyncio.Protocol):
 
     def close_if_idle(self) -> bool:
         """Close the connection unless it has calls or unsent responses, and return whether it was closed."""
-        if self.transport is None or self.unused_since_s is None:
+        if self.transport is None or self.idle_since_s is None:
             return False
         self.drain()
         self.transport.close()
         return True
 
     # The interface has both methods, but they differ only for HTTP/1.
-    close_if_unused = close_if_idle
+    evict_if_idle = close_if_idle
 
     def cancel_for_shutdown(self) -> None:
         """Cancel all calls, because the node is shutting down or the connection is lost."""
@@ -400,7 +400,7 @@ class _GrpcCall(EtcdCall):
         try:
             self._queue_response_data(chunks, remaining_bytes)
             connection.flush_soon()
-            while (queued_bytes := connection.http2.queued_body_size(self.stream_id)) > QUEUED_BYTES:
+            while (queued_bytes := connection.http2.queued_body_size(self.stream_id)) > OUTPUT_BUFFER_BYTES:
                 connection.blocked_calls.add(self)
                 await self._wait_for_client_read(queued_bytes)
                 connection.record_read_progress()

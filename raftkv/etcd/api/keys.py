@@ -92,7 +92,7 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
         # There is at most one item. Count that one item and its value against the byte budget.
         for key, item in result.items:
             call.reservation.reserve(len(item.value))
-            call.charge_response_memory(1, len(item.value))
+            call.count_response_memory_or_fail(1, len(item.value))
             kvs = [make_key_value(key, item)]
     return {
         "header": call.make_header(result.revision),

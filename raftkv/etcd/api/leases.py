@@ -85,7 +85,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     size_bytes = _REFERENCE_BYTES * len(keys) + sum(map(len, keys))
     # Reserve memory for the response, and then count it as used.
     call.reservation.reserve(size_bytes)
-    call.charge_response_memory(item_count=1, size_bytes=size_bytes)
+    call.count_response_memory_or_fail(item_count=1, size_bytes=size_bytes)
     return {
         "header": call.make_header(),
         "ID": request.ID,
@@ -103,7 +103,7 @@ async def list_leases(call: EtcdCall, request: Message) -> Fields:
     await call.database.etcd.catch_up(call.deadline)
     call.reservation.reserve(ITEM_BYTES * call.context.database.statistics().leases)
     ids = await call.database.etcd.list_lease_ids()
-    call.charge_response_memory(item_count=len(ids), size_bytes=0)
+    call.count_response_memory_or_fail(item_count=len(ids), size_bytes=0)
     return {
         "header": call.make_header(),
         "leases": await TimeSlicer().collect({"ID": lease} for lease in ids),

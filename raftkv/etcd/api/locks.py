@@ -175,7 +175,7 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
             if not has_client_lease:
                 # Revoking the lease deletes the key.
                 await call.context.database.execute(Revoke(lease), deadline=call.deadline)
-            elif holder := await _leave_wait_queue(call, query, key):
+            elif holder := await _leave_queue_unless_first(call, query, key):
                 # The key wasn't deleted, because it holds the lock by now.
                 if call.context.request_metrics.is_draining:
                     # The node is shutting down. Recheck the permission and report success, because an error
@@ -204,7 +204,7 @@ def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
     )
 
 
-async def _leave_wait_queue(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
+async def _leave_queue_unless_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
     """Delete ``key`` and return None, unless it is first in the queue by now. In that case, return its item.
 
     The first key is kept because the client may have acquired the lock through another node.

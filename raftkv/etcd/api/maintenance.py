@@ -164,7 +164,7 @@ async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
         checksum = google_crc32c.value(snapshot_file.KEY_BUCKET)
         extend = google_crc32c.extend
         for revision_key, value in snapshot_file.encode_key_bucket(
-            snapshot.iter_versions(revision, is_pruned=is_pruned)
+            snapshot.iter_versions(revision, omit_replaced=is_pruned)
         ):
             checksum = extend(checksum, revision_key + value)
             if slicer.should_yield:

@@ -69,7 +69,7 @@ class ReadBatcher:
         batch: _ReadBatch = OrderedDict()
         capacity = self._remaining_capacity()
         for call in arrived:
-            if len(batch) < capacity and _needs_barrier(call):
+            if len(batch) < capacity and _can_be_batched(call):
                 batch[call] = None
             else:
                 self._loop.create_task(self._run_call(call))
@@ -119,7 +119,7 @@ class ReadBatcher:
         batch.clear()
 
 
-def _needs_barrier(call: EtcdCall) -> bool:
+def _can_be_batched(call: EtcdCall) -> bool:
     """Return whether the call's request has arrived, and is small, uncompressed, valid and linearizable."""
     if call.failure is not None or call.is_compressed or call.connection.lacks_certificate:
         return False

@@ -24,7 +24,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from raftkv.api.http.memory_reservation import PAGE_BYTES, SMALL_BYTES
+from raftkv.api.http.memory_reservation import MAX_UNRESERVED_BYTES, PAGE_BYTES
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer, wait_for_time_slice
 from raftkv.database.watching import Change, CompactedError, Watch
 from raftkv.errors import (
@@ -77,7 +77,7 @@ _POLL_S = 0.05
 # A watch normally waits indefinitely for a blocked archive. A client that sent etcd's ``hasleader`` metadata
 # (``needs_leader``) prefers an error to an outage, so its stream fails after this long.
 _MAX_BLOCKED_S = 30.0
-_RETRY_S = 0.5
+_ARCHIVE_RETRY_S = 0.5
 
 
 @rpc_method("etcdserverpb.Watch.Watch", "watch", is_read=True, is_long_running=True)
@@ -378,7 +378,7 @@ class _WatchStream:
             raise GrpcError(StatusCode.UNAVAILABLE, f"raftkv: {error.detail}")
         if subscription.retry_timer is not None:
             subscription.retry_timer.cancel()
-        subscription.retry_timer = loop.call_later(_RETRY_S, self._wake_watch, subscription.id)
+        subscription.retry_timer = loop.call_later(_ARCHIVE_RETRY_S, self._wake_watch, subscription.id)
 
     async def _send_changes(
         self, subscription: _WatchSubscription, changes: Sequence[Change], position: int
@@ -400,7 +400,7 @@ class _WatchStream:
         if sample_bytes > LARGE_BYTES:
             await wait_for_time_slice()
         if (
-            sample_bytes > SMALL_BYTES
+            sample_bytes > MAX_UNRESERVED_BYTES
             and _event_cache_key(call, changes[0], with_previous) not in context.event_cache
         ):
             await call.reservation.wait_and_reserve(min(sample_bytes, PAGE_BYTES))
@@ -425,7 +425,7 @@ class _WatchStream:
             )
             if is_full or (events and size_bytes + event_bytes > max_fragment_bytes):
                 header_revision = last_revision if revision_count < _MAX_REVISIONS else _CURRENT_REVISION
-                await self._send_events(
+                await self._send_event_message(
                     subscription, events, header_revision, is_fragment=revision == last_revision
                 )
                 events = []
@@ -440,9 +440,9 @@ class _WatchStream:
             last_revision = revision
             size_bytes += event_bytes
         if events:
-            await self._send_events(subscription, events, position, is_fragment=False)
+            await self._send_event_message(subscription, events, position, is_fragment=False)
 
-    async def _send_events(
+    async def _send_event_message(
         self, subscription: _WatchSubscription, events: list[Change], revision: int, *, is_fragment: bool
     ) -> None:
         """Send one message. ``revision`` goes into its header, and may be ``_CURRENT_REVISION``.

@@ -35,10 +35,10 @@ _BRANCH_ELEMENT = Struct("<IIQ")
 # Root page, sequence. If the root page is 0, the bucket's only page follows inline.
 _BUCKET_HEADER = Struct("<QQ")
 # Page types.
-_IS_BRANCH = 1
-_IS_LEAF = 2
-_IS_META = 4
-_IS_FREE_LIST = 16
+_TYPE_BRANCH = 1
+_TYPE_LEAF = 2
+_TYPE_META = 4
+_TYPE_FREE_LIST = 16
 
 _MAGIC = 0xED0CDAED
 _VERSION = 2
@@ -49,7 +49,7 @@ _MIN_BRANCH_ELEMENTS = 2
 PAGE_BYTES = 4096
 # Page ids in a written file: the free list follows the two meta pages, and then come the trees.
 _FREE_LIST_PAGE = 2
-_FIRST_PAGE = 3
+_FIRST_TREE_PAGE = 3
 
 
 class BoltReader:
@@ -119,9 +119,9 @@ class BoltReader:
             offset + _PAGE_HEADER.size + count * _LEAF_ELEMENT.size,
             _LEAF_ELEMENT.size,
         )
-        if page_type not in (_IS_LEAF, _IS_BRANCH) or elements.stop > len(data):
+        if page_type not in (_TYPE_LEAF, _TYPE_BRANCH) or elements.stop > len(data):
             raise ValueError(f"the page at byte {offset} is corrupt")
-        if page_type == _IS_LEAF:
+        if page_type == _TYPE_LEAF:
             yield data, elements
             return
         for element in elements:
@@ -156,7 +156,7 @@ class BoltWriter:
 
     def lay_out_pages(self) -> Iterator[bytes]:
         """Yield the pages of all trees, and record the file's size and root page."""
-        self._page_count = _FIRST_PAGE
+        self._page_count = _FIRST_TREE_PAGE
         roots = []
         for name, get_pairs in sorted(self._buckets.items()):
             root = yield from self._build_tree(get_pairs(), has_buckets=False)
@@ -177,8 +177,8 @@ class BoltWriter:
                 self._page_count,
                 page_id,  # doubles as the transaction id
             )
-            yield _encode_page(page_id, _IS_META, count=0, content=meta + _fnv1a_checksum(meta))
-        yield _encode_page(_FREE_LIST_PAGE, _IS_FREE_LIST, count=0, content=b"")
+            yield _encode_page(page_id, _TYPE_META, count=0, content=meta + _fnv1a_checksum(meta))
+        yield _encode_page(_FREE_LIST_PAGE, _TYPE_FREE_LIST, count=0, content=b"")
         yield from self.lay_out_pages()
 
     def _build_tree(self, pairs: Iterable[KeyValuePair], *, has_buckets: bool) -> Generator[bytes, None, int]:
@@ -186,7 +186,7 @@ class BoltWriter:
 
         ``has_buckets`` marks the file's root tree, whose values are bucket headers.
         """
-        page_type = _IS_LEAF
+        page_type = _TYPE_LEAF
         while True:
             # Each iteration builds one level. The level above gets a (first key, page id) pair for each page.
             children = []
@@ -205,7 +205,7 @@ class BoltWriter:
             if len(children) == 1:
                 return page_id
             pairs = children
-            page_type = _IS_BRANCH
+            page_type = _TYPE_BRANCH
 
 
 def _split_into_pages(pairs: Iterable[KeyValuePair]) -> Iterator[list[KeyValuePair]]:
@@ -231,7 +231,7 @@ def _encode_page_body(pairs: list[KeyValuePair], page_type: int, *, has_buckets:
     data = []
     offset = len(pairs) * _LEAF_ELEMENT.size
     for key, value in pairs:
-        if page_type == _IS_LEAF:
+        if page_type == _TYPE_LEAF:
             elements.append(_LEAF_ELEMENT.pack(has_buckets, offset, len(key), len(value)))
             data.append(key + value)
         else:

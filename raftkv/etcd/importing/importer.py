@@ -67,7 +67,7 @@ _POLL_S = 0.1
 
 # The final catch-up fails if it makes no progress for this long.
 _CATCH_UP_TIMEOUT_S = 30.0
-_QUEUED_REVISIONS = 500
+_MAX_QUEUED_REVISIONS = 500
 
 # Carries one revision per item from the watch thread, or the exception that stopped the thread.
 ChangeQueue = queue.Queue[list[KeyVersion] | Exception]
@@ -222,7 +222,7 @@ class EtcdImporter:
 
     def follow_changes(self, source: EtcdSource, cutover: threading.Event) -> None:
         """Copy etcd's changes continuously until ``cutover`` is set, and then catch up one last time."""
-        changes = ChangeQueue(_QUEUED_REVISIONS)
+        changes = ChangeQueue(_MAX_QUEUED_REVISIONS)
         # The message about the latest poll of etcd, or "" if it succeeded. It is reported only when it
         # changes.
         failure = ""

@@ -35,7 +35,7 @@ class ClusterConflictMonitor:
         self._node = context.replica.node
         self._files = files
         self._on_conflict = on_conflict
-        self._should_warn = len(context.config.cluster) == 1 and not context.config.join
+        self._should_warn_about_join = len(context.config.cluster) == 1 and not context.config.join
 
         # A recovered or restored cluster is meant to replace its predecessor, whose members may still run.
         # ``cluster_ids`` holds this cluster's id and those of its predecessors.
@@ -54,8 +54,8 @@ class ClusterConflictMonitor:
         if self._is_only_member:
             return
         self._stops_on_conflict = False
-        if self._should_warn and self._node.node_id in self._node.membership.members:
-            self._should_warn = False
+        if self._should_warn_about_join and self._node.node_id in self._node.membership.members:
+            self._should_warn_about_join = False
             logger.warning(
                 "This node would bootstrap a second cluster if it lost its data directory, because --cluster "
                 "lists no other member. Add --join with the URLs of the other members before its next start",

@@ -67,7 +67,7 @@ class CorruptionMonitor:
         self._scrub_count = 0
 
         # Whether the log from before a repair may still be on the disk.
-        self._has_replaced_log = True
+        self._old_log_may_exist = True
 
         self._checked_bytes = 0
 
@@ -89,11 +89,11 @@ class CorruptionMonitor:
 
     async def run(self) -> None:
         """Wait for a repair in progress, and then scrub periodically, unless the scrub interval is 0."""
-        await self._wait_for_repair()
+        await self._finish_repair()
         while interval_s := self._context.config.scrub_interval_s:
             await asyncio.sleep(min(interval_s, _RETRY_S) if self._corrupt_paths else interval_s)
-            if self._has_replaced_log:
-                await self._remove_replaced_log()
+            if self._old_log_may_exist:
+                await self._remove_old_log()
             try:
                 await self._scrub()
                 if self._corrupt_paths:
@@ -101,7 +101,7 @@ class CorruptionMonitor:
             except (FatalNodeError, SnapshotFailed) as error:
                 logger.error("Scrubbing failed, retrying", reason=str(error))
 
-    async def _wait_for_repair(self) -> None:
+    async def _finish_repair(self) -> None:
         """Wait until the node has recovered any entries that it lost, and then remove the old log."""
         if self._node.is_repairing:
             logger.warning(
@@ -112,13 +112,13 @@ class CorruptionMonitor:
             while self._node.is_repairing:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(_POLL_S)
             logger.info("Repair complete", last_index=self._node.log.last_index)
-        await self._remove_replaced_log()
+        await self._remove_old_log()
 
-    async def _remove_replaced_log(self) -> None:
+    async def _remove_old_log(self) -> None:
         """Remove the old log that a repair has replaced. A failed removal is retried before each scrub."""
         try:
             await self._worker.run(lambda: remove_replaced_segments(self._files, self._directory))
-            self._has_replaced_log = False
+            self._old_log_may_exist = False
         except FatalNodeError as error:
             logger.error("Can't remove the damaged log", reason=str(error))
 
@@ -192,7 +192,7 @@ class CorruptionMonitor:
         """Wait until the WAL writer thread has finished all operations queued so far."""
         done = asyncio.Event()
         # Index 0 drops no entries, so this call serves as a barrier.
-        self._context.disk.drop_before(Index(0), done.set)
+        self._context.disk.finalize_and_remove_through(Index(0), done.set)
         await done.wait()
 
     def _list_data_dir(self) -> list[str]:

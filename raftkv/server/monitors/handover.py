@@ -99,7 +99,7 @@ class ArchiveHandoverGuard:
     """
 
     def __init__(self, context: NodeContext, archive: Archive | None) -> None:
-        self._core = context
+        self._context = context
         self._node = context.replica.node
         self._archive = archive
         self._node.set_removal_check(self.check_membership_change)
@@ -140,7 +140,7 @@ class ArchiveHandoverGuard:
         staying = (
             {local_id: _parse_guaranteed_coverage(self.status_fields())} if local_id in target.members else {}
         )
-        for peer in self._core.network.get_peer_views():
+        for peer in self._context.network.get_peer_views():
             if peer.node in leaving and _is_alive(peer):
                 leaving_coverages[peer.node] = _parse_coverage(peer.status or {})
             elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
@@ -161,7 +161,7 @@ class ArchiveHandoverGuard:
         if (archive := self._archive) is None:
             return ArchiveCoverage()
         after_revision, is_fetching = archive.coverage
-        has_changes = after_revision < self._core.machine.store.revision
+        has_changes = after_revision < self._context.machine.store.revision
         size_bytes = archive.size_bytes if has_changes else 0
         return ArchiveCoverage(after_revision, is_fetching, size_bytes, int(archive.limit_bytes))
 

@@ -27,10 +27,10 @@ from raftkv.transport.wire.frames import PROTOCOL_VERSION
 
 logger = get_logger(__name__)
 
-_TIMEOUT_S = 5.0
+_PROPOSE_TIMEOUT_S = 5.0
 
 # The longest interval between ticks while leases exist. See ``_tick_due_ms``.
-_MAX_TIME_LOST_MS = 10_000
+_MAX_TICK_INTERVAL_MS = 10_000
 
 # Members that are down for less than this time count as restarting.
 _RESTART_GRACE_S = 30.0
@@ -43,10 +43,10 @@ class LeaderHousekeeper:
         # The size limit of the in-memory history. Set by ``monitors/memory.py``.
         self.max_history_bytes = float("inf")
 
-        self._core = context
+        self._context = context
         self._node = context.replica.node
         self._machine = context.machine
-        self._level = context.machine.feature_level
+        self._logged_level = context.machine.feature_level
 
         # Whether to drop the entire in-memory history because the disks are full.
         self._drops_history = False
@@ -58,9 +58,9 @@ class LeaderHousekeeper:
 
     def after_turn(self) -> None:
         """Log the feature level if it has changed. Called after each iteration of the apply loop."""
-        if self._machine.feature_level != self._level:
-            self._level = self._machine.feature_level
-            logger.info("Enabled the features that all members support", feature_level=self._level)
+        if self._machine.feature_level != self._logged_level:
+            self._logged_level = self._machine.feature_level
+            logger.info("Enabled the features that all members support", feature_level=self._logged_level)
 
     def on_disk_space(self, *, is_low: bool) -> None:
         """Decide whether to drop the history to save disk space.
@@ -77,7 +77,7 @@ class LeaderHousekeeper:
         since_s = self._low_space_since_s
         voters = self._node.membership.voters
         has_disconnected_voter = any(
-            not view.connected for view in self._core.network.get_peer_views() if view.node in voters
+            not view.connected for view in self._context.network.get_peer_views() if view.node in voters
         )
         self._drops_history = since_s is not None and (
             not has_disconnected_voter or now_s - since_s >= _RESTART_GRACE_S
@@ -94,7 +94,7 @@ class LeaderHousekeeper:
             machine.store.history.free_compacted()
             try:
                 while (command := self._next_command()) is not None:
-                    await self._core.driver.propose(encode(command), loop.time() + _TIMEOUT_S)
+                    await self._context.driver.propose(encode(command), loop.time() + _PROPOSE_TIMEOUT_S)
 
                     # One command expires only a limited number of leases. Continue only if overdue ones
                     # remain.
@@ -113,7 +113,7 @@ class LeaderHousekeeper:
             return None
         if machine.feature_level < FEATURE_LEVEL:
             others = [member for member in node.membership.members if member != node.node_id]
-            level = common_feature_level(others, self._core.network.get_peer_views())
+            level = common_feature_level(others, self._context.network.get_peer_views())
             if level > machine.feature_level:
                 return Level(level)
         if _tick_due_ms(machine) <= now_ms:
@@ -131,7 +131,7 @@ class LeaderHousekeeper:
         history = self._machine.store.history
         if self._drops_history:
             return Trim(machine.store.revision) if len(history) else None
-        config = self._core.config
+        config = self._context.config
         last_import = machine.etcd.last_import
         has_recent_import = bool(last_import.id) and now_ms < last_import.time_ms + config.history_ms
         if last_import.is_running or has_recent_import:
@@ -154,7 +154,7 @@ def _tick_due_ms(machine: KvMachine) -> float:
     until_expiry_ms = machine.next_expiry_ms - machine.time_ms
     if until_expiry_ms == float("inf"):
         return float("inf")
-    return machine.time_ms + min(until_expiry_ms / 4, _MAX_TIME_LOST_MS)
+    return machine.time_ms + min(until_expiry_ms / 4, _MAX_TICK_INTERVAL_MS)
 
 
 def build_version_report() -> VersionReport:

@@ -36,7 +36,7 @@ class IdleMonitor:
 
     def __init__(self, context: NodeContext, has_waiters: Callable[[], bool]) -> None:
         """``has_waiters`` returns whether any client is currently waiting for changes on this node."""
-        self._core = context
+        self._context = context
         self._node = context.replica.node
         self._has_waiters = has_waiters
         self._loop = asyncio.get_running_loop()
@@ -68,11 +68,11 @@ class IdleMonitor:
 
     def update_idle_peers(self) -> None:
         """Tell the consensus node which peers report being idle, and when those reports arrived."""
-        now_ms = self._core.clock() * 1000
+        now_ms = self._context.clock() * 1000
         self._node.set_idle_followers(
             {
                 view.node: now_ms - (view.status_age_ms or 0.0)
-                for view in self._core.network.get_peer_views()
+                for view in self._context.network.get_peer_views()
                 if (view.status or {}).get(_IDLE_FIELD) is True
             }
         )
@@ -87,7 +87,7 @@ class IdleMonitor:
             return
         now_s = self._loop.time()
         with suppress(RaftkvError):
-            barrier = self._core.driver.barrier(now_s + _BARRIER_TIMEOUT_S)
+            barrier = self._context.driver.barrier(now_s + _BARRIER_TIMEOUT_S)
             barrier.add_done_callback(self._on_caught_up)
 
             # The leader defers entries only for a short time after sending some. If none has arrived since

@@ -64,7 +64,7 @@ class MemberTracker:
 
         # Set while this node appears to be removed: its last applied index, and the event loop time at which
         # that index was first seen.
-        self._removed_at: tuple[Index, float] | None = None
+        self._pending_removal: tuple[Index, float] | None = None
 
         # Members whose data directory has changed in a later membership. See ``find_replaced_members``.
         self._replaced: dict[NodeId, Incarnation] = {}
@@ -124,8 +124,8 @@ class MemberTracker:
         self._update_peer_connections()
 
         # The new membership may have added this node back, in which case this call cancels the pending stop.
-        if self._removed_at is not None:
-            self._stop_if_removed()
+        if self._pending_removal is not None:
+            self._check_removal()
 
     def check(self) -> None:
         """Handle replaced members, and this node's removal and registration.
@@ -136,7 +136,7 @@ class MemberTracker:
         if replaced != self._replaced:
             self._replaced = replaced
             self._update_peer_connections()
-        self._stop_if_removed()
+        self._check_removal()
         self._maybe_register_incarnation()
         self._warn_if_id_in_use()
 
@@ -149,7 +149,7 @@ class MemberTracker:
         incarnations = (dict(membership.incarnations) | self._replaced) if self._node.can_campaign else {}
         self._network.set_peers(addresses, local_address, incarnations)
 
-    def _stop_if_removed(self) -> None:
+    def _check_removal(self) -> None:
         """Reject requests while this node appears to be removed, and stop it after the grace period.
 
         The grace period restarts whenever an entry is applied. A node that is added back in time accepts
@@ -162,17 +162,17 @@ class MemberTracker:
         # A node that is repairing its log doesn't stop, because the corrupt log may end between the node's
         # removal and the entry that adds it back.
         if not is_removed or node.is_repairing or self._has_triggered_stop:
-            if self._removed_at is not None and not self._has_triggered_stop:
-                self._removed_at = None
+            if self._pending_removal is not None and not self._has_triggered_stop:
+                self._pending_removal = None
                 # None means that requests are accepted again.
                 self._driver.reject_new_requests(None)
             return
         now_s = asyncio.get_running_loop().time()
-        seen_index, seen_at_s = self._removed_at or (None, now_s)
+        seen_index, seen_at_s = self._pending_removal or (None, now_s)
         if seen_index != applied:
             # Requests can't succeed, because the leader ignores a removed node's messages.
             self._driver.reject_new_requests("this node was removed from the cluster; use another one")
-            self._removed_at = (applied, now_s)
+            self._pending_removal = (applied, now_s)
         elif now_s - seen_at_s >= _REMOVAL_GRACE_S:
             self._has_triggered_stop = True
             logger.warning(

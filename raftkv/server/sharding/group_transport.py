@@ -69,7 +69,7 @@ _HEALTH_TTL_S = 1.0
 _HEALTH_CHECK_TIMEOUT_S = 10.0
 
 # If a health check has no response after this delay, the next node is checked concurrently.
-_NEXT_CHECK_S = 0.1
+_HEALTH_CHECK_STAGGER_S = 0.1
 
 # Extra time to wait after the deadline, because a node that times out sends its error only at the deadline.
 _DEADLINE_GRACE_S = 0.1
@@ -96,18 +96,18 @@ class _RemoteNode:
     group: GroupIdentity | None
 
     # When the node last responded. ``record_failure`` resets this to -inf.
-    responded_s: float = -inf
+    responded_at_s: float = -inf
 
     # When the node last failed, returned a node-specific error, or was slower than another node. Nodes are
     # tried in ascending order of this time.
-    failed_s: float = -inf
+    failed_at_s: float = -inf
     # The reason for the last failure, for error messages.
     failure: str = "no response in time"
     health_check: asyncio.Task[None] | None = None
 
     def record_failure(self, reason: object) -> None:
-        self.responded_s = -inf
-        self.failed_s = _now()
+        self.responded_at_s = -inf
+        self.failed_at_s = _now()
         self.failure = str(reason)
 
 
@@ -166,7 +166,7 @@ class HttpGroupTransport:
             request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: " ".join(tokens)})
         pool = self._rpc_pool if is_rpc else self._forwarding_pool
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
-        untried = sorted(nodes, key=lambda node: node.failed_s)
+        untried = sorted(nodes, key=lambda node: node.failed_at_s)
 
         # Don't try another node once nearly all the time is used up, because a write sent that late could
         # only end with an unknown outcome.
@@ -178,7 +178,7 @@ class HttpGroupTransport:
         # The latest node-specific error response, which is returned if no other node succeeds.
         rejection: GroupResponse | None = None
         while node := await self._find_live_node(
-            untried, deadline - request.remaining_wait_s(_now()), _NEXT_CHECK_S
+            untried, deadline - request.remaining_wait_s(_now()), _HEALTH_CHECK_STAGGER_S
         ):
             untried.remove(node)
             try:
@@ -205,7 +205,7 @@ class HttpGroupTransport:
                     if unknown_outcome_error is not None and not _is_definitive_response(response):
                         raise unknown_outcome_error
                     return response
-                node.failed_s = _now()
+                node.failed_at_s = _now()
                 rejection = response
                 failure = response.error
 
@@ -298,7 +298,7 @@ class HttpGroupTransport:
         response = await pool.send_request(node.url, addressed_request, headers_timeout_s)
         responder = _parse_responder(response.headers)
         if responder is not None and (node.group is None or node.group.matches(responder)):
-            node.responded_s = _now()
+            node.responded_at_s = _now()
             return response
         response.close()
 
@@ -323,7 +323,7 @@ class HttpGroupTransport:
         cutoff_s = _now() - _HEALTH_TTL_S
 
         def is_alive(node: _RemoteNode) -> bool:
-            return node.responded_s > cutoff_s
+            return node.responded_at_s > cutoff_s
 
         for candidate_count in count(1):
             # Each round adds one candidate. The slice is empty once all nodes are candidates.
@@ -340,7 +340,7 @@ class HttpGroupTransport:
                 if is_alive(node):
                     # Later requests try the slower nodes last.
                     for slower in nodes[:position]:
-                        slower.failed_s = _now()
+                        slower.failed_at_s = _now()
                     return node
             if candidate_count >= len(nodes) and (
                 _now() >= deadline or not any(node.health_check for node in nodes)

@@ -79,7 +79,7 @@ class SnapshotCoordinator:
         self.is_receiving = False
 
         # When the leader's snapshot was last rejected for lack of disk space; None once one is installed.
-        self._rejected_s: float | None = None
+        self._rejected_at_s: float | None = None
 
         # The size of the largest entry since startup.
         self.largest_entry_bytes = 0
@@ -91,7 +91,7 @@ class SnapshotCoordinator:
         if ready.installed_snapshot is not None:
             self._compactor.applied_bytes = 0
             self.policy.reset_growth()
-            self._rejected_s = None
+            self._rejected_at_s = None
         if not ready.committed:
             return
         size_bytes = 0
@@ -149,7 +149,7 @@ class SnapshotCoordinator:
         grown_bytes = self.policy.grown_bytes
         grown_entries = self.policy.grown_entries
         try:
-            if self.policy.is_low_on_space:
+            if self.policy.is_space_tight:
                 # An error means that the newest snapshot is corrupt, so a new one is needed anyway.
                 with suppress(FatalNodeError):
                     await self._verify_newest_and_prune()
@@ -176,7 +176,7 @@ class SnapshotCoordinator:
 
     def record_disk_full_rejection(self) -> None:
         """Record that the leader's snapshot didn't fit on the disk."""
-        self._rejected_s = asyncio.get_running_loop().time()
+        self._rejected_at_s = asyncio.get_running_loop().time()
 
     def is_rejecting_snapshots(self) -> bool:
         """Return whether the leader keeps sending a snapshot that doesn't fit on the disk.
@@ -184,10 +184,10 @@ class SnapshotCoordinator:
         Call this regularly, because it also expires an old rejection.
         """
         now_s = asyncio.get_running_loop().time()
-        has_expired = self._rejected_s is not None and now_s > self._rejected_s + _RESEND_TIMEOUT_S
+        has_expired = self._rejected_at_s is not None and now_s > self._rejected_at_s + _RESEND_TIMEOUT_S
         if has_expired and not self.is_receiving:
-            self._rejected_s = None
-        return self._rejected_s is not None
+            self._rejected_at_s = None
+        return self._rejected_at_s is not None
 
     # -- pruning -------------------------------------------------------------------------------------------
 
@@ -235,7 +235,9 @@ class SnapshotCoordinator:
         retained = await self._worker.run(self.files.list_metadata)
         # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
         if len(retained) >= retain:
-            self._core.disk.drop_before(self.policy.wal_prune_index(retained, compactable), lambda: None)
+            self._core.disk.finalize_and_remove_through(
+                self.policy.wal_prune_index(retained, compactable), lambda: None
+            )
 
     # -- recovery from corruption and full disks -----------------------------------------------------------
 
@@ -270,7 +272,7 @@ class SnapshotCoordinator:
         self.discarded_index = index
         self.newest = NO_DURABLE_SNAPSHOT
         self.older_bytes = 0
-        self._core.disk.discard_before(index)
+        self._core.disk.discard_through(index)
 
     async def remove_discarded_snapshots(self) -> None:
         """Remove the snapshots that ``discard_log`` has made useless.
@@ -301,7 +303,7 @@ class SnapshotCoordinator:
         """Whether a snapshot is being taken, and has made no progress for ``_STALL_TIMEOUT_S``."""
         if self._task is None:
             return False
-        return asyncio.get_running_loop().time() - self.exporter.last_progress_s >= _STALL_TIMEOUT_S
+        return asyncio.get_running_loop().time() - self.exporter.last_progress_at_s >= _STALL_TIMEOUT_S
 
     # -- status --------------------------------------------------------------------------------------------
 

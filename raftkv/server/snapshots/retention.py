@@ -32,7 +32,7 @@ class _InflightSnapshot:
     peer: NodeId
     index: Index
     # When the retention ends. Infinite until the snapshot has been sent.
-    expires_s: float = float("inf")
+    expires_at_s: float = float("inf")
 
 
 class LogRetention:
@@ -66,7 +66,7 @@ class LogRetention:
         except BaseException:
             self._inflight.remove(snapshot)
             raise
-        snapshot.expires_s = self._clock() + STALL_TIMEOUT_S
+        snapshot.expires_at_s = self._clock() + STALL_TIMEOUT_S
 
     def retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
         """Return, for each member and the backup, the index after which it still needs the log.
@@ -92,7 +92,7 @@ class LogRetention:
             self._last_progress[peer] = progress.match_index, since_s
             if progress.has_responded and now_s - since_s < STALL_TIMEOUT_S:
                 needed[peer] = progress.match_index
-        self._inflight = [snapshot for snapshot in self._inflight if now_s < snapshot.expires_s]
+        self._inflight = [snapshot for snapshot in self._inflight if now_s < snapshot.expires_at_s]
         # Until a peer has installed its snapshot, it needs the entries after that snapshot.
         for snapshot in self._inflight:
             if (

@@ -376,7 +376,7 @@ class StoreModel:
             case GetRange(start, end, limit, reverse, keys_only):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
                 rows = [(key, _to_item(version)) for key, version in self._read_range(start, end)]
-                self._budget.spend_on_rows(ROW_COST * min(limit, len(rows)))
+                self._budget.spend_or_exhaust(ROW_COST * min(limit, len(rows)))
                 if reverse:
                     rows.reverse()
                 if keys_only:
@@ -585,7 +585,7 @@ class StoreModel:
             if not holds or target == CompareTarget.EXISTS:
                 break
         read_cost = compute_read_cost(visited) if target == CompareTarget.VALUE else 0
-        self._budget.spend_on_rows(ROW_VISIT_COST * len(visited) + read_cost)
+        self._budget.spend_or_exhaust(ROW_VISIT_COST * len(visited) + read_cost)
         return holds
 
 

@@ -215,7 +215,7 @@ class ModelWorkBudget:
             raise ModelBudgetExceeded
         self.remaining -= steps
 
-    def spend_on_rows(self, steps: int) -> None:
+    def spend_or_exhaust(self, steps: int) -> None:
         """Charge ``steps`` like ``spend``, but if the budget is insufficient, empty it before raising."""
         if steps > self.remaining:
             self.remaining = 0
@@ -233,7 +233,7 @@ class ModelWorkBudget:
             self.remaining = 0
         while is_page and len(costs) > 1 and sum(costs) > self.remaining:
             costs = costs[: len(costs) // 2]
-        self.spend_on_rows(sum(costs))
+        self.spend_or_exhaust(sum(costs))
         return len(costs)
 
 

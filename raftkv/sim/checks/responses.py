@@ -60,9 +60,9 @@ class ResponseChecker:
         self._commands = commands
 
         # The earliest time at which each lease may expire.
-        self._lease_until_ms: dict[int, float] = {}
+        self._earliest_expiry_ms: dict[int, float] = {}
         # When each lease actually expired.
-        self._lease_expired_ms: dict[int, float] = {}
+        self._expired_at_ms: dict[int, float] = {}
         reference.model.on_lease_expired = self._on_lease_expired
 
     def check(self, command: GeneratedCommand, result: Any) -> int:
@@ -135,18 +135,18 @@ class ResponseChecker:
         if lease != REUSED_LEASE:
             # A lease must last for its TTL from the time of the request, as measured by the fastest clock.
             until_ms = command.started_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
-            self._lease_until_ms[lease] = max(self._lease_until_ms.get(lease, until_ms), until_ms)
+            self._earliest_expiry_ms[lease] = max(self._earliest_expiry_ms.get(lease, until_ms), until_ms)
             self._check_lease(lease)
 
     def _on_lease_expired(self, lease: int) -> None:
         """Record and check a lease's expiry time when the first node applies the expiry."""
         self._world.probes["lease ended"] += 1
-        self._lease_expired_ms[lease] = self._world.now_ms
+        self._expired_at_ms[lease] = self._world.now_ms
         self._check_lease(lease)
 
     def _check_lease(self, lease: int) -> None:
-        expired_ms = self._lease_expired_ms.get(lease)
-        until_ms = self._lease_until_ms.get(lease)
+        expired_ms = self._expired_at_ms.get(lease)
+        until_ms = self._earliest_expiry_ms.get(lease)
         if expired_ms is not None and until_ms is not None and expired_ms < until_ms:
             raise InvariantViolation(f"lease {lease} ended at {expired_ms:.0f} ms, before {until_ms:.0f} ms")
 

@@ -89,7 +89,7 @@ class ClusterTimeChecker:
 
         # How far cluster time was ahead of the fastest possible clock: the minimum over all commits so far.
         # If a later commit is further ahead, cluster time has outrun that clock in between.
-        self._ahead_ms = float("inf")
+        self._min_ahead_ms = float("inf")
 
     def on_node_started(self, name: NodeId) -> None:
         self._heartbeats.pop(name, None)
@@ -163,10 +163,10 @@ class ClusterTimeChecker:
         if node.current_term < self._term:
             return
         self._term = node.current_term
-        if ahead_ms > self._ahead_ms + SLACK_MS:
-            excess_ms = ahead_ms - self._ahead_ms
+        if ahead_ms > self._min_ahead_ms + SLACK_MS:
+            excess_ms = ahead_ms - self._min_ahead_ms
             raise InvariantViolation(f"cluster time: {excess_ms:.0f} ms too fast when {node.node_id} commits")
-        self._ahead_ms = min(self._ahead_ms, ahead_ms)
+        self._min_ahead_ms = min(self._min_ahead_ms, ahead_ms)
 
 
 def check_leader_lease(

@@ -43,10 +43,10 @@ class DiskReplacementFaults:
         self._network = injector.network
         self.operator = operator
         # When the first initial member created its log, and thereby the cluster.
-        self._created_ms: float | None = None
+        self._cluster_created_at_ms: float | None = None
 
         # When each initial member's disk was wiped, if that happened before the cluster was created.
-        self._wiped_ms: dict[NodeId, float] = {}
+        self._wiped_at_ms: dict[NodeId, float] = {}
 
     def inject_lost_disk(self) -> None:
         server = self._injector.pick_running_server()
@@ -64,7 +64,7 @@ class DiskReplacementFaults:
             # The wiped member counts as a new node, unless the cluster's creator has already queried it (see
             # ``may_reject_initial_member``).
             server.is_replaced = server.is_foreign = False
-            self._wiped_ms[server.name] = self._world.now_ms
+            self._wiped_at_ms[server.name] = self._world.now_ms
 
     def _can_lose_disk(self, server: SimServer) -> bool:
         """Return whether a majority of the disks would stay intact if ``server`` lost its disk."""
@@ -132,7 +132,7 @@ class DiskReplacementFaults:
             self._plan.timing.election_timeout_max_ms, partial(self._injector.heal_links, cut_links)
         )
 
-    def _running_initial_members(self) -> list[SimServer]:
+    def _running_unjoined_members(self) -> list[SimServer]:
         """Return the running initial members that haven't joined yet.
 
         The list is empty if all members that haven't joined have lost their disks.
@@ -143,7 +143,7 @@ class DiskReplacementFaults:
 
     def inject_fail_initial_member(self) -> None:
         """Cut the power of an initial member that hasn't joined yet, or wipe its disk."""
-        server = self._injector.pick_from(self._running_initial_members())
+        server = self._injector.pick_from(self._running_unjoined_members())
         if self._injector.random.random() < 0.5 and self._can_lose_disk(server):
             self._wipe_disk(server)
         else:
@@ -157,13 +157,13 @@ class DiskReplacementFaults:
         if not self._plan.latest_start_ms:
             # This plan starts with an already bootstrapped cluster.
             return
-        if self._created_ms is None:
-            self._created_ms = self._world.now_ms
+        if self._cluster_created_at_ms is None:
+            self._cluster_created_at_ms = self._world.now_ms
         if self._injector.random.random() < 0.5:
             self._injector.call_later(0.0, self._wipe_and_restart_initial_member)
 
     def _wipe_and_restart_initial_member(self) -> None:
-        candidates = [member for member in self._running_initial_members() if self._can_lose_disk(member)]
+        candidates = [member for member in self._running_unjoined_members() if self._can_lose_disk(member)]
         if candidates:
             # Favor the first initial member, because it often creates the cluster.
             random_candidate = self._injector.random.choice(candidates)
@@ -195,12 +195,14 @@ class DiskReplacementFaults:
     def _find_recently_wiped(self) -> list[SimServer]:
         """Return the initial members whose last response to the cluster's creator may predate a wipe."""
         # A response can't be older than ``TIMEOUT_S``, the timeout of the bootstrap queries.
-        earliest_query_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
+        earliest_query_ms = (self._cluster_created_at_ms or self._world.now_ms) - TIMEOUT_S * 1000
         unjoined = [
             server for server in self._injector.servers if server.durable.is_blank and not server.is_replaced
         ]
         return [
-            server for server in unjoined if self._wiped_ms.get(server.name, -math.inf) >= earliest_query_ms
+            server
+            for server in unjoined
+            if self._wiped_at_ms.get(server.name, -math.inf) >= earliest_query_ms
         ]
 
     def inject_restore_old_disk(self) -> None:

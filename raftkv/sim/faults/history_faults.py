@@ -33,7 +33,7 @@ class ClockJump(NamedTuple):
     at_ms: float
 
     # How far the affected clocks are ahead of true time after the jump.
-    error_ms: float
+    skew_ms: float
 
 
 class HistoryFaults:

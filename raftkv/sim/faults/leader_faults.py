@@ -88,12 +88,12 @@ class LeaderFaults:
         """Advance any log fork, and possibly disconnect the new leader before it replicates an entry."""
         self._on_election_during_fork(name)
         if self._injector.random.random() < 0.5:
-            self._fail_after_progress(name, self._cut_outgoing)
+            self._fail_after_progress(name, self._cut_outgoing_or_all_links)
 
     def on_commit(self, name: NodeId) -> None:
         """Possibly make ``name`` fail. Called when it is the first node to commit an entry."""
         self._fail_after_progress(
-            name, self._injector.random.choice((self._injector.cut_power, self._cut_outgoing))
+            name, self._injector.random.choice((self._injector.cut_power, self._cut_outgoing_or_all_links))
         )
 
     def _fail_after_progress(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
@@ -102,7 +102,7 @@ class LeaderFaults:
                 self._injector.servers_by_name[name], probe="fault after an election or commit", fail=fail
             )
 
-    def _cut_outgoing(self, server: SimServer) -> None:
+    def _cut_outgoing_or_all_links(self, server: SimServer) -> None:
         """Cut the server's outgoing links, or all of its links. Messages in flight are lost too."""
         get_links = self._injector.random.choice((self._network.outgoing_links, self._network.node_links))
         self._injector.cut_links(get_links(server.name))

@@ -181,7 +181,7 @@ class HistoryClients:
             # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
             return (earliest_ms if is_timeline_reliable else -inf), inf
         # The reading may be interpreted with any skew that a clock has had.
-        skews_ms = (0.0, *(jump.error_ms for jump in jumps))
+        skews_ms = (0.0, *(jump.skew_ms for jump in jumps))
         candidates_ms = [when.wall_ms - EPOCH_MS - skew_ms for skew_ms in skews_ms]
         return min(candidates_ms), max(candidates_ms)
 

@@ -245,8 +245,8 @@ class SimServer:
 
         # Load the state. Corruption may prevent the start only if the simulator expects that.
         if config.repair and not must_start:
-            self.durable.is_being_repaired = True
-        must_start = must_start and not self.durable.is_being_repaired
+            self.durable.needs_startup_repair = True
+        must_start = must_start and not self.durable.needs_startup_repair
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
@@ -267,7 +267,7 @@ class SimServer:
         if any(name.endswith(".log") for name in unrepaired_files):
             raise AssertionError(f"{self.name} starts with a corrupt log")
         snapshot = startup.applied if startup.applied.index else None
-        if self.durable.is_being_repaired:
+        if self.durable.needs_startup_repair:
             self.context.checks.check_repair(self.name, startup)
         self.durable.check_startup_snapshot(
             self.files.list_directory(DATA_DIRECTORY), corrupt_files, snapshot

@@ -178,7 +178,7 @@ class SimGroup(Simulation):
         # Identifies the set of host names that the nodes use. 0 until ``ClusterRegistry.assign_addresses``.
         self.site = 0
         self._sockets = clusters.sockets
-        self._chunks = (
+        self._backup_chunks = (
             []
             if backup is None
             else list(convert_for_new_cluster(backup.chunks, number * _RESTORE_REVISION_GAP))
@@ -230,9 +230,9 @@ class SimGroup(Simulation):
 
     def prepare_machine(self, machine: KvMachine) -> None:
         """Load the backup into ``machine``, if this group was restored from one."""
-        if self._chunks:
+        if self._backup_chunks:
             restorer = machine.create_restorer()
-            for chunk in self._chunks:
+            for chunk in self._backup_chunks:
                 restorer.feed(chunk)
             restorer.finish()
 
@@ -307,7 +307,7 @@ class ClusterRegistry:
         self.all_groups: list[SimGroup] = []
         self.running_groups: list[SimGroup] = []
         self.live_groups: dict[str, SimGroup] = {}
-        self._sites = 0
+        self._last_site = 0
 
     def start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run ``coroutine`` on the clients' loop. An exception in it fails the run."""
@@ -356,8 +356,8 @@ class ClusterRegistry:
 
         Nodes listen on these addresses from their next start.
         """
-        self._sites += 1
-        group.site = site or self._sites
+        self._last_site += 1
+        group.site = site or self._last_site
 
     def destroy_group(self, group: SimGroup) -> None:
         self.running_groups.remove(group)

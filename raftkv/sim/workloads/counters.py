@@ -49,7 +49,7 @@ class _CounterState:
     revision: int = 0
 
     # Writes must get a higher revision than this. Nonzero only for a key that replaces an abandoned key.
-    first_revision: int = 0
+    predecessor_revision: int = 0
     # Whether the clients have stopped using the key, because a restore may have lost its writes.
     is_abandoned: bool = False
     returned_values: set[int] = field(default_factory=set)
@@ -123,7 +123,7 @@ class CounterWorkload:
                 # Only the part in braces determines a key's shard, so the new key stays in the same shard.
                 # The time makes its name unique. Revisions must increase even across a restore.
                 self._keys[index] = _CounterState(
-                    b"{k%d} from %f" % (index, self._world.now_ms), first_revision=key.revision
+                    b"{k%d} from %f" % (index, self._world.now_ms), predecessor_revision=key.revision
                 )
 
     def read_all(self) -> None:
@@ -217,7 +217,7 @@ class CounterWorkload:
         is_new = (
             value not in key.returned_values
             and value > min_value
-            and revision > max(min_revision, key.first_revision)
+            and revision > max(min_revision, key.predecessor_revision)
         )
         if request.is_increment and not is_new:
             raise InvariantViolation(

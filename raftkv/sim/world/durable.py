@@ -79,7 +79,7 @@ class DurableState:
     lost_entries: list[Entry] = field(default_factory=list)
 
     # True from a startup that detects corruption until a startup succeeds.
-    is_being_repaired: bool = False
+    needs_startup_repair: bool = False
 
     # Where the log ended before the last repair, as far as the node knows.
     lost_end: LogEnd = NOTHING_LOST
@@ -114,7 +114,7 @@ class DurableState:
     @property
     def is_repairing(self) -> bool:
         """Whether a repair is in progress, or the node has yet to regain the data that it lost."""
-        return self.is_being_repaired or self.lacks_snapshot or get_log_end(self.entries) < self.lost_end
+        return self.needs_startup_repair or self.lacks_snapshot or get_log_end(self.entries) < self.lost_end
 
     @property
     def is_blank(self) -> bool:
@@ -203,7 +203,7 @@ class DurableState:
             )
         self.snapshots = {name for name in names if name.endswith(".snap")}
 
-    def remove_log_before(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
+    def drop_log_through(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
         """Check that recovery needs no entry up to and including ``index``, and record them as dropped.
 
         Recovery may use either of the two newest snapshots, so the log after the older snapshot must be
@@ -226,7 +226,7 @@ class DurableState:
             )
         self.dropped_index = max(self.dropped_index, index)
 
-    def discard_log_before(self, index: Index) -> None:
+    def discard_log_through(self, index: Index) -> None:
         """Record that the log up to and including ``index`` is discarded for lack of disk space.
 
         That is safe only if the newest committed entry isn't in this log, which shows that a majority has the
@@ -275,7 +275,7 @@ class DurableState:
                 f"durability: startup uses snapshot {used}, but one at {newest} was durable"
             )
         self.snapshots = {name for name in names if name.endswith(".snap")}
-        self.is_being_repaired = False
+        self.needs_startup_repair = False
         self.lacks_snapshot = False
 
 

@@ -279,7 +279,7 @@ class _SimSocket(asyncio.Transport):
         self.set_write_buffer_limits()
 
         # The times of the last write and the last received data.
-        self._written_ms = self._received_ms = sockets.world.now_ms
+        self._written_at_ms = self._received_at_ms = sockets.world.now_ms
         self._open_sockets[self] = None
 
     def attach_protocol(self, protocol: asyncio.Protocol) -> None:
@@ -297,7 +297,7 @@ class _SimSocket(asyncio.Transport):
             if not self.may_upgrade and data.startswith(b"GET ") and _UPGRADE_HEADER in data:
                 self._world.probes["upgrade removed by a proxy"] += 1
                 data = data.replace(_UPGRADE_HEADER, b"")
-            self._written_ms = self._world.now_ms
+            self._written_at_ms = self._world.now_ms
             self._unsent += data
             self._flush()
             if len(self._unsent) > self._high_bytes and not self._is_writing_paused:
@@ -376,7 +376,7 @@ class _SimSocket(asyncio.Transport):
         if data.startswith(_UPGRADE_STATUS_LINE):
             self._is_upgraded = True
             self._world.probes["WebSocket opened"] += 1
-        self._received_ms = self._world.now_ms
+        self._received_at_ms = self._world.now_ms
         self._receive_buffer.append(data)
         self.loop.post_callback(self._drain_receive_buffer)
 
@@ -391,12 +391,12 @@ class _SimSocket(asyncio.Transport):
 
     @property
     def is_awaiting_response(self) -> bool:
-        return self._written_ms > self._received_ms and not self._is_upgraded
+        return self._written_at_ms > self._received_at_ms and not self._is_upgraded
 
     def close_when_idle(self, proxy: IdleTimeoutProxy) -> None:
         """Apply the proxy's idle timeout to this connection. Must be called on the client's end."""
         peer = self.peer
-        idle_at_ms = max(self._written_ms, self._received_ms) + proxy.idle_ms
+        idle_at_ms = max(self._written_at_ms, self._received_at_ms) + proxy.idle_ms
         if peer is None or self.is_closing():
             return
         if self._world.now_ms < idle_at_ms:

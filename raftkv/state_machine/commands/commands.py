@@ -205,7 +205,7 @@ class FromHome(Keyless, frozen=True, tag=17):
 Command = UserCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
 
 
-def is_plain_write(command: Command) -> bool:
+def is_unleased_write(command: Command) -> bool:
     """Return whether ``command`` is a delete, or a put without a lease or TTL. These need no work budget."""
     return type(command) is Delete or (type(command) is Put and not (command.lease or command.ttl_ms))
 

@@ -45,7 +45,7 @@ ROW_DELETE_COST = 3
 # Writing one KiB of a value, which also passes through the network and the disk.
 WRITE_KIB_COST = 3
 # Reading costs one step per KiB, so this shift converts bytes to steps.
-_STEP_SHIFT = 10
+_KIB_SHIFT = 10
 # Each range in a transaction also scans the transaction's uncommitted changes, at 8 keys per step.
 _OVERLAY_SHIFT = 3
 
@@ -153,12 +153,12 @@ def format_deletion_limits(limit: int) -> str:
 
 def read_cost(size_bytes: int) -> int:
     """Return the cost of reading ``size_bytes``."""
-    return size_bytes >> _STEP_SHIFT
+    return size_bytes >> _KIB_SHIFT
 
 
 def write_cost(value: bytes) -> int:
     """Return the cost of writing ``value`` to a key, on top of the operation's base cost."""
-    return CHANGE_COST + WRITE_KIB_COST * (len(value) >> _STEP_SHIFT)
+    return CHANGE_COST + WRITE_KIB_COST * (len(value) >> _KIB_SHIFT)
 
 
 def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
@@ -173,7 +173,7 @@ def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
 
 def revocation_cost(keys: Collection[bytes]) -> int:
     """Return the cost of deleting ``keys`` when their lease expires or is revoked."""
-    return (ROW_VISIT_COST + ROW_FETCH_COST) * len(keys) + sum([len(key) >> _STEP_SHIFT for key in keys])
+    return (ROW_VISIT_COST + ROW_FETCH_COST) * len(keys) + sum([len(key) >> _KIB_SHIFT for key in keys])
 
 
 def overlay_cost(change_count: int) -> int:

@@ -46,7 +46,7 @@ from raftkv.state_machine.commands.commands import (
     decode,
     decode_batch,
     encode_batch,
-    is_plain_write,
+    is_unleased_write,
 )
 from raftkv.state_machine.commands.cost import (
     MAX_WORK,
@@ -320,7 +320,7 @@ class KvMachine(MachineState):
                 run_results := self._execute_numbered_writes(unwrapped, commands, position)
             ):
                 results += run_results
-            elif unwrapped is not command and is_plain_write(unwrapped):
+            elif unwrapped is not command and is_unleased_write(unwrapped):
                 # A conditional write inside ``AsUser``. Execute it unwrapped, because the wrapper would need
                 # a budget, and could be postponed.
                 results.append((yield from self._execute(unwrapped, work)))
@@ -407,12 +407,12 @@ class KvMachine(MachineState):
 
     def _execute(self, command: Command, work: WorkBudget | None = None) -> Sliced[Result]:
         """Execute one command. ``work`` is the budget of the enclosing ``Batch`` command, if any."""
-        if isinstance(command, _PutOrDelete) and is_plain_write(command):
+        if isinstance(command, _PutOrDelete) and is_unleased_write(command):
             result = self._write_one(command)
         elif work is None:
             result = yield from self._execute_budgeted(command)
         else:
-            result = yield from self._execute_in_batch(command, work)
+            result = yield from self._execute_subcommand(command, work)
             yield from work.maybe_yield()
         if self.store.emptied_leases:
             yield from self._remove_unused_leases()
@@ -437,7 +437,7 @@ class KvMachine(MachineState):
         self._update_command_guard()
         return result
 
-    def _execute_in_batch(self, command: Command, work: WorkBudget) -> Sliced[Result]:
+    def _execute_subcommand(self, command: Command, work: WorkBudget) -> Sliced[Result]:
         """Execute one command of a ``Batch``. Small gets take a fast path, as there may be thousands."""
         if type(command) is Get:
             row = self.store.get_row(command.key)
@@ -496,7 +496,7 @@ class KvMachine(MachineState):
                 self.user = NO_USER
                 return result
             case Batch():
-                return (yield from self._execute_batch(command.commands, work))
+                return (yield from self._execute_batch_command(command.commands, work))
             case KeepAlive():
                 renewed = self.leases.keep_alive(command.lease, self.time_ms)
                 if renewed is None:
@@ -524,7 +524,9 @@ class KvMachine(MachineState):
         self.has_skipped_custom_command = True
         return MalformedResult("this node has no custom state machine")
 
-    def _execute_batch(self, commands: Sequence[BatchableCommand], work: WorkBudget) -> Sliced[Result]:
+    def _execute_batch_command(
+        self, commands: Sequence[BatchableCommand], work: WorkBudget
+    ) -> Sliced[Result]:
         """Execute the commands of a ``Batch``.
 
         ``PLAIN_COST`` is charged up front for every command, so plain commands still execute even if other

@@ -1,7 +1,7 @@
 """A transaction's private view of the store, which includes the transaction's uncommitted changes.
 
-A *row* is a key's value and metadata, packed into bytes. The type ``Row`` also allows None, for a missing
-key. Ranges are ``[start, end)``, and an ``end`` of None means no upper bound.
+A *row* is a key's value and metadata, packed into bytes. The type ``OptionalRow`` also allows None, for a
+missing key. Ranges are ``[start, end)``, and an ``end`` of None means no upper bound.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from heapq import merge
 
 from raftkv.state_machine.commands.cost import SCAN_ROWS
 from raftkv.state_machine.store.slices import Sliced, batched
-from raftkv.state_machine.store.store import Row, Store
+from raftkv.state_machine.store.store import OptionalRow, Store
 
 RowsByKey = dict[bytes, bytes]
 ScanPage = list[tuple[bytes, bytes]]
@@ -28,14 +28,14 @@ class TxnOverlay:
     def __init__(self, store: Store) -> None:
         self._store = store
         # Changed rows, in order of first change. None is a tombstone that hides the store's row.
-        self.rows: dict[bytes, Row] = {}
+        self.rows: dict[bytes, OptionalRow] = {}
         # ``rows`` without the tombstones.
         self.written_rows: RowsByKey = {}
 
     def __len__(self) -> int:
         return len(self.rows)
 
-    def get_row(self, key: bytes) -> Row:
+    def get_row(self, key: bytes) -> OptionalRow:
         return self.rows[key] if key in self.rows else self._store.get_row(key)
 
     def put(self, key: bytes, row: bytes) -> None:

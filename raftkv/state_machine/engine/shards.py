@@ -213,7 +213,9 @@ class GroupShardState:
 
     # -- mapping commands to shards ------------------------------------------------------------------------
 
-    def rejection_reason(self, command: Command, *, is_stored: bool = False) -> RejectionReason | None:
+    def rejection_reason(
+        self, command: Command, *, has_idempotency_key: bool = False
+    ) -> RejectionReason | None:
         """Return why this group can't execute ``command``, or None if sharding doesn't prevent it.
 
         ``is_stored`` means that the command has an idempotency key, so its result will be stored for retries.
@@ -226,14 +228,14 @@ class GroupShardState:
             if key[:1] != b"\0" and self.serving[shard_of_key(key)]:
                 return None
         match command:
-            case Batch() if not is_stored:
+            case Batch() if not has_idempotency_key:
                 # Each command of the batch is checked separately.
                 return None
             case AsUser():
                 return self.rejection_reason(command.command)
             case Once() | OnceForClient():
                 # These wrappers add an idempotency key.
-                return self.rejection_reason(command.command, is_stored=True)
+                return self.rejection_reason(command.command, has_idempotency_key=True)
         try:
             shard = self.shard_of_command(command)
         except MultipleShardsError as error:

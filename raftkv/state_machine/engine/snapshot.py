@@ -181,14 +181,14 @@ def _export_metadata(
     result_records = ((name, *stored_result) for name, stored_result in idempotency_keys)
     client_records = map(pack_client, clients)
     return header_fields, chain(
-        _chunk_rows(lease_records),
-        _chunk_rows(result_records),
-        _chunk_rows(client_records),
+        _chunk_records(lease_records),
+        _chunk_records(result_records),
+        _chunk_records(client_records),
         _chunk_history(blocks),
     )
 
 
-def _chunk_rows(records: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
+def _chunk_records(records: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
     """Flatten ``records`` into chunks of bounded size, without splitting a record."""
     chunk: list[Any] = []
     size_bytes = 0
@@ -217,7 +217,7 @@ def _chunk_history(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
 
     for block_start_ms, changes in blocks:
         start_marker: int | None = block_start_ms
-        for chunk in _chunk_rows(encode_changes(changes)):
+        for chunk in _chunk_records(encode_changes(changes)):
             yield [start_marker, *chunk]
             start_marker = None
 
@@ -280,7 +280,7 @@ class StateRestorer(Generic[Machine]):
             "idempotency_keys": self._load_idempotency_keys,
             "clients": self._load_clients,
             "changes": self._load_changes,
-            "keys": self._load_rows,
+            "keys": self._load_keys,
         }[section]
 
     def _load_header(self, chunk: bytes) -> None:
@@ -320,7 +320,7 @@ class StateRestorer(Generic[Machine]):
 
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
-        for lease_id, ttl_ms, expires_ms, origin in self._decode_rows(chunk, "leases"):
+        for lease_id, ttl_ms, expires_ms, origin in self._decode_records(chunk, "leases"):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
             # ``next_id`` exceeds every id in use, except for ids above ``MAX_CHOSEN_ID`` (the limit for ids
@@ -338,7 +338,7 @@ class StateRestorer(Generic[Machine]):
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
-        for name, time_ms, fingerprint, result in self._decode_rows(chunk, "idempotency_keys"):
+        for name, time_ms, fingerprint, result in self._decode_records(chunk, "idempotency_keys"):
             if (
                 type(name) is not str
                 or type(time_ms) is not int
@@ -351,7 +351,7 @@ class StateRestorer(Generic[Machine]):
             table.add(name, StoredResult(time_ms, fingerprint, result).validate())
 
     def _load_clients(self, chunk: bytes) -> None:
-        for record in self._decode_rows(chunk, "clients"):
+        for record in self._decode_records(chunk, "clients"):
             self._state.numbered_keys.restore_row(unpack_client(record))
 
     def _load_changes(self, chunk: bytes) -> None:
@@ -366,7 +366,7 @@ class StateRestorer(Generic[Machine]):
         continues_block = block_start_ms is None and bool(latest_rows)
         if not (starts_block or continues_block):
             raise ValueError("a history chunk has no valid start time")
-        records = self._split_into_rows(change_values, _METADATA_RECORD_VALUES, "changes")
+        records = self._split_into_records(change_values, _METADATA_RECORD_VALUES, "changes")
         for revision, key, new, old in records:
             if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")
@@ -386,9 +386,9 @@ class StateRestorer(Generic[Machine]):
         history.import_changes(changes, block_start_ms)
         history.time_ms = self._state.time_ms
 
-    def _load_rows(self, chunk: bytes) -> None:
+    def _load_keys(self, chunk: bytes) -> None:
         values = unpack_chunk(chunk, _KEY_RECORD_VALUES * MAX_CHUNK_ROWS)
-        self._count_rows(values, _KEY_RECORD_VALUES, "keys")
+        self._count_records(values, _KEY_RECORD_VALUES, "keys")
         if set(map(type, values)) != {bytes}:
             raise ValueError("a key or row is not bytes")
         keys = values[::2]
@@ -414,18 +414,18 @@ class StateRestorer(Generic[Machine]):
     def _append_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
         self._state.store.extend(keys, rows)
 
-    def _decode_rows(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
+    def _decode_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
         """Decode a chunk of leases, idempotency keys or clients into its records."""
         values = unpack_chunk(chunk, _MAX_TABLE_CHUNK_VALUES)
-        return self._split_into_rows(values, _METADATA_RECORD_VALUES, section)
+        return self._split_into_records(values, _METADATA_RECORD_VALUES, section)
 
-    def _split_into_rows(self, values: list[Any], width: int, section: str) -> Iterator[tuple[Any, ...]]:
+    def _split_into_records(self, values: list[Any], width: int, section: str) -> Iterator[tuple[Any, ...]]:
         """Group ``values`` into records of ``width`` values, and count the records toward ``section``."""
-        self._count_rows(values, width, section)
+        self._count_records(values, width, section)
         iterator = iter(values)
         return zip(*[iterator] * width, strict=True)
 
-    def _count_rows(self, values: list[Any], width: int, section: str) -> None:
+    def _count_records(self, values: list[Any], width: int, section: str) -> None:
         """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
         if not values or len(values) % width:
             raise ValueError("a chunk has no records, or an incomplete record")

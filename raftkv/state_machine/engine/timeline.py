@@ -70,7 +70,7 @@ class Timeline:
     # are set forward, and after a leaderless period.
     steady_ms: int = 0
     # The cluster time since which all timestamps have been lagging, or 0 if they aren't lagging.
-    behind_cluster_ms: int = 0
+    lagging_since_cluster_ms: int = 0
     rewinds: tuple[ClockRewind, ...] = ()
 
     # -- updates from the log ------------------------------------------------------------------------------
@@ -88,14 +88,14 @@ class Timeline:
         if history_ms >= expected_ms - TOLERANCE_MS:
             # The timestamp is on time or ahead, so trust it.
             self.now_ms = max(self.now_ms, history_ms)
-            self.behind_cluster_ms = 0
+            self.lagging_since_cluster_ms = 0
             if history_ms > expected_ms + TOLERANCE_MS:
                 self.steady_ms = history_ms
         else:
             # The batch was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
             self.now_ms = expected_ms
-            self.behind_cluster_ms = self.behind_cluster_ms or cluster_ms
-            if cluster_ms - self.behind_cluster_ms >= REWIND_CONFIRMATION_MS:
+            self.lagging_since_cluster_ms = self.lagging_since_cluster_ms or cluster_ms
+            if cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS:
                 self._record_rewind(expected_ms - history_ms)
         self.cluster_ms = cluster_ms
         if self.is_undated:
@@ -108,7 +108,7 @@ class Timeline:
             first, second, *rest = rewinds
             rewinds = (second._replace(step_ms=first.step_ms + second.step_ms), *rest)
         self.rewinds = rewinds
-        self.behind_cluster_ms = 0
+        self.lagging_since_cluster_ms = 0
 
     def start_history_at(self, revision: int) -> None:
         """Start the history at ``revision``, so that reads of earlier points in time are rejected."""
@@ -172,13 +172,13 @@ class Timeline:
             return False
         if self.is_undated:
             return True
-        is_rewind_suspected = self.behind_cluster_ms > 0
+        is_rewind_suspected = self.lagging_since_cluster_ms > 0
         if not self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
             # If a delayed batch raised a suspicion, clear it with a fresh timestamp. Otherwise, a second
             # delayed batch could falsely confirm a rewind.
             return is_rewind_suspected
         # The clock appears to be set back. One batch raises the suspicion, and a later batch confirms it.
-        return not is_rewind_suspected or cluster_ms - self.behind_cluster_ms >= REWIND_CONFIRMATION_MS
+        return not is_rewind_suspected or cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def resolve_wall_time(
         self, wall_ms: int, wall_now_ms: int, cluster_ms: int, *, is_age: bool

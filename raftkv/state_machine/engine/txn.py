@@ -84,7 +84,7 @@ from raftkv.state_machine.store.row import (
     without_value,
 )
 from raftkv.state_machine.store.slices import Sliced, batched
-from raftkv.state_machine.store.store import Row, Store, prefix_end
+from raftkv.state_machine.store.store import OptionalRow, Store, prefix_end
 
 # The maximum length of a value that can be incremented, including its sign.
 MAX_DIGITS = 20
@@ -185,7 +185,7 @@ class TxnExecutor:
             for lease, delta in key_count_deltas.items()
         ):
             detail = f"not written: a lease can have {max_keys} keys. Use another lease"
-            raise TxnFailed(self._reject(RejectionCode.TOO_COSTLY, detail))
+            raise TxnFailed(self._build_rejection(RejectionCode.TOO_COSTLY, detail))
 
     # -- operations ----------------------------------------------------------------------------------------
 
@@ -234,7 +234,7 @@ class TxnExecutor:
             # A key with a TTL gets its own *implicit* lease, which is removed along with the key.
             lease = self._add_lease(put.ttl_ms, is_implicit=True, key=key)
         elif lease:
-            self._attach_to_lease(lease)
+            self._register_lease_use(lease)
         return self._write(key, put.value, put.content_type, lease)
 
     def _write(
@@ -255,7 +255,7 @@ class TxnExecutor:
             self._overlay.remove([delete.key])
         return DeleteResult(int(exists), self.revision)
 
-    def _attach_to_lease(self, lease: int) -> None:
+    def _register_lease_use(self, lease: int) -> None:
         """Check that ``lease`` exists, and record it so that ``commit`` checks its key limit."""
         self._require_lease(lease)
         self._attached_leases.add(lease)
@@ -271,10 +271,14 @@ class TxnExecutor:
         item = _NO_ITEM if row is None else unpack_item(row)
         digits = item.value if row is not None else b"0"
         if len(digits) > MAX_DIGITS or not digits.removeprefix(b"-").isdigit():
-            raise TxnFailed(self._reject(RejectionCode.NOT_A_NUMBER, "the stored value isn't an integer"))
+            raise TxnFailed(
+                self._build_rejection(RejectionCode.NOT_A_NUMBER, "the stored value isn't an integer")
+            )
         value = int(digits) + delta
         if abs(value) > MAX_NUMBER:
-            raise TxnFailed(self._reject(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits"))
+            raise TxnFailed(
+                self._build_rejection(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits")
+            )
         create_revision, version = _next_version(row, revision)
         row = pack_row(b"%d" % value, create_revision, revision, version, item.content_type, item.lease)
         self._overlay.put(key, row)
@@ -286,7 +290,7 @@ class TxnExecutor:
         A key is claimed while its marker key, ``key + CLAIM_SUFFIX``, exists. If no key is available and
         ``claim.waiter`` is set, register the lease as a *waiter*, to which a key can be assigned later.
         """
-        self._attach_to_lease(claim.lease)
+        self._register_lease_use(claim.lease)
         unclaimed = yield from self._find_unclaimed_key(claim)
         waiter_key = claim.waiter_prefix + claim.waiter
         if unclaimed is None:
@@ -322,7 +326,7 @@ class TxnExecutor:
         # them.
         if item.version > 1:
             return ClaimResult(None, self.revision)
-        self._attach_to_lease(lease)
+        self._register_lease_use(lease)
         self._overlay.remove([waiter_key])
         item = self._write_claim(key, item, lease)
         fits = len(key) + len(item.value) <= MAX_RECEIPT_BYTES
@@ -454,9 +458,11 @@ class TxnExecutor:
                 if leases_per_user[user]
                 else f"there are {MAX_LEASES} leases already"
             )
-            raise TxnFailed(self._reject(RejectionCode.TOO_MANY_LEASES, detail))
+            raise TxnFailed(self._build_rejection(RejectionCode.TOO_MANY_LEASES, detail))
         if lease and self._leases.get(lease) is not None:
-            raise TxnFailed(self._reject(RejectionCode.LEASE_EXISTS, f"there is a lease {lease} already"))
+            raise TxnFailed(
+                self._build_rejection(RejectionCode.LEASE_EXISTS, f"there is a lease {lease} already")
+            )
         shard = None if key is None else shard_of_row(key)
         granted = self._leases.grant(
             ttl_ms, self._time_ms, is_implicit=is_implicit, lease=lease, shard=shard, user=user
@@ -464,7 +470,7 @@ class TxnExecutor:
         self._granted_leases.append(granted)
         return granted
 
-    def _read(self, key: bytes) -> Row:
+    def _read(self, key: bytes) -> OptionalRow:
         """Return the key's row, and charge the budget for reading its value."""
         row = self._overlay.get_row(key)
         if row is not None:
@@ -475,9 +481,9 @@ class TxnExecutor:
         self._budget.remaining_bytes -= size_bytes
         if self._budget.remaining_bytes < 0:
             detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
-            raise TxnFailed(self._reject(RejectionCode.ANSWER_TOO_LARGE, detail))
+            raise TxnFailed(self._build_rejection(RejectionCode.ANSWER_TOO_LARGE, detail))
 
-    def _reject(self, reason: RejectionCode, detail: str) -> RejectedResult:
+    def _build_rejection(self, reason: RejectionCode, detail: str) -> RejectedResult:
         return RejectedResult(reason, detail, self._store.revision)
 
     def _check_condition(self, key: bytes, condition: Condition | None) -> None:
@@ -507,7 +513,7 @@ class TxnExecutor:
         return True
 
 
-def _next_version(old_row: Row, revision: int) -> tuple[int, int]:
+def _next_version(old_row: OptionalRow, revision: int) -> tuple[int, int]:
     """Return (create_revision, version) for the row that replaces ``old_row`` at ``revision``.
 
     The version counts the revisions that wrote the key, so it increases only once per transaction.

@@ -114,7 +114,7 @@ class IdempotencyTable:
         self._results[scoped_key] = result
         self._bytes_by_user.add(parse_user(scoped_key), len(scoped_key) + result.size_bytes)
 
-    def merge(self, scoped_key: str, result: StoredResult) -> None:
+    def import_result(self, scoped_key: str, result: StoredResult) -> None:
         """Store a result that arrived with a moved shard.
 
         If the key already has a result, the newer takes precedence. If both are parts of one batch, they are

@@ -32,8 +32,8 @@ MAX_CHANGES = 100_000
 # The maximum total size of the keys and new rows in the history.
 MAX_BYTES = 64 << 20
 
-_REVISION = itemgetter(0)
-_OLD_ROW = itemgetter(2)
+_get_revision = itemgetter(0)
+_get_old_row = itemgetter(2)
 # The amount of memory freed in one batch, which takes about a millisecond.
 _FREE_BATCH_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
@@ -102,10 +102,10 @@ class ChangeHistory:
         # The size of each block. The last block's size is only set when it is full.
         self._sizes: list[int] = [0]
         # The number and the size of the changes in all blocks but the last.
-        self._len = self._bytes = 0
+        self._closed_change_count = self._closed_bytes = 0
         self._last_block: list[Change] = self._blocks[0]
         # The free space in the last block. Negative if the block has overflowed.
-        self._free_bytes = BLOCK_BYTES
+        self._block_bytes_left = BLOCK_BYTES
         # The deletion index: the last revision at which each key was deleted. Reads of earlier revisions need
         # it, because a deleted key has no row to walk back from.
         self._last_deletions: dict[bytes, int] = {}
@@ -116,11 +116,11 @@ class ChangeHistory:
         self._blocks_to_free: deque[list[Change]] = deque()
 
     def __len__(self) -> int:
-        return self._len + len(self._last_block)
+        return self._closed_change_count + len(self._last_block)
 
     @property
     def size_bytes(self) -> int:
-        return self._bytes + BLOCK_BYTES - self._free_bytes
+        return self._closed_bytes + BLOCK_BYTES - self._block_bytes_left
 
     @property
     def last_revision(self) -> int:
@@ -136,18 +136,18 @@ class ChangeHistory:
         """Append ``changes``, which must be in revision order, and not older than the last change."""
         # This is a hot loop, so it works on local copies of the attributes.
         block = self._last_block
-        free_bytes = self._free_bytes
+        free_bytes = self._block_bytes_left
         checksum = self.checksum
         last_deletions = self._last_deletions
         for change in changes:
             revision, key, _, new = change
             # A full block still accepts the remaining changes of its last revision.
             if free_bytes <= 0 and block[-1][0] != revision:
-                self._free_bytes = free_bytes
+                self._block_bytes_left = free_bytes
                 self.checksum = checksum
                 self._start_block(revision)
                 block = self._last_block
-                free_bytes = self._free_bytes
+                free_bytes = self._block_bytes_left
             block.append(change)
             if new is None:
                 free_bytes -= len(key) + _TUPLE_BYTES
@@ -159,18 +159,18 @@ class ChangeHistory:
             else:
                 free_bytes -= len(key) + len(new) + _TUPLE_BYTES
                 checksum = crc32(new, crc32(key, checksum))
-        self._free_bytes = free_bytes
+        self._block_bytes_left = free_bytes
         self.checksum = checksum
 
     def extend_puts(self, changes: Sequence[Change]) -> None:
         """Append changes that include no deletions. This is the fast path for nearly all writes."""
         if len(changes) >= _MIN_BULK_CHANGES:
             parts = [part for _, key, _, new in changes for part in (key, new) if part is not None]
-            free_bytes = self._free_bytes - sum(map(len, parts)) - len(changes) * _TUPLE_BYTES
+            free_bytes = self._block_bytes_left - sum(map(len, parts)) - len(changes) * _TUPLE_BYTES
             # If the block fills up, fall back to ``extend``, which starts a new block.
             if free_bytes > 0:
                 self._last_block += changes
-                self._free_bytes = free_bytes
+                self._block_bytes_left = free_bytes
                 # One CRC over the joined parts equals the incremental CRC that ``extend`` computes.
                 self.checksum = crc32(b"".join(parts), self.checksum)
                 return
@@ -189,10 +189,10 @@ class ChangeHistory:
 
     def publish_draft(self, draft: ChangeHistory) -> None:
         """Append the changes of ``draft``."""
-        if self._free_bytes <= 0 and draft._last_block:
+        if self._block_bytes_left <= 0 and draft._last_block:
             self._start_block(draft.last_revision)
         self._last_block += draft._last_block
-        self._free_bytes -= draft.size_bytes
+        self._block_bytes_left -= draft.size_bytes
         self.checksum = draft.checksum
 
     def import_changes(self, changes: Sequence[Change], block_start_ms: int | None = None) -> None:
@@ -205,24 +205,27 @@ class ChangeHistory:
         self.extra_retention = _UNLIMITED
         if block_start_ms is not None and self._last_block:
             self.time_ms = block_start_ms
-            self._start_block(_REVISION(changes[0]))
+            self._start_block(_get_revision(changes[0]))
         self.extend(changes)
         self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms = saved_state
 
     def _is_too_long(self) -> bool:
         extra = self.extra_retention if self.compacted < self.extra_retention.revision else ExtraRetention()
-        return self._len > MAX_CHANGES + extra.changes or self._bytes > MAX_BYTES + extra.size_bytes
+        return (
+            self._closed_change_count > MAX_CHANGES + extra.changes
+            or self._closed_bytes > MAX_BYTES + extra.size_bytes
+        )
 
     def _start_block(self, revision: int) -> None:
         """Close the last block, start a new block at ``revision``, and enforce the size limits."""
         # An import may have raised the store's revision beyond that of the last change.
-        checkpoint_revision = max(_REVISION(self._last_block[-1]), self.extra_retention.revision)
+        checkpoint_revision = max(_get_revision(self._last_block[-1]), self.extra_retention.revision)
         self.checksum_checkpoint = checkpoint_revision, self.checksum
-        closed_block_bytes = self._sizes[-1] = BLOCK_BYTES - self._free_bytes
-        self._bytes += closed_block_bytes
-        self._len += len(self._last_block)
+        closed_block_bytes = self._sizes[-1] = BLOCK_BYTES - self._block_bytes_left
+        self._closed_bytes += closed_block_bytes
+        self._closed_change_count += len(self._last_block)
         self._last_block = []
-        self._free_bytes = BLOCK_BYTES
+        self._block_bytes_left = BLOCK_BYTES
         self._blocks.append(self._last_block)
         self._first_revisions.append(revision)
         self._start_times_ms.append(self.time_ms)
@@ -230,7 +233,7 @@ class ChangeHistory:
         # Always retain two blocks: the new block, and the block that was just closed, however large, because
         # watchers may not have read it yet.
         while self._is_too_long() and len(self._blocks) > 2:
-            self.compact(_REVISION(self._blocks[0][-1]))
+            self.compact(_get_revision(self._blocks[0][-1]))
         # Free as many bytes as were added, so that freeing keeps up even with large log entries.
         self.free_compacted(closed_block_bytes)
 
@@ -249,10 +252,10 @@ class ChangeHistory:
         ]
         if next(last_changes, None) is not None:
             self.last_compacted_changes = None
-        while len(self._blocks) > 1 and _REVISION(self._blocks[0][-1]) <= revision:
+        while len(self._blocks) > 1 and _get_revision(self._blocks[0][-1]) <= revision:
             self._blocks_to_free.append(self._blocks[0])
-            self._bytes -= self._sizes[0]
-            self._len -= len(self._blocks[0])
+            self._closed_bytes -= self._sizes[0]
+            self._closed_change_count -= len(self._blocks[0])
             for per_block_list in (self._blocks, self._first_revisions, self._start_times_ms, self._sizes):
                 del per_block_list[0]
         self._trim_first_block(revision)
@@ -269,7 +272,7 @@ class ChangeHistory:
             if len(block) > _FREE_BATCH_CHANGES:
                 self._blocks_to_free.extendleft(reversed([*batched(block, _FREE_BATCH_CHANGES)]))
                 continue
-            old_row_bytes = sum(map(len, filter(None, map(_OLD_ROW, block))))
+            old_row_bytes = sum(map(len, filter(None, map(_get_old_row, block))))
             size_bytes = old_row_bytes + _FREE_COST_PER_CHANGE_BYTES * len(block)
             if size_bytes > _FREE_BATCH_BYTES and (half := len(block) // 2):
                 self._blocks_to_free.extendleft((block[half:], block[:half]))
@@ -284,7 +287,7 @@ class ChangeHistory:
         The list is replaced rather than modified, because a snapshot export may still be reading it.
         """
         block = self._blocks[0]
-        count = bisect_right(block, revision, key=_REVISION)
+        count = bisect_right(block, revision, key=_get_revision)
         if not count:
             return
         self._blocks_to_free.append(block[:count])
@@ -294,11 +297,11 @@ class ChangeHistory:
         remainder = self._blocks[0] = block[count:]
         if block is self._last_block:
             self._last_block = remainder
-            self._free_bytes += removed_bytes
+            self._block_bytes_left += removed_bytes
         else:
-            self._bytes -= removed_bytes
+            self._closed_bytes -= removed_bytes
             self._sizes[0] -= removed_bytes
-            self._len -= count
+            self._closed_change_count -= count
 
     def _prune_deletion_index(self, changes: list[Change]) -> None:
         """Remove the deletions among the compacted ``changes`` from the deletion index."""
@@ -330,7 +333,7 @@ class ChangeHistory:
     def _iter_changes_from(self, revision: int, offset: int = 0) -> Iterator[Change]:
         block_index = max(0, bisect_right(self._first_revisions, revision) - 1)
         block = self._blocks[block_index]
-        start = bisect_left(block, revision, key=_REVISION) + offset
+        start = bisect_left(block, revision, key=_get_revision) + offset
         # Avoid ``islice``, which would iterate over all earlier changes in the block.
         rest_of_block = map(block.__getitem__, range(start, len(block)))
         return chain(rest_of_block, chain.from_iterable(islice(self._blocks, block_index + 1, None)))
@@ -339,7 +342,7 @@ class ChangeHistory:
         """Return the changes made at ``revision``, which must not be compacted."""
         block = self._blocks[max(0, bisect_right(self._first_revisions, revision) - 1)]
         return block[
-            bisect_left(block, revision, key=_REVISION) : bisect_right(block, revision, key=_REVISION)
+            bisect_left(block, revision, key=_get_revision) : bisect_right(block, revision, key=_get_revision)
         ]
 
     def row_at(self, key: bytes, current_row: bytes | None, revision: int) -> bytes | None:
@@ -400,7 +403,7 @@ class ChangeHistory:
             if remaining_changes < keep and closed_ms >= before_ms and remaining_bytes <= max_bytes:
                 break
             remaining_bytes -= size_bytes
-            revision = _REVISION(block[-1])
+            revision = _get_revision(block[-1])
         return revision
 
     # -- snapshots -----------------------------------------------------------------------------------------

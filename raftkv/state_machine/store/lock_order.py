@@ -14,7 +14,7 @@ from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 from raftkv.state_machine.store.row import unpack_header
 
 # A revision is packed big-endian, so that the bytes sort like the numbers.
-_pack = Struct(">Q").pack
+_pack_revision = Struct(">Q").pack
 
 
 class LockOrderIndex:
@@ -36,11 +36,11 @@ class LockOrderIndex:
         size_bytes = self._size_bytes.pop(prefix, 0)
         if old is not None:
             create_revision, _, _, _ = unpack_header(old)
-            self._keys.remove(prefix + _pack(create_revision) + key)
+            self._keys.remove(prefix + _pack_revision(create_revision) + key)
             size_bytes -= len(key) + len(old)
         if new is not None:
             create_revision, _, _, _ = unpack_header(new)
-            self._keys.add(prefix + _pack(create_revision) + key, key)
+            self._keys.add(prefix + _pack_revision(create_revision) + key, key)
             size_bytes += len(key) + len(new)
         if size_bytes:
             self._size_bytes[prefix] = size_bytes
@@ -69,11 +69,11 @@ class LockOrderIndex:
 
         The index must not change during the iteration.
         """
-        return _iter_keys_with_prefix(prefix, self._keys.iter_ascending(prefix + _pack(revision)))
+        return _iter_keys_with_prefix(prefix, self._keys.iter_ascending(prefix + _pack_revision(revision)))
 
     def keys_before(self, prefix: bytes, revision: int) -> Iterator[bytes]:
         """Iterate over a lock's keys that were created before ``revision``, newest first."""
-        return _iter_keys_with_prefix(prefix, self._keys.iter_descending(prefix + _pack(revision)))
+        return _iter_keys_with_prefix(prefix, self._keys.iter_descending(prefix + _pack_revision(revision)))
 
 
 def _iter_keys_with_prefix(prefix: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:

@@ -40,7 +40,7 @@ class ListingPage:
     size_bytes: int = 0
     # Whether reading stopped early, after skipping too many keys. Call ``read_page`` again with
     # ``next_bound``.
-    is_paused: bool = False
+    hit_skip_limit: bool = False
 
 
 class RangeReader:
@@ -138,7 +138,7 @@ class RangeReader:
         """Read up to ``limit`` items and folders, starting at ``bound``: the previous page's ``next_bound``.
 
         The page ends early when its keys and values reach ``max_bytes``, but has at least one element unless
-        ``is_paused`` is set.
+        ``hit_skip_limit`` is set.
 
         A *folder* is a common prefix of keys, ending at the first ``delimiter`` after ``prefix`` (see
         ``extract_folder``). The keys within a folder are skipped without being visited.
@@ -157,7 +157,7 @@ class RangeReader:
                 next_bound = key if reverse else key + b"\0"
                 skipped += 1
                 if skipped == _MAX_SKIPPED_KEYS:
-                    return ListingPage(items, folders, next_bound, size_bytes, is_paused=True)
+                    return ListingPage(items, folders, next_bound, size_bytes, hit_skip_limit=True)
                 continue
             folder = extract_folder(key, prefix, delimiter) if delimiter else None
             item = _EMPTY_ITEM if keys_only or folder is not None else unpack_item(row)

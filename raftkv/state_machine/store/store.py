@@ -37,10 +37,10 @@ __all__ = ["Item", "ItemPage", "Store", "prefix_end"]
 MAX_OPEN_SNAPSHOTS = 4
 
 # None means that the key is absent.
-Row = bytes | None
+OptionalRow = bytes | None
 PlainWrite = tuple[bytes, bytes | None, str | None]
 """(key, value, content type). A value of None deletes the key."""
-NewRows = Mapping[bytes, Row]
+NewRows = Mapping[bytes, OptionalRow]
 """New rows by key. A row of None deletes the key."""
 
 
@@ -93,7 +93,7 @@ class Store:
         row = self._rows.find_bucket(key).get(key)
         return None if row is None else unpack_item(row)
 
-    def get_row(self, key: bytes) -> Row:
+    def get_row(self, key: bytes) -> OptionalRow:
         return self._rows.find_bucket(key).get(key)
 
     def mod_revision(self, key: bytes) -> int:
@@ -313,12 +313,12 @@ class Store:
             self.history.extend_puts(applied)
         return applied
 
-    def import_rows(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
+    def import_rows(self, rows: Iterable[tuple[bytes, OptionalRow]]) -> list[OptionalRow]:
         """Write rows verbatim, as they were in another store, and return the rows that they replace.
 
         A row of None removes the key. This creates no revision, and isn't recorded in the history.
         """
-        old_rows: list[Row] = []
+        old_rows: list[OptionalRow] = []
         changes: list[Change] = []
         for key, new in rows:
             bucket = self._rows.find_bucket(key)

@@ -135,7 +135,7 @@ class Watcher:
         return self._hub.revision if self._position is None else self._position
 
     @property
-    def is_behind(self) -> bool:
+    def needs_compacted_changes(self) -> bool:
         """Whether the changes that the watcher needs next are no longer in memory."""
         return self._scan is None and self.position < self._hub.store.history.compacted
 

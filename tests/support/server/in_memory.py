@@ -85,10 +85,10 @@ class MemoryDisk:
     def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
         self._put(partial(self._wal.commit, [write]), on_durable)
 
-    def drop_before(self, index: Index, on_done: Callable[[], None]) -> None:
-        self._put(partial(self._wal.drop_before, index), on_done)
+    def finalize_and_remove_through(self, index: Index, on_done: Callable[[], None]) -> None:
+        self._put(partial(self._wal.finalize_and_remove_through, index), on_done)
 
-    def discard_before(self, index: Index) -> None:
+    def discard_through(self, index: Index) -> None:
         raise AssertionError("this disk is never full")
 
     def limit_size(self, max_bytes: float) -> None:

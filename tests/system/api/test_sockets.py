@@ -35,7 +35,7 @@ def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
 def idle(node: RestNode) -> Iterator[Connection]:
     with Connection(node) as client:
         assert client.request("GET", "/livez").status == 200
-        node.wait(lambda: node.connections[0].unused_since_s is not None)
+        node.wait(lambda: node.connections[0].idle_since_s is not None)
         yield client
 
 

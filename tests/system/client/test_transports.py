@@ -89,7 +89,7 @@ async def test_a_node_that_hangs(exchange: Exchange) -> None:
             assert was_sent or not heads
     async with server(head, hangs=True) as (url, _):
         connections = on_aiohttp()
-        response = await connections.open_stream(GET, url, head_s=DEADLINE_S, stall_s=0.05)
+        response = await connections.open_stream(GET, url, headers_timeout_s=DEADLINE_S, stall_s=0.05)
         with closing(response), pytest.raises(NoResponse, match=r"sent nothing for 0\.05 s"):
             await response.read()
 
@@ -191,7 +191,7 @@ async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         url = f"https://127.0.0.1:{listening.getsockname()[1]}"
         accepted, response = await asyncio.gather(
-            asyncio.to_thread(begin_stream), exchanges.open_stream(GET, url, head_s=DEADLINE_S)
+            asyncio.to_thread(begin_stream), exchanges.open_stream(GET, url, headers_timeout_s=DEADLINE_S)
         )
     response.close()
     await exchanges.close()

@@ -91,7 +91,7 @@ async def test_sockets_send_at_once_and_give_up_on_a_peer_that_acknowledges_noth
         assert response.connection is not None
         assert response.connection.transport is not None
         outgoing = response.connection.transport.get_extra_info("socket")
-        incoming = one.network._listener._links[N2].socket.get_extra_info("socket")
+        incoming = one.network._listener._main_links[N2].socket.get_extra_info("socket")
         for end in (outgoing, incoming):
             assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 2_468_000
             assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

@@ -218,7 +218,7 @@ def test_an_outgoing_link_ends_with_the_certificate_of_its_peer(run: Any, reason
         async with running(one, two):
             await until(lambda: one.bulk_up and one.connected())
             trust = own.current.outgoing.connections
-            trust.discard(one.network._listener._links[two.name].request.transport)  # type: ignore[arg-type]
+            trust.discard(one.network._listener._main_links[two.name].request.transport)  # type: ignore[arg-type]
             if reason == "it expires":
                 trust.close_expired(inf)
             else:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv.api.http.budget import ByteBudget
-from raftkv.api.http.memory_reservation import SMALL_BYTES, MemoryReservation, MemoryUnavailable
+from raftkv.api.http.memory_reservation import MAX_UNRESERVED_BYTES, MemoryReservation, MemoryUnavailable
 from tests.support.virtual_time import settle
 
 MIB = 1 << 20
@@ -24,7 +24,7 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
     await settle()
     with pytest.raises(MemoryUnavailable):
         third.reserve(MIB)
-    third.reserve(SMALL_BYTES)
+    third.reserve(MAX_UNRESERVED_BYTES)
     assert pool.reserved_bytes == 2 * MIB
     waits[0].cancel()
     await waits[1]

@@ -209,7 +209,7 @@ def test_a_connection_in_use_is_not_idle(node: RestNode, loop: MemoryLoop) -> No
     with Connection(node) as client:
         for _ in range(4):
             assert client.request("GET", "/v1/kv/a").status == 404
-            node.wait(lambda: node.connections[0].unused_since_s is not None)
+            node.wait(lambda: node.connections[0].idle_since_s is not None)
             loop.skip(0.6 * LIMITS.keep_alive_s)
         loop.skip(LIMITS.keep_alive_s)
         assert client.is_closed()

@@ -300,7 +300,7 @@ async def test_the_check_after_an_unknown_error_finds_damage(tmp_path: Path, dam
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.flush()
     node.file._fetch_all(damage)
-    task = asyncio.create_task(node.archive.run_error_check_loop())
+    task = asyncio.create_task(node.archive.run_scrub_on_error_loop())
     with pytest.raises(TimedOut, match="ZeroDivisionError"):
         await node.archive._run_in_thread(lambda: 1 / 0)
     await node.archive.flush()

@@ -132,7 +132,7 @@ async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Except
     await node.archive.flush()
     tasks = [
         asyncio.create_task(each())
-        for each in (node.archive.run_flush_loop, node.archive.run_error_check_loop)
+        for each in (node.archive.run_flush_loop, node.archive.run_scrub_on_error_loop)
     ]
     with failing_commits(node, kind("hunter2")):
         node.run(Put(b"k", b"2"))
@@ -672,7 +672,7 @@ async def test_a_nearly_full_archive_does_not_take_purged_changes_for_missing(
     task = fetching(full, node)
     await advance(1000)
     task.cancel()
-    assert not full.archive.has_capacity
+    assert not full.archive.has_space_to_refetch
     assert (contents(full), warnings(full)) == (contents(node), {})
 
 

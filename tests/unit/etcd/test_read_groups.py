@@ -10,7 +10,7 @@ from typing import Any
 import ngh2
 import pytest
 
-from raftkv.api.http.memory_reservation import SMALL_BYTES
+from raftkv.api.http.memory_reservation import MAX_UNRESERVED_BYTES
 from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.etcd.api import read_batcher
 from raftkv.etcd.api.status import GrpcError, StatusCode
@@ -161,7 +161,7 @@ def test_a_cancelled_call_ends_at_once_and_alone(reader: Reader) -> None:
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_call_that_waits_for_its_client_holds_up_no_other(reader: Reader, *, is_cancelled: bool) -> None:
-    reader.node.store.put(b"large", value := bytes(2 * SMALL_BYTES), None)
+    reader.node.store.put(b"large", value := bytes(2 * MAX_UNRESERVED_BYTES), None)
     large, *others = reader.send({"key": b"large"}, A, B)
     reader.barriers[0].set_result(None)
     reader.flush()
@@ -179,7 +179,7 @@ def test_a_call_that_is_aborted_while_it_runs_cancels_no_other(
     reader: Reader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = reader.node.service.database
-    reader.node.store.put(b"large", value := bytes(2 * SMALL_BYTES), None)
+    reader.node.store.put(b"large", value := bytes(2 * MAX_UNRESERVED_BYTES), None)
     first, second = reader.send(A, {"key": b"large"})
     item, call = database.get_local, reader.node.connections[0].calls[first]
 

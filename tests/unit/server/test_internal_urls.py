@@ -48,6 +48,6 @@ async def test_each_client_learns_urls_that_it_can_use(tmp_path: Path) -> None:
         # A peer reports its internal URL after its hello, and clients must notice when that has arrived.
         service = node._started_runtime.service
         (peer,) = service.peers()
-        service.maybe_update_members_checksum()
+        service.refresh_members_checksum()
         with patch.dict(peer.status, internal_url=None):
-            assert service.maybe_update_members_checksum()
+            assert service.refresh_members_checksum()

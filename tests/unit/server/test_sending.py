@@ -102,7 +102,7 @@ async def test_a_file_that_is_opened_too_late_is_closed(
 
     async with leader(tmp_path) as (node, sender, _, _):
         monkeypatch.setattr(node.snapshots.files, "open", open_file)
-        reader = cast(MemoryWorker, sender._reader)
+        reader = cast(MemoryWorker, sender._io_thread)
         reader.pause()
         sender.after_turn(asks(N2))
         await until(lambda: reader.waiting)

@@ -72,7 +72,7 @@ def test_pages_and_counts(
             *((key, item.value) for key, item in listing.items),
             *((each, None) for each in listing.folders),
         ]
-        assert 0 < len(page) <= limit or listing.next_bound is None or listing.is_paused
+        assert 0 < len(page) <= limit or listing.next_bound is None or listing.hit_skip_limit
         seen += sorted(page, key=lambda pair: pair[0], reverse=reverse)
         if listing.next_bound is None:
             break

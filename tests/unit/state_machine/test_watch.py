@@ -294,6 +294,6 @@ def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
     assert pulls(other) == [[], []], "the first one has found out where the keys are"
     interrupted.pull()
     store.history.compact(store.revision)
-    assert not interrupted.is_behind
+    assert not interrupted.needs_compacted_changes
     assert pulls(interrupted)[-1] == keys
     assert hub.cached_large_revision is None

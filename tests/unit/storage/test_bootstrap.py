@@ -148,7 +148,7 @@ def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() ->
     wal = open_storage(files, DIRECTORY, CLUSTER_ID, N1).wal
     wal.retire_segment(wal.path)
     wal.commit([])
-    assert wal.remove_before(Index(2)) == 1
+    assert wal.remove_segments_through(Index(2)) == 1
     assert not has_empty_log(files, DIRECTORY, identity, any_term=True)
 
 

@@ -266,7 +266,7 @@ def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
         node.vote(term)
         node.append(400, 400)
         node.snapshot()
-        node.opened.wal.drop_before(Index(len(node.entries) - 2))
+        node.opened.wal.finalize_and_remove_through(Index(len(node.entries) - 2))
         node.append(10)
         copies.append(node.contents)
         if is_stopped:
@@ -375,7 +375,7 @@ def live(node: Node) -> None:
     node.append(400, 400, 6_000, 10)
     node.vote(LATE_TERM)
     node.snapshot()
-    node.opened.wal.drop_before(Index(3))
+    node.opened.wal.finalize_and_remove_through(Index(3))
     node.opened.wal.close_cleanly()
     node.start()
     node.append(700)

@@ -269,7 +269,7 @@ def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
     steps = scrub(files, opened.snapshots, opened.wal.durable_position)
     next(steps)
     opened.wal.append([write(made(11, 5))])
-    assert opened.wal.drop_before(Index(10))
+    assert opened.wal.finalize_and_remove_through(Index(10))
     assert found_in(steps) == []
 
 

@@ -54,7 +54,7 @@ def test_dropped_segments_leave_the_rest(index: int) -> None:
     files, wal = log(5)
     assert segments(files) == [1, 2, 3, 4, 5]
     dropped = min(index, 4)  # the segment that is written now stays
-    assert wal.drop_before(Index(index)) == dropped
+    assert wal.finalize_and_remove_through(Index(index)) == dropped
     wal.commit([write(entry(6))])
     expected = position(dropped) if dropped else NO_SNAPSHOT
     assert state(reopened(files)) == (expected, list(range(dropped + 1, 7)))
@@ -65,7 +65,7 @@ def test_the_first_segment_left_carries_incarnation_and_votes() -> None:
     files, wal = log(3)
     wal.commit([write(term=7, vote="n2")])
     wal.commit([write(entry(4))])
-    wal.drop_before(Index(4))
+    wal.finalize_and_remove_through(Index(4))
     assert reopened(files).log.hard_state.voted_for == "n2"
     for incarnation in (2, 3):
         assert reopened(files).incarnation == incarnation
@@ -78,7 +78,7 @@ def test_a_reopened_log_knows_what_may_go() -> None:
     assert segments(files) == [1, 2, 3, 4, 5]
     files.kill()
     wal, _ = open_wal(files, segment_bytes=ONE_EACH)
-    assert wal.drop_before(Index(3)) == 3
+    assert wal.finalize_and_remove_through(Index(3)) == 3
     assert segments(files) == [4, 5], "segment 4 holds entry 4"
     assert state(reopened(files)) == (position(3, 2), [])
 
@@ -87,7 +87,7 @@ def test_what_replaces_an_entry_below_the_first_segment_left() -> None:
     """The log stood at 4@1 when segment 5 was begun, and 3@2 replaced it: what is left begins after 3@2."""
     files, wal = log(4)
     wal.commit([write(*(entry(index, term=2) for index in range(3, 7)))])
-    assert wal.drop_before(Index(4)) == 4
+    assert wal.finalize_and_remove_through(Index(4)) == 4
     assert state(reopened(files)) == (position(3, 2), [4, 5, 6])
     wal, _ = open_wal(files, segment_bytes=ONE_EACH)
     wal.commit([write(entry(7, term=2))])
@@ -97,12 +97,12 @@ def test_what_replaces_an_entry_below_the_first_segment_left() -> None:
 def test_what_is_final_is_not_replaced() -> None:
     for bad in (write(entry(3, term=9)), write(boundary=position(2)), write(boundary=position(3, 9))):
         files, wal = log(5)
-        wal.drop_before(Index(3))
+        wal.finalize_and_remove_through(Index(3))
         with pytest.raises(FatalNodeError, match="broken invariant") as refused:
             wal.commit([bad])
         assert refused.value.exit_code == 70
     files, wal = log(5)
-    wal.drop_before(Index(9))
+    wal.finalize_and_remove_through(Index(9))
     wal.commit([write(entry(6))])
     assert indexes(reopened(files))[-1] == 6, "no more is final than there is"
 
@@ -110,7 +110,7 @@ def test_what_is_final_is_not_replaced() -> None:
 def test_a_drop_makes_what_replaces_an_entry_durable_first() -> None:
     files, wal = log(3)
     wal.append([write(entry(3, term=2))])
-    wal.drop_before(Index(3))
+    wal.finalize_and_remove_through(Index(3))
     assert state(reopened(files))[0] == position(3, 2)
 
 
@@ -120,7 +120,7 @@ def test_power_cuts_while_segments_go(calls: int, tear: TornWriteMode) -> None:
     files, wal = log(4)
     files.calls_until_power_cut = calls
     with pytest.raises(PowerCut):
-        wal.drop_before(Index(3))
+        wal.finalize_and_remove_through(Index(3))
     files.crash(tear)
     recovered = open_wal(files, segment_bytes=ONE_EACH)[1]
     assert indexes(recovered)[-1] == 4
@@ -136,10 +136,10 @@ def test_a_disk_that_fails_while_segments_go_stops_the_log(monkeypatch: pytest.M
     with pytest.raises(
         FatalNodeError, match=r"0001\.log: removing a segment failed: Input/output"
     ) as refused:
-        wal.drop_before(Index(3))
+        wal.finalize_and_remove_through(Index(3))
     assert refused.value.exit_code == 74
     with pytest.raises(FatalNodeError, match="closed or has failed"):
-        wal.drop_before(Index(3))
+        wal.finalize_and_remove_through(Index(3))
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ def test_after_a_boundary_the_old_segments_can_go() -> None:
     wal.commit([write(boundary=position(9, 2))])
     wal.commit([write(entry(10, bytes(300), term=2))])
     wal.commit([write(entry(11, term=2))])
-    assert wal.drop_before(Index(9)) >= 3
+    assert wal.finalize_and_remove_through(Index(9)) >= 3
     assert state(reopened(files)) == (position(9, 2), [10, 11])
 
 
@@ -256,10 +256,12 @@ def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_d
     strip_positions(files)
     wal, recovered = open_wal(files, segment_bytes=ONE_EACH)
     assert state(recovered) == (NO_SNAPSHOT, [1, 2, 3])
-    assert wal.drop_before(Index(3)) == 0
+    assert wal.finalize_and_remove_through(Index(3)) == 0
     for index in (4, 5):
         wal.commit([write(entry(index, bytes(300)))])
-    assert wal.drop_before(Index(5)) == 0, "the second couldn't be the first if the power went then"
+    assert wal.finalize_and_remove_through(Index(5)) == 0, (
+        "the second couldn't be the first if the power went then"
+    )
     assert indexes(reopened(files)) == [1, 2, 3, 4, 5]
     files.unlink(segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[0])
     with pytest.raises(FatalNodeError, match="begins at index 2, but the previous segment ends at 0"):
@@ -268,6 +270,6 @@ def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_d
 
 def test_the_first_segment_left_says_whose_it_is() -> None:
     files, wal = log(3)
-    wal.drop_before(Index(2))
+    wal.finalize_and_remove_through(Index(2))
     with pytest.raises(FatalNodeError, match=f"belongs to node '{NODE}'"):
         open_wal(files, node_id=NodeId("n2"))

@@ -111,7 +111,7 @@ async def test_the_bulk_connection_ends_with_the_link() -> None:
     one, two = pair()
     async with running(one, two):
         await until(lambda: one.bulk_up and two.network._listener._bulk_links)
-        link = two.network._listener._links[N1]
+        link = two.network._listener._main_links[N1]
         assert link.request.transport is not None
         link.request.transport.abort()
         await until(lambda: len(one.bulk_up) == 2)

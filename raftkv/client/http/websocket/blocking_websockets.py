@@ -81,7 +81,7 @@ class _BlockingWebSocket:
         self, connection: InterruptibleSocket, handshake: HandshakeParams, free_list: _SocketFreeList
     ) -> None:
         self.websocket = WebSocketProtocol(handshake)
-        self.last_used_s = time.monotonic()
+        self.last_used_at = time.monotonic()
         # The current call's response or error; None until it arrives.
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
@@ -92,11 +92,11 @@ class _BlockingWebSocket:
 
     def is_usable(self) -> bool:
         """Process data that arrived while the socket was idle, and return whether it can carry a call."""
-        if self._call_number and time.monotonic() - self.last_used_s < _RECENTLY_USED_S:
+        if self._call_number and time.monotonic() - self.last_used_at < _RECENTLY_USED_S:
             return True
         for _ in range(_MAX_IDLE_READS):
             if self.websocket.is_closed or not self._read(wait_s=0.0):
-                return not self.websocket.is_closed and time.monotonic() - self.last_used_s < MAX_IDLE_S
+                return not self.websocket.is_closed and time.monotonic() - self.last_used_at < MAX_IDLE_S
         # The server keeps sending unsolicited data.
         self.websocket.is_closed = True
         return False
@@ -126,7 +126,7 @@ class _BlockingWebSocket:
         if self.result is None or self.websocket.is_closed or self.websocket.is_retired:
             self.abort()
         else:
-            self.result, self.last_used_s = None, time.monotonic()
+            self.result, self.last_used_at = None, time.monotonic()
             self._free_list.put(self)
 
     def abort(self) -> None:
@@ -175,7 +175,7 @@ class BlockingWebSocketPool:
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _BlockingWebSocket | None:
         """Send a call on an idle socket and return that socket, or return None if no socket is ready."""
         if self._free_list.opening and not self._free_list.idle:
-            self._finish_opening()
+            self._poll_opening_socket()
         while True:
             try:
                 socket = self._free_list.idle.pop()
@@ -211,7 +211,7 @@ class BlockingWebSocketPool:
     async def close(self) -> None:
         self.retire()
 
-    def _finish_opening(self) -> None:
+    def _poll_opening_socket(self) -> None:
         """Poll the oldest opening socket for its handshake response, and back off if opening has failed."""
         try:
             socket = self._free_list.opening.pop(0)
@@ -221,7 +221,7 @@ class BlockingWebSocketPool:
         socket.is_usable()
         is_still_opening = not socket.websocket.max_calls
         is_closed_or_timed_out = (
-            socket.websocket.is_closed or time.monotonic() - socket.last_used_s >= CONNECT_TIMEOUT_S
+            socket.websocket.is_closed or time.monotonic() - socket.last_used_at >= CONNECT_TIMEOUT_S
         )
         if is_still_opening and is_closed_or_timed_out:
             self._backoff_until = time.monotonic() + OPEN_BACKOFF_S

@@ -43,7 +43,7 @@ class WorkerLock:
     def is_shared(self) -> bool:
         return not self._upgraders
 
-    async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T:
+    async def acquire_shared_and_run(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T:
         """Acquire the lock in shared mode, call ``wait``, and return its result with the lock still held.
 
         ``wait`` is the worker's wait for a job. If another holder upgrades meanwhile, that wait is cancelled

@@ -82,7 +82,7 @@ class JobBudget:
         """Count one job. Return False if no more may start."""
         return not self._is_exhausted and next(self._spend_attempts) < self.max_jobs
 
-    def close(self) -> None:
+    def exhaust(self) -> None:
         """Allow no further jobs, regardless of how many have started."""
         self._is_exhausted = True
 

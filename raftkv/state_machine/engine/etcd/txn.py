@@ -129,13 +129,13 @@ class EtcdTxnExecutor(TxnExecutor):
                 content_type = item.content_type
         sub_revision = len(self._overlay.rows)
         if lease:
-            self._attach_to_lease(lease)
+            self._register_lease_use(lease)
         self._budget.spend(write_cost(value))
         self._write(key, value, content_type, lease, sub_revision)
         return EtcdResult(self.revision, previous)
 
     def _no_such_key_error(self) -> TxnFailed:
-        return TxnFailed(self._reject(RejectionCode.NO_SUCH_KEY, "there is no such key"))
+        return TxnFailed(self._build_rejection(RejectionCode.NO_SUCH_KEY, "there is no such key"))
 
     def _delete_keys(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
         is_single_key = end == start + b"\0"
@@ -194,7 +194,9 @@ class EtcdTxnExecutor(TxnExecutor):
     def _open_reader_at_revision(self, query: EtcdRange) -> Sliced[RangeReader]:
         """Return a view of the range at ``query.revision``, built by scanning the changes since then."""
         if query.revision > self._store.revision:
-            raise TxnFailed(self._reject(RejectionCode.FUTURE_REVISION, "the revision doesn't exist yet"))
+            raise TxnFailed(
+                self._build_rejection(RejectionCode.FUTURE_REVISION, "the revision doesn't exist yet")
+            )
         reader = RangeReader(self._store, query.revision, query.start, query.end)
         is_ready = False
         while not is_ready:
@@ -204,7 +206,7 @@ class EtcdTxnExecutor(TxnExecutor):
             try:
                 is_ready = reader.catch_up()
             except CompactedError as error:
-                raise TxnFailed(self._reject(RejectionCode.COMPACTED, str(error))) from None
+                raise TxnFailed(self._build_rejection(RejectionCode.COMPACTED, str(error))) from None
             self._budget.spend(ROW_FETCH_COST * (reader.changed_key_count - previous_count))
             yield from self._budget.maybe_yield()
         return reader

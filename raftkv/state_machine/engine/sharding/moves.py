@@ -154,7 +154,7 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
         state.leases.add(lease, Lease.from_origin(ttl_ms, PAUSED_MS + expires_ms, origin))
     state.store.import_rows(chunk.rows or ())
     for scoped_key, result in stored_results:
-        state.idempotency_keys.merge(scoped_key, result)
+        state.idempotency_keys.import_result(scoped_key, result)
     for client in clients:
         state.numbered_keys.merge(client)
     shards.set_shard(shard, local._replace(last_chunk=number))

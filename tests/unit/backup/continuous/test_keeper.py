@@ -91,16 +91,16 @@ def test_a_lost_object_raises_the_lag_until_a_new_snapshot(world: Kept, what: st
     assert sum(f"{name} is {how}" in each for each in world.warnings) == 1
     assert world.count("losses")
     if what == "segment":
-        assert times[1] <= (world.running.confirmed_s or 0) * 1000 < times[2]
+        assert times[1] <= (world.running.restorable_until_s or 0) * 1000 < times[2]
     else:
-        assert world.running.confirmed_s is None
+        assert world.running.restorable_until_s is None
 
     copy(world.running)
     written_ms = world.write(9)
     copy(world.running)
     world.warnings.clear()
     world.keep(4)
-    assert (world.running.confirmed_s or 0) >= written_ms / 1000
+    assert (world.running.restorable_until_s or 0) >= written_ms / 1000
     assert (world.value_at(None), world.warnings) == (9, [])
 
 
@@ -109,7 +109,7 @@ def test_an_emptied_bucket_gets_a_new_snapshot(world: Kept) -> None:
     world.start()
     world.bucket.delete(list(world.bucket.list_object_sizes()))
     world.keep()
-    assert (world.running.confirmed_s, world.count("losses")) == (None, 1)
+    assert (world.running.restorable_until_s, world.count("losses")) == (None, 1)
     copy(world.running)
     assert world.value_at(None) == 1
 

@@ -29,7 +29,7 @@ def world() -> World:
 def keep_up(world: World, retain_ms: int) -> None:
     now_ms = world.now_ms
     world.bucket.delete(
-        compaction.find_expired_objects(world.chain(), now_ms - retain_ms, now_ms, is_followed=True)
+        compaction.find_expired_objects(world.chain(), now_ms - retain_ms, now_ms, is_active=True)
     )
     assert not compaction.merge_segments(world.bucket, world.chain(), now_ms)
 
@@ -104,7 +104,7 @@ def test_an_idle_cluster_costs_few_objects_and_has_no_lag(world: World) -> None:
         world.now_ms += 1000
         copier.copy_new_entries()
     assert (len(world.chain().segments), len(world.chain().snapshots)) == (13, 1)
-    assert (copier.confirmed_s or 0) >= world.now_ms / 1000 - copier_module.IDLE_SEGMENT_INTERVAL_S
+    assert (copier.restorable_until_s or 0) >= world.now_ms / 1000 - copier_module.IDLE_SEGMENT_INTERVAL_S
     assert world.value_at(world.now_ms - 6000) == 1
     message = refusal(world, world.now_ms + 1)
     assert "ends before it" in message
@@ -122,12 +122,12 @@ def test_there_is_lag_until_a_snapshot_is_stored(world: World, monkeypatch: pyte
             copy(copier)
     world.write(1)
     copy(copier)
-    assert copier.confirmed_s is None
+    assert copier.restorable_until_s is None
     world.write(2, after_ms=20_000)
     copy(copier)
     world.write(3)
     copy(copier)
-    assert (copier.confirmed_s is not None, world.value_at(None)) == (True, 3)
+    assert (copier.restorable_until_s is not None, world.value_at(None)) == (True, 3)
 
 
 def test_a_failed_first_snapshot_is_repeated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -233,12 +233,12 @@ def test_what_expires_without_a_later_snapshot(world: World) -> None:
     chain, later_ms = world.chain(), world.now_ms + 100 * HOUR_MS
     chain.chunks |= {"abandoned": (9, START_MS), "on its way": (9, later_ms)}
     first = chain.segment_name(chain.segments[0])  # it is empty
-    assert compaction.find_expired_objects(chain, later_ms, later_ms, is_followed=True) == [
+    assert compaction.find_expired_objects(chain, later_ms, later_ms, is_active=True) == [
         "abandoned",
         first,
     ]
-    assert compaction.find_expired_objects(chain, START_MS, START_MS, is_followed=False) == []
-    removed = compaction.find_expired_objects(chain, later_ms, later_ms, is_followed=False)
+    assert compaction.find_expired_objects(chain, START_MS, START_MS, is_active=False) == []
+    removed = compaction.find_expired_objects(chain, later_ms, later_ms, is_active=False)
     assert sorted(removed) == sorted(["abandoned", *world.bucket.list_object_sizes()])
 
 
