@@ -155,9 +155,9 @@ def populate_data_dir(
     """Write a backup part to an empty data directory, and return the checksum of the node's initial data.
 
     ``revision`` is the new cluster's first revision, which is normally written into the data. With
-    ``by_clock``, it comes from the local clock and differs between members, so it is instead stored as a
-    minimum, outside the checksummed data. The initial members then agree on a revision when they bootstrap
-    the cluster. Raises ``FatalNodeError``.
+    ``is_clock_revision``, it comes from the local clock and differs between members, so it is instead stored
+    as a minimum, outside the checksummed data. The initial members then agree on a revision when they
+    bootstrap the cluster. Raises ``FatalNodeError``.
     """
     file_system = OsFileSystem()
     with (

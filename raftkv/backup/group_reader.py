@@ -44,8 +44,7 @@ class GroupReader:
             return self._request_from_cluster(lambda client: client.snapshots.read_log(after)).data
         except RevisionCompacted:
             # Errors carry no cluster id, so this one may come from a foreign node. The loop below queries
-            # each node directly, checking its cluster id first. This error is raised if none of them
-            # responds.
+            # each node directly, checking its cluster id first. This error is raised if none responds.
             error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
         for endpoint in self._client.endpoints:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node:

@@ -41,8 +41,7 @@ NODE_TOKEN_HEADER = "Raftkv-Node-Token"  # noqa: S105 - a header name, not a sec
 CERT_NAME_HEADER = "Raftkv-Certified"
 # Identifies a blocking request across all its attempts.
 REQUEST_ID_HEADER = "Raftkv-Request-Id"
-# In a request with one group's part of a batch: identifies the whole batch, to which the idempotency key
-# belongs.
+# In a request with one group's part of a batch: identifies the whole batch, which the idempotency key covers.
 BATCH_HEADER = "Raftkv-Batch"
 # In responses: indicates that the group doesn't serve the shard.
 MOVED_HEADER = "raftkv-moved"
@@ -81,6 +80,5 @@ class ClusterIdTracker:
             self.id = cluster_id
             for listener in self.switch_listeners.copy():
                 listener()
-        # Retry if the client is now pinned to the rejecting cluster, even if a concurrent request made the
-        # switch.
+        # Retry if the client is now pinned to the rejecting cluster, even if another request switched it.
         return cluster_id == self.id != requested_id

@@ -289,8 +289,7 @@ class SubprocessCommand(click.Command):
                 ctx.fail(f"Got the unexpected argument {command[0]!r} before --.")
 
             # If ``command`` is shorter, an earlier positional argument has consumed the first word after the
-            # --. That is allowed only for a word that starts with a dash, which can't be passed in any other
-            # way.
+            # --. That is allowed only for a word that starts with a dash, which can't be passed otherwise.
             if len(command) < len(after_separator) and not after_separator[0].startswith("-"):
                 ctx.fail("Only COMMAND comes after --: an argument is missing before it.")
         return remaining_args

@@ -138,7 +138,10 @@ def make_non_node_error(endpoint: str, status: int) -> InvalidResponse:
     elif status in INVALID_REQUEST_STATUSES:
         advice = "The request may be too large for a proxy: check the proxy's limits"
     elif 300 <= status < 400:
-        advice = "The client doesn't follow redirects: use the URL that the proxy redirects to, often with https://"
+        advice = (
+            "The client doesn't follow redirects: "
+            "use the URL that the proxy redirects to, often with https://"
+        )
     elif status in (401, 403):
         advice = "A proxy may have rejected it: check its access rules, and that it forwards Raftkv- headers"
     elif status == 407:
@@ -180,7 +183,6 @@ def is_outage(error: RaftkvError) -> bool:
     return error.status >= TooManyRequests.status or isinstance(error, InvalidResponse)
 
 
-# Resolves deprecated class names. Hidden from type checkers, which would otherwise accept any name in this
-# module.
+# Resolves deprecated class names. Hidden from type checkers, which would otherwise accept any name here.
 if not TYPE_CHECKING:
     __getattr__ = make_alias_getattr(__name__)

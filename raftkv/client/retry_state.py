@@ -51,8 +51,7 @@ class RetryState:
     Attributes:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
-        retries_at_startup: Whether transient errors are also retried during startup. The operation may set
-            it.
+        retries_at_startup: Whether transient errors are also retried during startup. Set by the operation.
         deadline: The ``now()`` time after which ``backoff_or_raise`` always raises. The operation may set it.
     """
 

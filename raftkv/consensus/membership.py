@@ -271,7 +271,7 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
     """Return the membership that results from ``change``, or raise ChangeRejected.
 
     ``current`` must not be joint. The result equals ``current`` if the change has no effect. ``force`` only
-    affects ``AddLearner``, where it selects the mode ``force`` instead of ``promote``.
+    affects an ``AddLearner`` that replaces a voter, whose mode becomes ``force`` instead of ``promote``.
     """
     match change:
         case AddLearner():

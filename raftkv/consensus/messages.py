@@ -75,8 +75,7 @@ class RequestVoteReply(WireStruct, frozen=True, tag=3):
     """Grants or denies a vote.
 
     A granted vote carries the voter's latest reading of *cluster time*, the replicated clock that leaders
-    advance (``clock.py``). ``time_ms`` is that reading, and ``time_term`` the term of the leader it came
-    from.
+    advance (``clock.py``). ``time_ms`` is that reading, and ``time_term`` its leader's term.
     """
 
     granted: bool

@@ -42,7 +42,7 @@ class SendPacer:
 
     A follower that wasn't part of the last quorum is sent at most one message per ``RaftTiming.pace_ms``,
     because combining several requests into one message is cheaper. An idle follower is sent messages even
-    less often (``postpone``).
+    less often (``postpone``; decision 129).
 
     Pacing only delays messages, as any network may, so it can't affect safety.
     """
@@ -75,7 +75,7 @@ class Progress:
     next_index: Index
 
     # When the follower's last message in this term arrived. A leader without recent contact with a majority
-    # steps down.
+    # steps down (CheckQuorum).
     last_contact_ms: float
 
     # Whether any message in this term has arrived since the connection last broke.
@@ -128,8 +128,7 @@ class Progress:
     # When the leader last learned that an operation is waiting for this follower (see ``wake``).
     awaited_at_ms: float = float("-inf")
 
-    # The round of the last heartbeat sent to the follower. Rounds are the leader's heartbeat sequence
-    # numbers.
+    # The round of the last heartbeat sent to the follower. Rounds are heartbeat sequence numbers.
     sent_round: int = 0
 
     # The highest heartbeat round that the follower has acknowledged.
@@ -148,8 +147,7 @@ class Progress:
     # The index whose commit the follower is waiting for. The leader reports that commit without delay.
     awaited_commit_index: Index = Index(0)
 
-    # The indexes of the entries that the follower forwarded for its clients, and may not know to be committed
-    # yet.
+    # The indexes of the entries that the follower forwarded, and may not know to be committed yet.
     proposed_indexes: deque[Index] = field(default_factory=deque)
 
     # The value of ``match_index`` at the last heartbeat, to detect a lack of progress.

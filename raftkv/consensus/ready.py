@@ -24,7 +24,7 @@ from raftkv.consensus.types import (
 
 
 class ReadGrant(Struct, frozen=True):
-    """Permission to serve the linearizable reads of request ``read_id`` once ``index`` is applied locally."""
+    """Permission to serve the reads of request ``read_id`` once ``index`` is applied locally (thesis 6.4)."""
 
     read_id: int
     index: Index

@@ -55,8 +55,7 @@ class StepDownPolicy:
         if is_stalled and leader.has_tried_transfer:
             return True
         leader.has_tried_transfer = True
-        # With a stalled disk there is no backoff, so that the leader steps down as soon as this attempt
-        # fails.
+        # With a stalled disk there is no backoff, so the leader steps down as soon as this attempt fails.
         if not is_stalled:
             leader.transfer_retry_due_ms = now_ms + _RETRY_BACKOFF_TIMEOUTS * timing.election_timeout_max_ms
         has_started_transfer = self._transfers.transfer_to_healthier(leader)

@@ -126,7 +126,7 @@ class RangeView:
             # A partial page is shorter than requested when it reaches ``max_bytes``.
             ended_early = len(part.items) + len(part.folders) < step_limit
             has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
-            # A paused page is short only because the step had done enough work, so reading continues.
+            # With ``hit_skip_limit``, the page is short only because the step did enough work, so continue.
             if bound is None or ((ended_early or has_enough) and not part.hit_skip_limit):
                 return ListingPage(items, folders, bound, size_bytes)
             await yield_to_event_loop()

@@ -295,8 +295,8 @@ class WalRecovery:
                 floor = self.log.summary.floor
                 if not self.log.set_boundary(boundary):
                     problem = (
-                        f"a boundary at {boundary.index}@{boundary.term} follows a conflicting boundary at "
-                        f"{floor}"
+                        f"a boundary at {boundary.index}@{boundary.term} "
+                        f"follows a conflicting boundary at {floor}"
                     )
                     raise corruption_error(path, record.offset, problem)
             else:

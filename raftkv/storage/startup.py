@@ -75,7 +75,7 @@ def open_storage(
     """Recover the state in ``directory``, and open the WAL for appending.
 
     The directory must exist, and the caller must hold its lock. On return, the recovered state and the new
-    incarnation number (the count of the node's starts) are durable. With ``repeats_state``, every WAL write
+    incarnation number (the count of the node's starts) are durable. With ``repeats_state``, every WAL batch
     ends with a copy of the term and vote, for use by a later repair.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 if the

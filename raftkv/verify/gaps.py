@@ -60,7 +60,7 @@ class RevisionGaps:
     def may_hide_write(self, key: bytes, since: int, until: int, *, only_deletes: bool = False) -> bool:
         """Return whether an unknown write may have changed ``key`` at a revision in (``since``, ``until``].
 
-        With ``deletes``, only unknown deletes are considered.
+        With ``only_deletes``, only unknown deletes are considered.
         """
         first_call = (self.first_delete if only_deletes else self.first_write).get(key)
         # Checking the last missing revision in the range is enough, because it has the latest deadline.

@@ -77,6 +77,6 @@ def _check_key_sizes(part: ImportChanges, max_key_bytes: int) -> None:
             raise TooLarge(
                 f"etcd has a key that is {format_over_limit(size_bytes, max_key_bytes)}. It begins with "
                 f"{format_stored_key(key[:_KEY_PREVIEW_BYTES])!r}. "
-                "Raise --max-key-bytes, or delete the key in etcd and "
-                "compact its history. Then run the import again"
+                "Raise --max-key-bytes, or delete the key in etcd and compact its history. "
+                "Then run the import again"
             )

@@ -71,7 +71,7 @@ class ClientConnection(Protocol):
     """A client connection over HTTP/1 (``connection.HttpConnection``) or gRPC."""
 
     has_sent_nothing: bool
-    # Whether the connection is streaming a watch.
+    # Whether the connection carries a watch or another long-running stream. Always False for gRPC.
     is_watcher: bool
     # Whether the node requires a client certificate, and the client has presented none.
     lacks_certificate: bool

@@ -82,7 +82,7 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
         elif isinstance(result, BaseException):
             raise result
         else:
-            # This group has confirmed the write.
+            # The group ``name`` has confirmed the write.
             continue
         failed_groups.append(name)
     if failed_groups:

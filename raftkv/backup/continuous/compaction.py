@@ -39,7 +39,7 @@ def find_expired_objects(
 ) -> list[str]:
     """Return the objects that aren't needed to restore the time ``oldest_ms`` or later, in deletion order.
 
-    ``is_followed`` means that the cluster is still part of the store, in which case its latest restorable
+    ``is_active`` means that the cluster is still part of the store, in which case its latest restorable
     state is always retained. If the bucket ``is_full``, the spare snapshot expires too, as do segments older
     than ``oldest_ms`` that can't be restored because earlier objects were lost.
     """

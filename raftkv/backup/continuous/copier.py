@@ -232,8 +232,8 @@ class ClusterCopier:
                 self._log_bytes += len(data)
             with self._restore_point_lock:
                 if self.is_restorable and not excerpt.has_more:
-                    self.restorable_until_s = requested_at_s
-                    self.restorable_index = excerpt.last.index
+                    # Set both together, because other threads read them without the lock.
+                    self.restorable_until_s, self.restorable_index = requested_at_s, excerpt.last.index
         return excerpt.has_more
 
     def _copy_snapshot(self, meta_future: Future[SnapshotMeta]) -> int:

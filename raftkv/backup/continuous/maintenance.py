@@ -276,8 +276,7 @@ class BackupMaintenance:
             return []
         chains = group_into_chains(sizes)
         missing = []
-        # ``combined_chain`` has the objects of both listings, and ``current_chain`` only those of the new
-        # one.
+        # ``combined_chain`` has the objects of both listings, and ``current_chain`` only the current ones.
         for cluster_id, combined_chain in group_into_chains(self._sizes | sizes).items():
             current_chain = chains.get(cluster_id, BackupChain(combined_chain.home_id, cluster_id))
             needed = [

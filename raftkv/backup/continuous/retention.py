@@ -76,7 +76,7 @@ class RetentionPolicy:
             self._current = previous
             source = "stored with the backup"
         elif not any(map(is_backup_object, names)):
-            # Only a new backup gets the default, which could delete restore points of an existing one.
+            # Only a new backup gets the default. In an existing one, it could delete restore points.
             self._current = _RetentionSetting(generation=0, duration_ms=DEFAULT_RETENTION_MS)
             source = "the default"
         else:

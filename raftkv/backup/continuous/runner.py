@@ -390,8 +390,7 @@ class ContinuousBackup:
                         group.is_restorable_to(pass_started_at_s) and not copier.has_failed_snapshot
                     )
                     if is_up_to_date and (group.last_warning or not has_reported_up_to_date):
-                        # Capitalize only the "the", because ``str.capitalize`` would lowercase the group's
-                        # name.
+                        # ``str.capitalize`` would lowercase the group's name.
                         self._inform(f"T{subject[1:]} is up to date in {self._bucket.url}")
                         self._warning_throttle.reset_topic(group.name)
                         has_reported_up_to_date = True

@@ -158,8 +158,7 @@ def run_under_lease(
             raise CommandSpawnFailed(command, error) from None
         while child.wait(POLL_S) is None:
             child.set_deadline(lease.valid_until)
-        # ``has_lost_lease`` is also true if the lease nearly expired, and was renewed too late for the
-        # command.
+        # ``has_lost_lease`` is also true if the lease was renewed, but too late for the command.
         if child.has_lost_lease or lease.lost:
             raise CommandAborted("the command was stopped")
         return child

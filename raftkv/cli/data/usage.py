@@ -48,8 +48,7 @@ def show_usage_by_prefix(
     with show_progress_bar("keys", None, output) as advance:
         for item in client.scan(prefix, at=at):
             key = encode_key(item.key)
-            # Truncate the key after at most ``depth`` delimiters past the prefix: a/b/c becomes a/ at depth
-            # 1.
+            # Keep at most ``depth`` directory levels past the prefix: a/b/c becomes a/ at depth 1.
             suffix = key[len(prefix) :].split(delimiter, depth)[-1]
             directory = key[: len(key) - len(suffix)]
             key_counts[directory] += 1

@@ -71,7 +71,7 @@ class AsyncKeptLease(BackgroundService):
     System suspend counts toward the TTL. The lease is also lost as soon as the client switches to a restored
     or recovered cluster.
 
-    With ``survives_outages``, failed renewals are retried indefinitely, and never cause a loss. The lease may
+    With ``survives_outages``, renewals are retried indefinitely, so an outage causes no loss. The lease may
     then expire in the cluster before this client notices, so don't use it for mutual exclusion.
 
     A call into C code that holds the GIL blocks renewals, so the TTL must be longer than any such call.

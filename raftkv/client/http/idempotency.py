@@ -125,7 +125,7 @@ class IdempotencyKeyGenerator:
     def release_key(self, client_id: str, number: int, *, is_id_shared: bool) -> None:
         """Record that a write will never be resent.
 
-        ``is_shared`` means that another process has used the same client id, which forces a new id.
+        ``is_id_shared`` means that another process has used the same client id, which forces a new id.
         """
         with self._lock:
             if client_id == self._client_id:

@@ -237,8 +237,7 @@ class RequestSender:
         # An allowlist exists only in tests, to keep them away from real clusters.
         if allowed_endpoints.current is not None:
             allowed_endpoints.check_allowed(endpoint)
-        # The preference asks the node to pack its response headers into one, which ``unpack_headers``
-        # expands.
+        # Ask the node to pack its response headers into one, which ``unpack_headers`` expands.
         headers = {**self.credentials.get_headers(), **request.headers, PREFER_HEADER: PACKED_PREFERENCE}
         if request.idempotency_key is not None:
             headers[IDEMPOTENCY_KEY_HEADER] = request.idempotency_key
@@ -256,8 +255,8 @@ class RequestSender:
     ) -> StreamingResponse:
         """Send a request, and return the successful response as soon as its headers arrive.
 
-        The caller must close the response. The headers must arrive within ``head_s``, and each chunk of the
-        body within ``stall_s``. Both this method and reading the body may raise ``RaftkvError``.
+        The caller must close the response. The headers must arrive within ``headers_timeout_s``, and each
+        chunk of the body within ``stall_s``. Both this method and reading the body may raise ``RaftkvError``.
         """
         try:
             response = await self._session.open_stream(

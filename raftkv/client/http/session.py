@@ -126,8 +126,9 @@ class HttpSession:
     ) -> StreamingResponse:
         """Send a request, and return the response as soon as its headers arrive.
 
-        The headers must arrive within ``head_s``, which includes up to ``connect_s`` for connecting. Each
-        chunk of the body must then arrive within ``stall_s``. Raises ``RequestNotSent`` or ``NoResponse``.
+        The headers must arrive within ``headers_timeout_s``, which includes up to ``connect_s`` for
+        connecting. Each chunk of the body must then arrive within ``stall_s``. Raises ``RequestNotSent`` or
+        ``NoResponse``.
         """
 
         async def add_stall_timeout(response: StreamingResponse) -> StreamingResponse:

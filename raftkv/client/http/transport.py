@@ -40,7 +40,7 @@ _CERT_REJECTED_ALERTS = frozenset(
     }
 )
 
-# Only a node's port for other nodes sends this alert. Its client port doesn't.
+# Only a node's peer port sends this alert, never its client port.
 _CERT_REQUIRED_ALERT = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 _DOT_SEGMENT = re.compile(r"(?<=/)\.\.?(?=/|$)")
 

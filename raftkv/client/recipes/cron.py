@@ -71,8 +71,7 @@ class CronExpression:
             transition = self._find_dst_transition(whole_instant, last_occurrence)
             if due >= transition:
                 repeat_start = self.to_local_time(transition).replace(tzinfo=None)
-                # Search again from the start of the repeated period. The bounds are exclusive, so subtract a
-                # second.
+                # Search again from the start of the repeated period. Both bounds are exclusive.
                 return self._find_first_due(repeat_start - timedelta(seconds=1), transition - 1)
         return due
 

@@ -287,8 +287,7 @@ class StoppableActivity:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
         timeout = None
         try:
-            # A timeout without a deadline serves as a cancel scope: on a stop, ``expire_now`` cancels the
-            # block.
+            # A timeout without a deadline is a cancel scope: on a stop, ``expire_now`` cancels the block.
             async with self._runtime.timeout(None) as timeout:
                 with self.changed.subscribe(lambda: expire_now(timeout) if self.is_stopping else None):
                     if not self.is_stopping:

@@ -1,4 +1,4 @@
-"""The on-disk cache of a view, which is a client's local copy of the keys under a prefix.
+"""The on-disk cache of a view (a client's in-memory copy of the keys under a prefix).
 
 The cache lets the view start while the cluster is unavailable.
 """

@@ -29,7 +29,7 @@ class ReleaseTimeoutPolicy:
         self._is_stopping = False
         # An ordered set with one callback per active ``apply_timeout`` block, which starts its timeout.
         self._stop_callbacks: dict[Callable[[], object], None] = {}
-        # When the failing cleanup's timeout started, and when its latest request failed. ``-inf`` is never.
+        # When the failing cleanup's timeout started, and when its latest request failed; initially ``-inf``.
         self._shared_timeout_started_at = -inf
         self._last_failure_at = -inf
 

@@ -114,7 +114,7 @@ class MvccSnapshot:
     ) -> Iterator[tuple[int, int, bytes, bytes | None]]:
         """Yield (revision, sub-revision, client key, row) up to ``revision``. A deletion's row is None.
 
-        With ``is_pruned``, omit the base rows that were replaced or deleted at or before ``revision``.
+        With ``omit_replaced``, omit the base rows that were replaced or deleted at or before ``revision``.
         """
         last_revision = 0
         position = 0

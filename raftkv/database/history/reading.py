@@ -98,8 +98,7 @@ class KeyQuery(Struct, frozen=True, tag="key"):
 class KeyChanges(Struct):
     """One group's changes to a key, newest first.
 
-    If ``has_more``, there are at least two ``records``, because the first may repeat the previous page's
-    last.
+    If ``has_more``, there are at least two ``records``, as the first may repeat the previous page's last.
     """
 
     # ``serving`` and ``epochs`` are as in ``HistoryPage``.

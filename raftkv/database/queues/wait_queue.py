@@ -97,7 +97,8 @@ class ConsumerWaitQueue:
             waiter.wakeup.set()
 
         # In the next event loop iteration, the waiters create their claim tasks and the caller proposes its
-        # put. The claim tasks then run before the node next batches its pending proposals into one log entry.
+        # put. The claim tasks then run before the driver's next turn, which batches all pending proposals
+        # into one log entry.
         await asyncio.sleep(0)
 
     async def enqueue_and_wait(

@@ -79,8 +79,7 @@ class ForwardedRequest(NamedTuple):
     body: bytes
     # Whether applying the request twice does no harm.
     is_idempotent: bool = False
-    # The loop time at which ``wait`` ends, if there is one. The time from then to the deadline is
-    # ``timeout``.
+    # The loop time at which ``wait`` ends, if any. The time from then to the deadline is ``timeout``.
     wait_until: float | None = None
 
     def remaining_wait_s(self, now_s: float) -> float:

@@ -51,7 +51,7 @@ KeyRange = tuple[bytes, bytes | None]
 
 # The limit for a whole transaction. etcd allows 128 operations per list, and more in nested transactions.
 MAX_OPERATIONS = 5_000
-# A result with this many keys yields to the event loop before it is converted.
+# Yield to the event loop before converting a result with at least this many keys.
 _MANY_ITEMS = 100
 _STALE = Consistency("stale")
 

@@ -448,8 +448,7 @@ class _WatchStream:
         """Send one message. ``revision`` goes into its header, and may be ``_CURRENT_REVISION``.
 
         NB: npm's etcd3 client resumes after the header's revision, so it misses events if the header is ahead
-        of them. That is only allowed where etcd does the same: in a message with ``_MAX_REVISIONS``
-        revisions.
+        of them. That is only allowed where etcd does the same: in a message of ``_MAX_REVISIONS`` revisions.
         """
         subscription.is_idle = False
         call = self._call

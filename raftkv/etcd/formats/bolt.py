@@ -55,8 +55,8 @@ _FIRST_TREE_PAGE = 3
 class BoltReader:
     """Reads a bbolt file from bytes or an ``mmap``.
 
-    Methods raise ValueError if they detect corruption. In its message, "it" is the file, which the caller
-    names.
+    Methods raise ValueError if they detect corruption. Its message refers to the file as "it", so the caller
+    should add the file's name.
     """
 
     def __init__(self, data: Any) -> None:
@@ -106,8 +106,7 @@ class BoltReader:
     ) -> Iterator[tuple[Any, range]]:
         """Yield (buffer, element offsets) for each leaf of the subtree whose root page is at ``offset``.
 
-        ``data`` is the file, or the value of an inline bucket. ``seen`` collects page offsets, to detect
-        cycles.
+        ``data`` is the file, or the value of an inline bucket. ``seen`` has page offsets, to detect cycles.
         """
         if offset in seen or depth > _MAX_DEPTH or offset + _PAGE_HEADER.size > len(data):
             raise ValueError("its pages don't form a tree")

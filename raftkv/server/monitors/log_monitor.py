@@ -17,7 +17,7 @@ from raftkv.server.environment import NodeContext
 
 logger = get_logger(__name__)
 
-# The log counts as stuck after this long without progress, or after ``_STUCK_TIMEOUTS`` if that is longer.
+# The minimum time without progress before the log counts as stuck.
 _MIN_STUCK_S = 5.0
 
 # Wait for this many election timeouts, because within one timeout another leader may solve the problem.
@@ -72,7 +72,7 @@ class StuckLogMonitor:
         is_leader = node.leader == node.node_id
         has_pending_entries = applied < node.log.last_index
 
-        # A large entry is applied in several steps, so being in the middle of one counts as progress.
+        # A large entry is applied in several slices, so being in the middle of one counts as progress.
         has_progressed = applied != self._applied or self._replica.is_mid_entry
         is_waiting = is_leader and has_pending_entries and not has_progressed
         self._applied = applied

@@ -266,7 +266,7 @@ class MemberTracker:
                 peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
             )
 
-            # A leader judges by replication responses instead of status reports, as it does when it validates
+            # A leader relies on replication responses instead of status reports, as it does when it validates
             # a membership change.
             if member in progress:
                 silent_ms = now_ms - progress[member].last_contact_ms

@@ -36,8 +36,8 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 logger = get_logger(__name__)
 
 
-# The status report field that is set while the node's log is full (``MemoryReport``). Despite its name, the
-# report's other field, "log_full", means more: that this full log blocks writes on all nodes.
+# The status report field that is set while the node's log is full (``MemoryReport``). The report's other
+# field, "log_full", is set only if this full log also blocks writes on all nodes.
 _AT_LIMIT_FIELD: Final = "log_at_limit"
 
 # A member whose last report is older than this is considered hung.

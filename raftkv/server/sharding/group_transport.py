@@ -114,7 +114,7 @@ class _RemoteNode:
 class HttpGroupTransport:
     """Implements ``database.sharding.locator.GroupTransport`` over HTTP."""
 
-    # Returns the identity of this node's group. The node's ``Database`` sets it after construction.
+    # Returns the identity of this node's group. ``NodeDatabase`` sets it after construction.
     get_local_identity: Callable[[], GroupIdentity]
 
     def __init__(

@@ -114,7 +114,7 @@ def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirm
     entries = log.slice(Index(after + 1), EXCERPT_BYTES, Index(min(applied, after + EXCERPT_ENTRIES)))
     has_more = after + len(entries) < applied
 
-    # The excerpt's ``confirmed_ms`` promises that no write acknowledged before that time is missing. If the
+    # The excerpt's ``until_ms`` promises that no write acknowledged before that time is missing. If the
     # excerpt is truncated, that holds only until just before its last timestamp, because the next entry may
     # have the same timestamp. A timestamp of 0 means unknown.
     if has_more:

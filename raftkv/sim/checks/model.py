@@ -4,8 +4,8 @@ The model uses plain dicts and full copies, and no encodings. It follows the rul
 ``state_machine/commands``, but is independent of the real implementation: it uses only the fields of the
 command and result classes, and none of their methods.
 
-A log entry contains several commands, and a *work limit* for each of them. Work is measured in abstract
-units, which the ``*_COST`` constants assign to operations and to *rows* (the keys that a range visits). A
+A log entry contains several commands, and a *work limit* for each of them. Work is measured in
+*steps*, which the ``*_COST`` constants assign to operations and to *rows* (the keys that a range visits). A
 command's *budget* is the work that it has left. A lease id of 0 means no lease.
 """
 
@@ -100,7 +100,7 @@ from raftkv.state_machine.store.row import Item
 _EXPIRY_WORK_DIVISOR = 8
 _POSTPONE_WORK_DIVISOR = 4
 
-# Reading a range costs one extra unit of work per this many keys that the command has already changed.
+# Reading a range costs one extra step per this many keys that the command has already changed.
 _PENDING_KEYS_PER_WORK_UNIT = 8
 
 # Counters are signed 64-bit integers, stored as decimal text.

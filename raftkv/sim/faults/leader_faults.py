@@ -26,7 +26,7 @@ POLL_MS = 2.0
 # The maximum number of entries that the "divergent_logs" fault makes the first leader append.
 FORK_ENTRIES = 12
 
-# How often the "reelect_leader" fault requests the transfer back to the old leader.
+# How many times the "reelect_leader" fault requests the transfer back to the old leader.
 _TRANSFER_ATTEMPTS = 5
 
 

@@ -452,7 +452,7 @@ def _draw_faults(random: Random, refusal_random: Random) -> dict[_Occurrence, tu
 
 
 def _draw_trigger_count(random: Random) -> int:
-    """Draw how often a trigger must occur for a fault to be due. Small counts are more likely."""
+    """Draw how many times a trigger must occur for a fault to be due. Small counts are more likely."""
     return int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
 
 

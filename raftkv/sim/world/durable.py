@@ -41,7 +41,7 @@ class DurableState:
 
     # The whole log from index 1, including entries that now exist only in snapshots.
     entries: list[Entry] = field(default_factory=list)
-    # How often a node has started from this disk.
+    # How many times a node has started from this disk.
     incarnation: int = 0
     cluster_id: str = ""
 

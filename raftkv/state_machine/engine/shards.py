@@ -218,9 +218,9 @@ class GroupShardState:
     ) -> RejectionReason | None:
         """Return why this group can't execute ``command``, or None if sharding doesn't prevent it.
 
-        ``is_stored`` means that the command has an idempotency key, so its result will be stored for retries.
-        A ``Batch`` is then checked as a whole, because otherwise the rejection of one of its commands would
-        be stored, and replayed to every retry.
+        With ``has_idempotency_key``, the command's result will be stored for retries. A ``Batch`` is then
+        checked as a whole, because otherwise the rejection of one of its commands would be stored, and
+        replayed to every retry.
         """
         # Fast path for the most common command. A key with a leading NUL may be internal, so it is excluded.
         if type(command) is Put and not command.lease:

@@ -360,8 +360,7 @@ class ChangeHistory:
                 if change_revision <= revision:
                     return row
             row = self._find_old_row(change_revision, key)
-        # The key has changed too often. Its first change after ``revision`` has the wanted row as its old
-        # row.
+        # The key has changed too often. Use the old row of its first change after ``revision``.
         return next(
             old for _, changed_key, old, _ in self._iter_changes_from(revision + 1) if changed_key == key
         )

@@ -44,8 +44,7 @@ class _VerificationResult(NamedTuple):
     """The CAs that may have verified a connection, and when its certificate or any of them next expires."""
 
     authorities: CaBundle
-    # in Unix time
-    expires_s: float
+    expires_s: float  # in Unix time
 
 
 class ConnectionTrustTracker:

@@ -98,8 +98,8 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
     if updated is None:
         return _reject_step(
             state,
-            f"{step.op} of move {epoch} isn't allowed: shard {shard} is {local.stage.name} in move "
-            f"{local.epoch}",
+            f"{step.op} of move {epoch} isn't allowed: "
+            f"shard {shard} is {local.stage.name} in move {local.epoch}",
         )
     match step:
         case steps.Activate():

@@ -110,7 +110,8 @@ class ShardOwnerTable(NamedTuple):
     # In another group's copy of the table: the version of the users, roles and tokens copied along with it.
     accounts_version: int = 0
     # A group that leaves the store takes the change history of its keys with it. The last three fields record
-    # when that last happened, and aren't encoded if it never did. This is the wall time, only for display.
+    # when that last happened, and aren't encoded if it never did.
+    # The wall time of the loss, only for display.
     lost_ms: int = 0
     # The home cluster's revision at that time.
     lost_revision: int = 0
