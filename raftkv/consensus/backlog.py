@@ -19,8 +19,8 @@ from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, NodeId
 class ProposalBacklog:
     """Queues batches in ``Leader.backlog``, and appends them to the log as capacity becomes available."""
 
-    def __init__(self, core: RaftState, replication: LogReplicator) -> None:
-        self._core = core
+    def __init__(self, state: RaftState, replication: LogReplicator) -> None:
+        self._core = state
         self._replication = replication
 
     def add_forwarded(self, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:

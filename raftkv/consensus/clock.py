@@ -58,7 +58,7 @@ class LeaderClock:
     # The cluster time at which the clock stops, if any. Set while the leader is behind in applying entries.
     limit_ms: int | None = None
 
-    # The total time that the clock has spent stopped at earlier limits.
+    # The total time that the clock has spent waiting at earlier stop times.
     stopped_duration_ms: int = 0
 
     def time_at(self, now_ms: float) -> int:
@@ -67,17 +67,18 @@ class LeaderClock:
         unlimited_ms = int(self.time_ms + elapsed_ms) - self.stopped_duration_ms
         return unlimited_ms if self.limit_ms is None else min(unlimited_ms, self.limit_ms)
 
-    def set_limit(self, now_ms: float, limit_ms: int | None) -> None:
-        """Stop the clock at cluster time ``limit_ms``, or immediately if that time has passed.
+    def set_limit(self, now_ms: float, stop_time_ms: int | None) -> None:
+        """Stop the clock at cluster time ``stop_time_ms``, or immediately if that time has passed.
 
-        None removes the limit. The clock resumes from where it stopped, without jumping ahead.
+        None lets the clock run again, without jumping ahead. For example, if it stopped at 1,000 and would
+        have reached 1,300 by now, it resumes at 1,000, and ``stopped_duration_ms`` grows by 300.
         """
         reached_ms = self.time_at(now_ms)
-        # Lift the old limit to measure how long it has held the clock back, and discount that time.
+        # Clear the old stop time to measure how long it has held the clock back, and discount that time.
         self.limit_ms = None
         unlimited_ms = self.time_at(now_ms)
         self.stopped_duration_ms += unlimited_ms - reached_ms
-        self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
+        self.limit_ms = None if stop_time_ms is None else max(stop_time_ms, reached_ms)
 
     def record_progress(self, now_ms: float) -> None:
         """Record that the leader committed a write at ``now_ms``, or was idle and confirmed by a quorum."""

@@ -25,22 +25,22 @@ from raftkv.consensus.types import Index, InvariantViolation, NodeId
 class FollowerHandler:
     """Handles the leader's entries, heartbeats and snapshots after ``ConsensusNode.step`` checks the term."""
 
-    def __init__(self, core: RaftState) -> None:
-        self._core = core
+    def __init__(self, state: RaftState) -> None:
+        self._core = state
 
     def on_append_entries(self, sender: NodeId, request: AppendEntries) -> None:
         """Append the leader's entries, or reject them if the logs don't match at ``prev_log_index``.
 
         This implements rules 2-5 of AppendEntries in Figure 2.
         """
-        core = self._core
+        state = self._core
 
         # Don't reply while the caller has paused replication, because any reply would make the leader resend
         # its entries. Without a reply, it sends only an empty request with each heartbeat, as it does after a
         # lost message.
-        if core.is_paused:
+        if state.is_paused:
             return
-        log = core.log
+        log = state.log
         entries = request.entries
         if request.prev_log_index < log.boundary.index:
             # Skip the entries that we have compacted. They are committed, so they match the leader's (L9).
@@ -49,33 +49,35 @@ class FollowerHandler:
             hint_index = log.find_conflict_by_term(request.prev_log_index, request.prev_log_term)
             hint_term = log.term_at(hint_index)
             assert hint_term is not None
-            core.send(sender, AppendEntriesRejection(request.prev_log_index, hint_index, hint_term))
+            state.send(sender, AppendEntriesRejection(request.prev_log_index, hint_index, hint_term))
             return
-        core.splice_entries(entries)
+        state.splice_entries(entries)
         covered_index = Index(request.prev_log_index + len(request.entries))
 
         # Don't acknowledge empty requests while our disk is stalled. An earlier reply that covers them is
         # already waiting for the disk, and further replies would pile up without limit.
-        if entries or not core.health.is_disk_stalled(core.now_ms):
-            core.send_when_durable(sender, AppendEntriesReply(covered_index))
+        if entries or not state.health.is_disk_stalled(state.now_ms):
+            state.send_when_durable(sender, AppendEntriesReply(covered_index))
 
         # Commit no further than this request covers. Our later entries may be from another leader (L3).
-        core.commit_index = max(core.commit_index, min(request.leader_commit, covered_index))
+        state.commit_index = max(state.commit_index, min(request.leader_commit, covered_index))
         self._update_freshness(request.leader_commit)
 
     def on_heartbeat(self, follower: Follower, sender: NodeId, heartbeat: Heartbeat) -> None:
         """Adopt the leader's commit index and clock, and reply if the heartbeat's round number is new."""
-        core = self._core
-        core.observed_time = max(core.observed_time, ClusterTimestamp(core.current_term, heartbeat.time_ms))
-        if heartbeat.match_index > core.log.last_index:
-            if core.node_id not in core.membership.all_voters:
+        state = self._core
+        state.observed_time = max(
+            state.observed_time, ClusterTimestamp(state.current_term, heartbeat.time_ms)
+        )
+        if heartbeat.match_index > state.log.last_index:
+            if state.node_id not in state.membership.all_voters:
                 # The heartbeat is meant for a removed member that had this node's id (``MembershipChanger``).
                 return
             raise InvariantViolation(
                 f"{sender} says that this node acknowledged entry {heartbeat.match_index}, but its log "
-                f"ends at {core.log.last_index}: its data directory was lost or replaced"
+                f"ends at {state.log.last_index}: its data directory was lost or replaced"
             )
-        core.commit_index = max(core.commit_index, min(heartbeat.leader_commit, heartbeat.match_index))
+        state.commit_index = max(state.commit_index, min(heartbeat.leader_commit, heartbeat.match_index))
         self._update_freshness(heartbeat.leader_commit)
         # A heartbeat that repeats a round only delivers the commit index, and needs no reply.
         if heartbeat.round > follower.acked_round:
@@ -83,49 +85,51 @@ class FollowerHandler:
 
             # Send our grant for the leader's lease (lease.py) first. The reply may complete the round's
             # quorum, after which the leader ignores grants for that round.
-            grant_vote_lease(core, sender, heartbeat.round)
-            health = core.health
-            now_ms = core.now_ms
+            grant_vote_lease(state, sender, heartbeat.round)
+            health = state.health
+            now_ms = state.now_ms
             reply = HeartbeatReply(
                 heartbeat.round, health.unhealthy_reason(now_ms), health.is_disk_slow(now_ms)
             )
-            core.send(sender, reply)
+            state.send(sender, reply)
 
     def _update_freshness(self, leader_commit: Index) -> None:
-        """Update ``up_to_date_ms`` if we have everything that the leader has committed.
+        """Set ``up_to_date_at_ms`` to now if we have everything that the leader has committed.
 
         That timestamp bounds the age of stale reads. The commit index must point to an entry from the current
         term, because a new leader learns what is committed only with its own first commit. After a restart of
         the whole cluster, no node knows of any commits until then.
         """
-        core = self._core
-        if core.commit_index < leader_commit or core.log.term_at(core.commit_index) != core.current_term:
+        state = self._core
+        if state.commit_index < leader_commit or state.log.term_at(state.commit_index) != state.current_term:
             return
-        was_ever_up_to_date = core.up_to_date_ms > -inf
+        was_ever_up_to_date = state.up_to_date_ms > -inf
         if was_ever_up_to_date or self._has_caught_up_since_startup():
-            core.up_to_date_ms = core.now_ms
+            state.up_to_date_ms = state.now_ms
 
     def _has_caught_up_since_startup(self) -> bool:
         """Return whether our commit index covers all ``?replicated=all`` writes from before our startup.
 
         Such a write completes once every member has confirmed it (``replica/confirmations.py``), and from
         then on even stale reads must see it. Reaching the leader's commit index isn't sufficient, because its
-        message may be old. Instead, we rely on two bounds: entries that we confirmed were in our log at
-        startup, and entries that were confirmed without us precede the entry that added us.
+        message may be old. Instead, the commit index must cover both of these cases:
+
+        - We were a member and confirmed the write. Then it was in our log at startup.
+        - We weren't a member yet. Then it precedes the entry that added us.
         """
-        core = self._core
-        join_index = core.membership_history.find_join_index(core.node_id, core.directory_id)
-        startup_index = min(core.startup_last_index, core.log.last_index)
-        return join_index is not None and core.commit_index >= max(join_index, startup_index)
+        state = self._core
+        join_index = state.membership_history.find_join_index(state.node_id, state.directory_id)
+        startup_index = min(state.startup_last_index, state.log.last_index)
+        return join_index is not None and state.commit_index >= max(join_index, startup_index)
 
     def on_install_snapshot(self, sender: NodeId, message: InstallSnapshot) -> None:
         """Install the leader's snapshot, unless our log already covers it (Figure 13, rules 6-8)."""
-        core = self._core
+        state = self._core
         meta = message.meta
-        if core.log.matches(meta.index, meta.term):
+        if state.log.matches(meta.index, meta.term):
             # The snapshot is redundant. The log must stay, because we may have acknowledged entries that
             # follow the snapshot (L12).
-            core.commit_index = max(core.commit_index, meta.index)
-        elif meta.index > core.commit_index:
-            core.install_snapshot(meta, message.membership)
-        core.send_when_durable(sender, AppendEntriesReply(meta.index))
+            state.commit_index = max(state.commit_index, meta.index)
+        elif meta.index > state.commit_index:
+            state.install_snapshot(meta, message.membership)
+        state.send_when_durable(sender, AppendEntriesReply(meta.index))

@@ -52,15 +52,15 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId, RaftTiming
 
 
-def grant_vote_lease(core: RaftState, leader: NodeId, round_number: int) -> None:
+def grant_vote_lease(state: RaftState, leader: NodeId, round_number: int) -> None:
     """On a follower, grant ``leader`` a lease for a heartbeat round, if leases are enabled."""
-    lease_ms = core.timing.lease_ms
+    lease_ms = state.timing.lease_ms
     if lease_ms:
-        core.vote_lease_expires_ms = max(core.vote_lease_expires_ms, core.now_ms + lease_ms)
-        core.send(leader, LeaseGrant(round_number, int(lease_ms)))
+        state.vote_lease_expires_ms = max(state.vote_lease_expires_ms, state.now_ms + lease_ms)
+        state.send(leader, LeaseGrant(round_number, int(lease_ms)))
 
 
-def on_lease_grant(core: RaftState, leader: Leader, progress: Progress, grant: LeaseGrant) -> None:
+def on_lease_grant(state: RaftState, leader: Leader, progress: Progress, grant: LeaseGrant) -> None:
     """On the leader, record a follower's grant.
 
     The grant is ignored if a quorum has already replied to its heartbeat round, because that round's start
@@ -68,8 +68,8 @@ def on_lease_grant(core: RaftState, leader: Leader, progress: Progress, grant: L
     """
     for round_number, round_started_ms in leader.unconfirmed_rounds:
         if round_number == grant.round:
-            start_ms = lease_start_ms(round_started_ms, core.now_ms)
-            expires_ms = start_ms + safe_lease_ms(grant.lease_ms, core.timing)
+            start_ms = lease_start_ms(round_started_ms, state.now_ms)
+            expires_ms = start_ms + safe_lease_ms(grant.lease_ms, state.timing)
             progress.vote_lease_expires_ms = max(progress.vote_lease_expires_ms, expires_ms)
 
 

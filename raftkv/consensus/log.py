@@ -119,19 +119,19 @@ class Log:
         if self.first_unwritten is None or entry.index < self.first_unwritten:
             self.first_unwritten = entry.index
 
-    def splice(self, entries: Sequence[Entry], committed: Index) -> Sequence[Entry]:
+    def splice(self, entries: Sequence[Entry], commit_index: Index) -> Sequence[Entry]:
         """Merge a leader's entries into the log, and return those that were new.
 
         The logs must match at the entry before ``entries``. The log is truncated only at the first entry
         whose term differs (section 5.3), so that a delayed or duplicated message can't remove entries that a
-        later message added. Raises InvariantViolation if the conflict is at or below ``committed``.
+        later message added. Raises InvariantViolation if the conflict is at or below ``commit_index``.
         """
         for offset, entry in enumerate(entries):
             existing_term = self.term_at(entry.index)
             if existing_term == entry.term:
                 continue
             if existing_term is not None:
-                if entry.index <= committed:
+                if entry.index <= commit_index:
                     raise InvariantViolation(
                         f"a leader of term {entry.term} sent another entry for committed index {entry.index}"
                     )
@@ -161,8 +161,10 @@ class Log:
     def find_conflict_by_term(self, index: Index, term: Term) -> Index:
         """Return the highest index, up to ``index``, whose term is at most ``term``.
 
-        If another log has ``term`` at ``index``, this is the last position up to there at which the two logs
-        can match. After a rejected AppendEntries, both sides use it to skip whole terms (end of section 5.3).
+        After a rejected AppendEntries, both sides use this to skip whole terms (end of section 5.3). For
+        example, our entries 1-5 have the terms 1, 1, 4, 4, 4, and the other log has term 3 at index 5. Its
+        earlier entries can't have term 4, so the last possible match is at index 2.
+
         The result is never below the boundary.
         """
         search_end = max(0, min(index, self.last_index) - self.boundary.index)

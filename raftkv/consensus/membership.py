@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
+from typing import NamedTuple
 
 from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.types import (
@@ -126,9 +127,8 @@ def decode_membership(data: bytes) -> Membership:
                 addresses.append((check_name(name), check_address(address)))
             case ["run", name, directory, number, raw_id, *memory] if _are_numbers(number, *memory):
                 incarnation_id = "" if raw_id == "-" else check_name(raw_id)
-                incarnation = Incarnation(
-                    check_name(directory), int(number), incarnation_id, int(memory[0]) if memory else 0
-                )
+                memory_bytes = int(memory[0]) if memory else 0
+                incarnation = Incarnation(check_name(directory), int(number), incarnation_id, memory_bytes)
                 incarnations.append((check_name(name), incarnation))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
                 cluster_ids = _check_names(ids)
@@ -169,6 +169,13 @@ def check_address(address: str) -> str:
 # -- history in the log ------------------------------------------------------------------------------------
 
 
+class IndexedMembership(NamedTuple):
+    """A membership and the log index at which it takes effect."""
+
+    start_index: Index
+    membership: Membership
+
+
 class MembershipHistory:
     """The sequence of memberships, each with the log index at which it takes effect.
 
@@ -181,36 +188,36 @@ class MembershipHistory:
         self, membership: Membership, start_index: Index, later_entries: Iterable[Entry] = ()
     ) -> None:
         """Start with ``membership`` at ``start_index``, followed by those in ``later_entries``."""
-        # (start index, membership) pairs, oldest first. Never empty.
-        self._memberships = [(start_index, membership)]
+        # Oldest first, and never empty.
+        self._memberships = [IndexedMembership(start_index, membership)]
 
-        # The last membership in ``_memberships``, cached because every message needs it.
+        # The last membership in ``_history``, cached because every message needs it.
         self.current = membership
         self.add_entries(later_entries)
 
     @property
     def current_index(self) -> Index:
         """The index at which the current membership took effect."""
-        return self._memberships[-1][0]
+        return self._memberships[-1].start_index
 
     @property
     def first_index(self) -> Index:
         """The first index at which the membership is known."""
-        return self._memberships[0][0]
+        return self._memberships[0].start_index
 
     def membership_at(self, index: Index) -> Membership:
         """Return the membership in effect at ``index``, which must be at least ``first_index``."""
         return self.memberships_from(index)[0]
 
-    def start_and_membership_at(self, index: Index) -> tuple[Index, Membership]:
-        """Return ``(start index, membership)`` for the membership in effect at ``index``."""
+    def start_and_membership_at(self, index: Index) -> IndexedMembership:
+        """Return the membership in effect at ``index``, with its start index."""
         return self._memberships[self._find_position(index)]
 
     def memberships_from(self, index: Index) -> list[Membership]:
         """Return the membership in effect at ``index``, followed by all later memberships."""
         return [membership for _, membership in self._memberships[self._find_position(index) :]]
 
-    def find_join_index(self, node: NodeId, directory: str) -> Index | None:
+    def find_join_index(self, node: NodeId, directory_id: str) -> Index | None:
         """Return the index at which ``node`` last became a member, even if it has since been removed.
 
         The result is at least ``first_index``. It is None if the node was never a member, or if that member
@@ -220,7 +227,7 @@ class MembershipHistory:
         for start_index, membership in reversed(self._memberships):
             if node in membership.members:
                 incarnation = membership.get_incarnation(node)
-                if incarnation is not None and incarnation.directory != directory:
+                if incarnation is not None and incarnation.directory != directory_id:
                     return None
                 join_index = start_index
             elif join_index is not None:
@@ -230,7 +237,7 @@ class MembershipHistory:
     def _find_position(self, index: Index) -> int:
         """Return the list position of the membership in effect at ``index``."""
         position = len(self._memberships) - 1
-        while self._memberships[position][0] > index:
+        while self._memberships[position].start_index > index:
             position -= 1
             if position < 0:
                 raise InvariantViolation(f"the membership at {index} was requested, but is no longer known")
@@ -246,17 +253,17 @@ class MembershipHistory:
                     raise InvariantViolation(
                         f"entry {entry.index} has no valid membership: {error}"
                     ) from None
-                self._memberships.append((entry.index, self.current))
+                self._memberships.append(IndexedMembership(entry.index, self.current))
 
     def truncate(self, index: Index) -> None:
         """Drop the memberships at or after ``index`` after a log truncation, restoring the previous one."""
-        while len(self._memberships) > 1 and self._memberships[-1][0] >= index:
+        while len(self._memberships) > 1 and self._memberships[-1].start_index >= index:
             self._memberships.pop()
-            self.current = self._memberships[-1][1]
+            self.current = self._memberships[-1].membership
 
     def compact(self, index: Index) -> None:
         """Drop the memberships that were superseded at or before ``index``, the new log boundary."""
-        while len(self._memberships) > 1 and self._memberships[1][0] <= index:
+        while len(self._memberships) > 1 and self._memberships[1].start_index <= index:
             del self._memberships[0]
 
 
@@ -378,23 +385,29 @@ def _copy_membership(
     The copy omits the addresses and incarnations of non-members, and clears ``Learner.replaces`` where that
     node is no longer a voter.
     """
-    new_voters = tuple(sorted(current.voters if voters is None else voters))
-    outgoing_voters = tuple(current.outgoing if outgoing is None else outgoing)
-    sorted_learners = sorted(
-        current.learners if learners is None else learners, key=lambda learner: learner.node
-    )
+    if voters is None:
+        voters = current.voters
+    if outgoing is None:
+        outgoing = current.outgoing
+    if learners is None:
+        learners = current.learners
+    if addresses is None:
+        addresses = dict(current.addresses)
+    if incarnations is None:
+        incarnations = dict(current.incarnations)
+
+    new_voters = tuple(sorted(voters))
+    outgoing_voters = tuple(outgoing)
     new_learners = tuple(
         learner if learner.replaces in new_voters else Learner(learner.node, learner.promote)
-        for learner in sorted_learners
+        for learner in sorted(learners, key=lambda learner: learner.node)
     )
     members = {*new_voters, *outgoing_voters, *[learner.node for learner in new_learners]}
-    address_by_node = dict(current.addresses) if addresses is None else addresses
-    incarnation_by_node = dict(current.incarnations) if incarnations is None else incarnations
     return Membership(
-        new_voters,
-        outgoing_voters,
-        new_learners,
-        tuple((node, address_by_node[node]) for node in sorted(address_by_node) if node in members),
-        tuple((node, incarnation_by_node[node]) for node in sorted(incarnation_by_node) if node in members),
-        current.cluster_ids,
+        voters=new_voters,
+        outgoing=outgoing_voters,
+        learners=new_learners,
+        addresses=tuple((node, addresses[node]) for node in sorted(addresses) if node in members),
+        incarnations=tuple((node, incarnations[node]) for node in sorted(incarnations) if node in members),
+        cluster_ids=current.cluster_ids,
     )

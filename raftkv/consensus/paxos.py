@@ -64,7 +64,17 @@ from raftkv.consensus.types import Index, NodeId, Term
 
 
 class PaxosElection(RaftElection):
-    """The candidate's side of a Paxos election. The voter's side is shared with Raft (``votes.py``)."""
+    """The candidate's side of a Paxos election. The voter's side is shared with Raft (``votes.py``).
+
+    For example, with each log written as the terms of its entries::
+
+        index       1  2  3  4
+        candidate   1  1  1
+        voter       1  1  2  2
+
+    The voter's log is better, and the common entry is at index 2. The vote therefore carries entries 3 and 4.
+    The candidate replaces its own entry 3 with them, and then counts the vote.
+    """
 
     def _build_pre_vote(self) -> PreVote:
         log = self._core.log
@@ -79,9 +89,11 @@ class PaxosElection(RaftElection):
         """Adopt any entries that the vote carries, and count it. Return whether this node has just won."""
         if not isinstance(self._core.role, Candidate):
             self.on_late_vote(reply)
-        elif isinstance(reply, Promise) and reply.entries and not self._adopt_voter_log(reply):
-            # The voter's better log couldn't be adopted, so its vote doesn't count (rule 3).
-            return False
+        elif isinstance(reply, Promise) and reply.entries:
+            has_caught_up = self._adopt_voter_log(reply)
+            if not has_caught_up:
+                # The voter's better log couldn't be adopted, so its vote doesn't count (rule 3).
+                return False
         return super().on_request_vote_reply(sender, reply)
 
     def on_late_vote(self, reply: RequestVoteReply) -> None:
@@ -90,30 +102,26 @@ class PaxosElection(RaftElection):
         This is safe only if this node has had no leader in the current term, because it must keep any entries
         that it acknowledged to that leader.
         """
-        if (
-            isinstance(reply, Promise)
-            and reply.entries
-            and self._last_term_with_leader != self._core.current_term
-        ):
+        had_leader_this_term = self._last_term_with_leader == self._core.current_term
+        if isinstance(reply, Promise) and reply.entries and not had_leader_this_term:
             self._adopt_voter_log(reply)
 
     def _adopt_voter_log(self, promise: Promise) -> bool:
         """Adopt the voter's log if it is better than ours. Return whether ours is now at least as good."""
-        core = self._core
+        state = self._core
         last_entry = promise.entries[-1]
-        previous_peers = self._core.peers
-        if (core.log.last_term, core.log.last_index) >= (last_entry.term, last_entry.index):
+        previous_voters = self._core.peers
+        if (state.log.last_term, state.log.last_index) >= (last_entry.term, last_entry.index):
             return True
-        if not core.log.matches(promise.prev_log_index, promise.prev_log_term) or self._lacks_committed_entry(
-            promise
-        ):
+        has_common_entry = state.log.matches(promise.prev_log_index, promise.prev_log_term)
+        if not has_common_entry or self._lacks_committed_entry(promise):
             return False
-        core.splice_entries(promise.entries)
-        if isinstance(core.role, Candidate):
+        state.splice_entries(promise.entries)
+        if isinstance(state.role, Candidate):
             # The adopted entries may have added voters, whose votes haven't been requested yet (rule 3).
-            for peer in core.peers:
-                if peer not in previous_peers:
-                    core.send_when_durable(peer, self._build_request_vote(transfer=False))
+            for peer in state.peers:
+                if peer not in previous_voters:
+                    state.send_when_durable(peer, self._build_request_vote(transfer=False))
         return True
 
     def _lacks_committed_entry(self, promise: Promise) -> bool:
@@ -130,6 +138,6 @@ class PaxosElection(RaftElection):
         return offset >= len(promise.entries) or promise.entries[offset].term != commit_term
 
 
-def _last_committed_position(core: RaftState) -> tuple[Index, Term]:
-    meta = core.log.meta_at(core.commit_index)
+def _last_committed_position(state: RaftState) -> tuple[Index, Term]:
+    meta = state.log.meta_at(state.commit_index)
     return meta.index, meta.term

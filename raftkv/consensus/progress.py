@@ -1,8 +1,15 @@
 """The leader's per-follower replication state and flow control (Ongaro's thesis, 10.2.1).
 
-``Progress`` holds the paper's ``nextIndex`` and ``matchIndex``, and limits the entries in flight. It also
-chooses between the two connections to a follower: the *urgent* connection, which carries heartbeats and small
-messages, and the *bulk* connection for large amounts of data.
+``Progress`` holds the paper's ``nextIndex`` and ``matchIndex``, and limits the entries in flight.
+
+It also chooses between the two connections to a follower. The *urgent* connection carries heartbeats and
+small messages, and the *bulk* connection carries large amounts of data. To keep entries in order, the leader
+switches connections only once the earlier entries are acknowledged. For example:
+
+1. Entry 7 is small, and is sent on the urgent connection (``last_urgent_index`` = 7).
+2. Entry 8 is large, and needs the bulk connection (``last_bulk_index`` = 8). It could overtake entry 7, so it
+   is held back until ``match_index`` reaches 7.
+3. Entry 9 is small, but follows on the bulk connection if entry 8 is still unacknowledged.
 
 ``SendPacer`` reduces the message rate to followers that aren't needed for a quorum, especially *idle*
 followers, on which no client is waiting for entries.
@@ -42,7 +49,7 @@ class SendPacer:
 
     A follower that wasn't part of the last quorum is sent at most one message per ``RaftTiming.pace_ms``,
     because combining several requests into one message is cheaper. An idle follower is sent messages even
-    less often (``postpone``; decision 129).
+    less often (``postpone_next_send``; decision 129).
 
     Pacing only delays messages, as any network may, so it can't affect safety.
     """
@@ -57,7 +64,8 @@ class SendPacer:
     def postpone(self, now_ms: float, timing: RaftTiming) -> None:
         """Restart the delay for an idle follower, because a request has just succeeded without it.
 
-        If requests stall or stop, the follower still receives its message within ``pace_ms``.
+        With a ``pace_ms`` of 2, each call moves the next message to 2 ms from now, but to at most 20 ms after
+        the last message. If requests stall or stop, the follower thus gets its message within 2 ms.
         """
         if now_ms < self.next_send_at_ms:
             max_delay_ms = min(_MAX_IDLE_PACE_INTERVALS * timing.pace_ms, timing.heartbeat_ms)
@@ -88,7 +96,6 @@ class Progress:
     # The follower's reported reason why it should not lead, or "" if it may (health.py).
     unhealthy_reason: str = ""
 
-    # Whether the follower reports a slow disk.
     is_slow: bool = False
 
     # The end of the backoff after a failed leadership transfer to this follower.
@@ -125,7 +132,7 @@ class Progress:
     # Whether the follower reports no clients waiting for entries, and the leader knows of none either.
     is_idle: bool = False
 
-    # When the leader last learned that an operation is waiting for this follower (see ``wake``).
+    # When the leader last learned that an operation is waiting for this follower (``wake_from_idle``).
     awaited_at_ms: float = float("-inf")
 
     # The round of the last heartbeat sent to the follower. Rounds are heartbeat sequence numbers.
@@ -150,7 +157,7 @@ class Progress:
     # The indexes of the entries that the follower forwarded, and may not know to be committed yet.
     proposed_indexes: deque[Index] = field(default_factory=deque)
 
-    # The value of ``match_index`` at the last heartbeat, to detect a lack of progress.
+    # The baseline for detecting a lack of progress.
     match_at_heartbeat: Index = Index(0)
 
     def record_contact(self, now_ms: float) -> None:
@@ -201,21 +208,22 @@ class Progress:
 
     def has_window_capacity(self, max_messages: int, max_bytes: int) -> bool:
         """Return whether flow control allows another AppendEntries in the current mode."""
-        if self.mode is not ReplicationMode.REPLICATE:
-            return self.mode is ReplicationMode.PROBE and not self.is_probe_inflight
-        return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
+        if self.mode is ReplicationMode.REPLICATE:
+            return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
+        return self.mode is ReplicationMode.PROBE and not self.is_probe_inflight
 
     def must_wait_for_ordering(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
-        """Return whether ``entries`` must be held back so that they don't arrive out of order.
+        """Hold back ``entries`` if they could overtake earlier entries, and return whether they must wait.
 
-        Entries on the bulk connection could overtake earlier entries that are still in flight on the urgent
-        connection. Entries that are held back are assigned to the bulk connection (``last_bulk_index``).
+        They could if they need the bulk connection while earlier entries are in flight on the urgent
+        connection. They then stay assigned to the bulk connection (``last_bulk_index``).
         """
         if self.match_index >= self.last_urgent_index:
             # Nothing is in flight on the urgent connection, so nothing can be overtaken.
             return False
-        size = sum([len(entry.data) for entry in entries])
-        if self.match_index >= self.last_bulk_index and self.inflight_bytes + size <= max_urgent_bytes:
+        size_bytes = sum([len(entry.data) for entry in entries])
+        has_unacked_bulk = self.match_index < self.last_bulk_index
+        if not has_unacked_bulk and self.inflight_bytes + size_bytes <= max_urgent_bytes:
             # The entries can follow the earlier ones on the urgent connection.
             return False
         self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
@@ -227,10 +235,11 @@ class Progress:
         The bulk connection is needed if more than ``max_urgent_bytes`` would be in flight, or to stay behind
         an earlier bulk message. It is never used while entries are in flight on the urgent connection.
         """
-        size = sum([len(entry.data) for entry in entries])
-        is_urgent_drained = self.match_index >= self.last_urgent_index
-        is_bulk = is_urgent_drained and (
-            self.match_index < self.last_bulk_index or self.inflight_bytes + size > max_urgent_bytes
+        size_bytes = sum([len(entry.data) for entry in entries])
+        has_unacked_urgent = self.match_index < self.last_urgent_index
+        has_unacked_bulk = self.match_index < self.last_bulk_index
+        is_bulk = not has_unacked_urgent and (
+            has_unacked_bulk or self.inflight_bytes + size_bytes > max_urgent_bytes
         )
         if is_bulk and entries:
             self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
@@ -238,8 +247,8 @@ class Progress:
             # A probe doesn't advance ``next_index``. Only its reply does.
             self.is_probe_inflight = True
         elif entries:
-            self.inflight.append((entries[-1].index, size))
-            self.inflight_bytes += size
+            self.inflight.append((entries[-1].index, size_bytes))
+            self.inflight_bytes += size_bytes
             self.next_index = Index(entries[-1].index + 1)
             if not is_bulk:
                 self.last_urgent_index = entries[-1].index
@@ -248,11 +257,11 @@ class Progress:
     def record_ack(self, match_index: Index) -> bool:
         """Record an acknowledgement up to ``match_index``, and return whether the match index advanced."""
         while self.inflight:
-            last_index, size = self.inflight[0]
+            last_index, size_bytes = self.inflight[0]
             if last_index > match_index:
                 break
             self.inflight.popleft()
-            self.inflight_bytes -= size
+            self.inflight_bytes -= size_bytes
         advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         if self.mode is not ReplicationMode.REPLICATE and (advanced or match_index == self.next_index - 1):
@@ -264,11 +273,12 @@ class Progress:
         return advanced
 
     def prune_proposed_indexes(self, boundary: Index) -> None:
-        """Stop tracking proposals that the follower has and knows to be committed, or that are compacted.
+        """Stop tracking forwarded entries that the follower knows to be committed, or that are compacted.
 
         ``boundary`` is the index of the last compacted entry.
         """
-        prune_through = max(min(self.match_index, self.sent_commit_index), boundary)
+        follower_commit_index = min(self.match_index, self.sent_commit_index)
+        prune_through = max(follower_commit_index, boundary)
         while self.proposed_indexes and self.proposed_indexes[0] <= prune_through:
             self.proposed_indexes.popleft()
 

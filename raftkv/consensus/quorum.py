@@ -23,9 +23,9 @@ class VoteResult(Enum):
     LOST = "lost"
 
 
-def majority(voters: int) -> int:
-    """Return the size of a majority of ``voters`` (>= 1). Any two majorities have a voter in common."""
-    return voters // 2 + 1
+def majority(voter_count: int) -> int:
+    """Return the size of a majority, for ``voter_count`` >= 1. Any two majorities have a voter in common."""
+    return voter_count // 2 + 1
 
 
 def majority_value(values: Iterable[ComparableT]) -> ComparableT:

@@ -29,27 +29,28 @@ _RETRY_BACKOFF_TIMEOUTS = 10
 class StepDownPolicy:
     """Decides when an unhealthy leader transfers leadership or steps down."""
 
-    def __init__(self, core: RaftState, replication: LogReplicator, transfers: LeaderTransferHandler) -> None:
-        self._core = core
+    def __init__(
+        self, state: RaftState, replication: LogReplicator, transfers: LeaderTransferHandler
+    ) -> None:
+        self._core = state
         self._replication = replication
         self._transfers = transfers
 
     def tick(self, leader: Leader) -> bool:
         """Start a leadership transfer if one is due. Return whether the leader must step down instead."""
-        core = self._core
-        now_ms = core.now_ms
-        timing = core.timing
-        if core.health.is_healthy(now_ms):
+        state = self._core
+        now_ms = state.now_ms
+        timing = state.timing
+        if state.health.is_healthy(now_ms):
             leader.unhealthy_since_ms = float("inf")
             leader.has_tried_transfer = False
             return False
         leader.unhealthy_since_ms = min(leader.unhealthy_since_ms, now_ms)
-        is_due = now_ms >= max(
-            leader.unhealthy_since_ms + timing.election_timeout_min_ms, leader.transfer_retry_due_ms
-        )
+        grace_ends_ms = leader.unhealthy_since_ms + timing.election_timeout_min_ms
+        is_due = now_ms >= max(grace_ends_ms, leader.transfer_retry_due_ms)
         if leader.transfer is not None or not is_due or not self._has_healthy_quorum(leader):
             return False
-        is_stalled = core.health.is_disk_stalled(now_ms)
+        is_stalled = state.health.is_disk_stalled(now_ms)
 
         # No transfer is in progress, so any earlier attempt has failed.
         if is_stalled and leader.has_tried_transfer:
@@ -66,11 +67,11 @@ class StepDownPolicy:
 
         During joint consensus, this must hold for both the old and the new voters.
         """
-        core = self._core
+        state = self._core
 
         def is_working(progress: Progress) -> bool:
-            return progress.is_reachable(core.now_ms, core.timing) and not progress.is_slow
+            return progress.is_reachable(state.now_ms, state.timing) and not progress.is_slow
 
-        is_leader_working = not core.health.is_disk_slow(core.now_ms)
+        is_leader_working = not state.health.is_disk_slow(state.now_ms)
         # With booleans, ``quorum_value`` returns whether a quorum has the value True.
         return self._replication.quorum_value(leader, is_leader_working, is_working)

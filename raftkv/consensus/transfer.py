@@ -29,8 +29,8 @@ _RETRY_BACKOFF_TIMEOUTS = 10
 class LeaderTransferHandler:
     """Starts, drives and aborts leadership transfers on the leader."""
 
-    def __init__(self, core: RaftState) -> None:
-        self._core = core
+    def __init__(self, state: RaftState) -> None:
+        self._core = state
 
     def start_transfer(self, leader: Leader, target: NodeId | None) -> str:
         """Start a transfer to ``target``. Return "" on success, or the reason why it can't start.
@@ -41,8 +41,8 @@ class LeaderTransferHandler:
         - A different target replaces it.
         - This node's own id cancels it.
         """
-        core = self._core
-        if target == core.node_id:
+        state = self._core
+        if target == state.node_id:
             leader.transfer = None
             return ""
         current_transfer = leader.transfer
@@ -65,24 +65,24 @@ class LeaderTransferHandler:
         return target is not None
 
     def _set_target(self, leader: Leader, target: NodeId) -> None:
-        core = self._core
-        leader.transfer = LeaderTransfer(target, core.now_ms + core.timing.election_timeout_min_ms)
+        state = self._core
+        leader.transfer = LeaderTransfer(target, state.now_ms + state.timing.election_timeout_min_ms)
 
     def _rejection_reason(self, leader: Leader, target: NodeId) -> str:
         """Return why a transfer to ``target`` would fail, or "" if it may succeed."""
-        core = self._core
-        if target not in core.membership.voters:
-            if core.membership.get_learner(target) is not None:
+        state = self._core
+        if target not in state.membership.voters:
+            if state.membership.get_learner(target) is not None:
                 return f"{target} is a learner"
-            return f"{target} is {'being removed' if target in core.membership.members else 'not a member'}"
+            return f"{target} is {'being removed' if target in state.membership.members else 'not a member'}"
         progress = leader.progress[target]
-        if not progress.is_reachable(core.now_ms, core.timing):
+        if not progress.is_reachable(state.now_ms, state.timing):
             return f"{target} is not reachable"
         if progress.unhealthy_reason:
             return f"{target} should not lead, as {progress.unhealthy_reason}"
         if not self._can_catch_up(progress):
             return f"{target} is too far behind"
-        if core.now_ms < progress.no_transfer_before_ms:
+        if state.now_ms < progress.no_transfer_before_ms:
             return f"{target} has just failed to take over"
         return ""
 
@@ -100,8 +100,8 @@ class LeaderTransferHandler:
         # Assume that it can catch up.
         if progress.mode is ReplicationMode.PROBE:
             return True
-        missing = log.slice(Index(match_index + 1), self._core.limits.max_inflight_bytes)
-        return not missing or missing[-1].index == log.last_index
+        first_window = log.slice(Index(match_index + 1), self._core.limits.max_inflight_bytes)
+        return not first_window or first_window[-1].index == log.last_index
 
     def _choose_target(self, leader: Leader, *, must_be_healthier: bool = False) -> NodeId | None:
         """Return the best transfer target among the reachable voters, or None if none is eligible.
@@ -109,11 +109,12 @@ class LeaderTransferHandler:
         Healthy voters with the most complete log are preferred. ``must_be_healthier`` excludes voters with a
         slow disk and, unless our own disk is slow, those with any other reason not to lead.
         """
-        core = self._core
+        state = self._core
 
+        allow_slow_disk = not must_be_healthier
         # A voter that is unhealthy for another reason, such as a full disk, still leads better than a node
         # with a slow disk.
-        allow_unhealthy = not must_be_healthier or core.health.is_disk_slow(core.now_ms)
+        allow_other_problems = not must_be_healthier or state.health.is_disk_slow(state.now_ms)
 
         def preference(peer: NodeId) -> tuple[bool, bool, bool, int, float]:
             """Return a sort key with the most important criterion first. Greater is better."""
@@ -129,24 +130,24 @@ class LeaderTransferHandler:
         def is_eligible(peer: NodeId) -> bool:
             progress = leader.progress[peer]
             return (
-                peer in core.membership.voters
-                and progress.is_reachable(core.now_ms, core.timing)
-                and core.now_ms >= progress.no_transfer_before_ms
-                and (allow_unhealthy or not progress.unhealthy_reason)
-                and (not must_be_healthier or not progress.is_slow)
+                peer in state.membership.voters
+                and progress.is_reachable(state.now_ms, state.timing)
+                and state.now_ms >= progress.no_transfer_before_ms
+                and (allow_other_problems or not progress.unhealthy_reason)
+                and (allow_slow_disk or not progress.is_slow)
             )
 
         return max(filter(is_eligible, leader.progress), key=preference, default=None)
 
     def tick(self, leader: Leader) -> None:
         """Abort a transfer that has timed out, and back off from its target."""
-        core = self._core
+        state = self._core
         transfer = leader.transfer
-        if transfer is not None and core.now_ms >= transfer.deadline_ms:
+        if transfer is not None and state.now_ms >= transfer.deadline_ms:
             leader.transfer = None
             if transfer.target in leader.progress:
-                backoff_ms = _RETRY_BACKOFF_TIMEOUTS * core.timing.election_timeout_min_ms
-                leader.progress[transfer.target].no_transfer_before_ms = core.now_ms + backoff_ms
+                backoff_ms = _RETRY_BACKOFF_TIMEOUTS * state.timing.election_timeout_min_ms
+                leader.progress[transfer.target].no_transfer_before_ms = state.now_ms + backoff_ms
 
     def on_peer_lost(self, leader: Leader, peer: NodeId) -> None:
         if leader.transfer is not None and leader.transfer.target == peer:
@@ -158,15 +159,16 @@ class LeaderTransferHandler:
         Called at the end of each *turn*, when the node has handled a set of inputs. The message is resent
         every heartbeat interval, in case it was lost.
         """
-        core = self._core
+        state = self._core
         transfer = leader.transfer
-        if transfer is None or core.now_ms < transfer.timeout_now_due_ms:
+        if transfer is None or state.now_ms < transfer.timeout_now_due_ms:
             return
-        if leader.removal_deadline_ms is not None and core.commit_index < core.log.last_index:
-            # This leader was removed, so the next leader won't tell it whether its last entries were
-            # committed. Wait for their commit first.
+        is_leader_removed = leader.removal_deadline_ms is not None
+        if is_leader_removed and state.commit_index < state.log.last_index:
+            # The next leader won't tell a removed node whether its last entries were committed, so wait for
+            # their commit first.
             return
-        if leader.progress[transfer.target].match_index == core.log.last_index:
-            transfer.timeout_now_due_ms = core.now_ms + core.timing.heartbeat_ms
+        if leader.progress[transfer.target].match_index == state.log.last_index:
+            transfer.timeout_now_due_ms = state.now_ms + state.timing.heartbeat_ms
             leader.sent_timeout_now = True
-            core.send(transfer.target, TimeoutNow())
+            state.send(transfer.target, TimeoutNow())

@@ -21,7 +21,6 @@ def entries_for_vote(
     that both logs are known to share. The vote is denied if those entries are compacted or exceed ``limits``.
     """
     if log.is_up_to_date(request.last_log_index, request.last_log_term):
-        # The candidate's log is at least as up to date as the voter's.
         return ()
     if not isinstance(request, PaxosPreVote | Prepare):
         # The candidate is behind, and uses Raft.
