@@ -86,18 +86,18 @@ class CommandQueue:
         tag, _ = command.cost_class
         return self._renewals if tag == KEEP_ALIVE_TAG else self._commands
 
-    def update_estimates(self, batch: Sequence[PendingCommand], applied: ApplyResult) -> None:
+    def update_estimates(self, batch: Sequence[PendingCommand], apply_result: ApplyResult) -> None:
         """Set the estimate for each cost class in ``batch`` to the mean cost measured in that batch."""
-        if applied.results is None:
+        if apply_result.results is None:
             # The state machine skipped the batch, as a duplicate or as obsolete.
             return
-        if not applied.work and not self._estimates:
+        if not apply_result.work and not self._estimates:
             # The batch cost no steps, and there are no estimates to remove.
             return
         samples: defaultdict[CostClass, list[int]] = defaultdict(list)
         for position, command in enumerate(batch):
-            if type(applied.results[position]) is not PostponedResult:
-                samples[command.cost_class].append(applied.command_steps.get(position, 0))
+            if type(apply_result.results[position]) is not PostponedResult:
+                samples[command.cost_class].append(apply_result.command_steps.get(position, 0))
         for cost_class, steps in samples.items():
             if mean := sum(steps) // len(steps):
                 self._estimates[cost_class] = mean
@@ -112,7 +112,7 @@ class CommandQueue:
         """Return whether a batch is expected to be slow enough to count toward ``max_inflight_expensive``."""
         steps = self._estimate_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
-            # A full batch normally ends a little above ``_BATCH_STEPS`` (see ``_pop_commands``).
+            # A full batch normally ends a little above ``_FULL_BATCH_STEPS`` (see ``_pop_regular_commands``).
             return steps > 2 * _BATCH_STEPS
         # Scale the threshold for oversized batches: a large value costs many steps merely because of its
         # size, which ``max_inflight_bytes`` already limits.
@@ -129,9 +129,9 @@ class CommandQueue:
     def pop_batch(self) -> list[PendingCommand]:
         """Remove and return the commands for the next batch, in execution order.
 
-        Lease renewals go first. After expensive commands, the state machine would postpone the renewals that
-        are authenticated or have an idempotency key. Renewals and other commands are each guaranteed half of
-        ``max_batch_commands``.
+        Lease renewals go first, so that expensive commands can't get them postponed. (That could happen to
+        renewals that are authenticated or have an idempotency key.) Renewals and regular commands are each
+        guaranteed half of ``max_batch_commands``.
         """
         max_count = self._limits.max_batch_commands
         renewal_slots = min(len(self._renewals), (max_count + 1) // 2)
@@ -151,10 +151,13 @@ class CommandQueue:
         return renewals + commands
 
     def _pop_commands(self, max_count: int) -> list[PendingCommand]:
-        """Pop the commands that fit in ``_BATCH_STEPS``, plus the oldest command that doesn't fit.
+        """Pop the commands that fit in ``_FULL_BATCH_STEPS``, plus the oldest command that doesn't fit.
 
-        That overflow command goes last, where its cost can't cause another command to be postponed. Other
-        commands that don't fit stay at the front of the queue, so cheap commands overtake expensive ones.
+        That *overflow* command goes last, where its cost can't cause another command to be postponed.
+
+        For example, a batch is full at 2,000 steps, and the queue holds A (1,500), B (900), C (900) and D
+        (100). The result is A, D, B. C stays at the front of the queue, so cheap commands overtake expensive
+        ones.
         """
         queue = self._commands
         selected: list[PendingCommand] = []
@@ -165,8 +168,8 @@ class CommandQueue:
         for _ in range(min(len(queue), max_count)):
             command = queue.popleft()
             estimate = self._estimates.get(command.cost_class, 0)
-            fits = total_steps + estimate < _BATCH_STEPS
-            if overflow is not None and not fits:
+            fits_step_budget = total_steps + estimate < _BATCH_STEPS
+            if overflow is not None and not fits_step_budget:
                 skipped.append(command)
                 continue
             # The first command is accepted regardless of its size.
@@ -174,7 +177,7 @@ class CommandQueue:
                 skipped.append(command)
                 break
             total_bytes += len(command.data)
-            if fits:
+            if fits_step_budget:
                 total_steps += estimate
                 selected.append(command)
             else:

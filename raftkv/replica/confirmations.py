@@ -12,7 +12,7 @@ that index.
   serves no stale (local) reads until it has reapplied that entry (``FollowerHandler._update_freshness``).
 - A request waits for all members of the latest committed membership and of any later membership in the log,
   so it stops waiting for a member once that member's removal commits. A node that learns of its removal
-  serves no stale reads until it applies an entry that adds it back (``Replica._refresh_membership``).
+  serves no stale reads until it applies an entry that adds it back (``Replica._update_is_member``).
 """
 
 from __future__ import annotations
@@ -62,7 +62,6 @@ class PendingConfirmations:
         # Each peer's open query, which asks us to report our progress from index ``first`` to ``last``.
         self._peer_queries: dict[NodeId, AppliedIndexRequest] = {}
 
-        # The applied index at the last call to ``end_turn``.
         self._applied = Index(0)
 
     def __len__(self) -> int:
@@ -155,18 +154,21 @@ class PendingConfirmations:
 
         Queries are sent when the required index grows, and repeated periodically in case a message was lost.
         """
-        last = self._requests[-1].required_index
-        if last <= self._queried_index and now_ms < self._resend_due_ms:
+        last_index = self._requests[-1].required_index
+        if last_index <= self._queried_index and now_ms < self._resend_due_ms:
             return
-        self._queried_index = last
+        self._queried_index = last_index
         self._resend_due_ms = now_ms + self._resend_ms
         for member, index in confirmed.items():
-            if index < last and member != self._node.node_id:
-                first = max(self._requests[0].required_index, Index(index + 1))
-                self._node.send(member, AppliedIndexRequest(first, last))
+            if index < last_index and member != self._node.node_id:
+                first_index = max(self._requests[0].required_index, Index(index + 1))
+                self._node.send(member, AppliedIndexRequest(first_index, last_index))
 
     def _reply_to_peers(self, local_index: Index) -> None:
-        """Report progress within each queried range. A query stays open until its last index is reached."""
+        """Report progress within each queried range. A query stays open until its last index is reached.
+
+        For example, a peer queries 10 to 15. At index 12, this node replies 12, and keeps 13 to 15 open.
+        """
         for sender, query in list(self._peer_queries.items()):
             if local_index < query.first:
                 continue

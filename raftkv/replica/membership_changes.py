@@ -26,6 +26,10 @@ from raftkv.replica.tracker import TrackerContext
 
 MAX_PENDING_CHANGES = 100
 
+# Special values of a due time.
+_IMMEDIATELY = -inf
+_NEVER = inf
+
 
 @dataclass(slots=True)
 class _ChangeRequest:
@@ -39,8 +43,7 @@ class _ChangeRequest:
     # The leader and term of the last send attempt; None before the first attempt.
     sent_to: tuple[NodeId | None, Term] | None = None
 
-    # When to send the request next: -inf means immediately, and inf means never.
-    resend_due_ms: float = -inf
+    resend_due_ms: float = _IMMEDIATELY
 
     # The contexts of the attempts still awaiting a reply, which may never arrive.
     inflight_contexts: set[int] = field(default_factory=set)
@@ -59,6 +62,11 @@ class _ChangeRequest:
 
     # The index in a DONE reply. The request completes once this index is applied locally.
     done_index: Index | None = None
+
+    @property
+    def is_awaiting_apply(self) -> bool:
+        """Whether the leader replied ACCEPTED or DONE, so that this node only has to apply the log."""
+        return self.accepted_entry is not None or self.done_index is not None
 
     @property
     def outcome(self) -> Outcome:
@@ -96,7 +104,7 @@ class PendingMembershipChanges:
     @property
     def due_ms(self) -> float:
         return min(
-            (min(request.deadline_ms, request.resend_due_ms) for request in self._requests), default=inf
+            (min(request.deadline_ms, request.resend_due_ms) for request in self._requests), default=_NEVER
         )
 
     def add(self, change: MembershipChange, force: bool, ticket: Any, deadline_ms: float) -> None:
@@ -116,13 +124,14 @@ class PendingMembershipChanges:
             if now_ms >= request.deadline_ms:
                 self._complete(request, self._timeout_error(request))
                 continue
-            if request.sent_to not in (None, leader_and_term):
+            has_leader_changed = request.sent_to is not None and request.sent_to != leader_and_term
+            if has_leader_changed:
                 # Start over: the new leader knows whether the change survived the election.
                 request.accepted_entry = None
                 request.is_joint = False
                 request.done_index = None
                 request.sent_to = None
-                request.resend_due_ms = -inf
+                request.resend_due_ms = _IMMEDIATELY
             if now_ms >= request.resend_due_ms:
                 self._send(request, leader_and_term, now_ms)
 
@@ -137,19 +146,19 @@ class PendingMembershipChanges:
             for request in list(self._requests):
                 if context in request.inflight_contexts:
                     request.inflight_contexts.discard(context)
-                    if request.accepted_entry is None and request.done_index is None:
+                    if not request.is_awaiting_apply:
                         self._handle_reply(request, change_reply.reply, change_reply.term)
 
     def on_config_applied(self, entry: Entry) -> None:
         """Advance or complete the requests that were waiting for this CONFIG entry."""
         if not self._requests:
             return
-        is_joint = decode_membership(entry.data).is_joint
+        enters_joint = decode_membership(entry.data).is_joint
         for request in list(self._requests):
             is_accepted_entry = (entry.index, entry.term) == request.accepted_entry
-            if is_joint and is_accepted_entry:
+            if enters_joint and is_accepted_entry:
                 request.is_joint = True
-            elif not is_joint and (request.is_joint or is_accepted_entry):
+            elif not enters_joint and (request.is_joint or is_accepted_entry):
                 self._complete(request, entry.index)
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
@@ -166,15 +175,15 @@ class PendingMembershipChanges:
                     # ``on_config_applied`` missed the entry: it was lost, arrived in a snapshot, or was
                     # applied before the reply came. Resend the request to learn the result from the leader.
                     request.accepted_entry = None
-                    request.resend_due_ms = -inf
+                    request.resend_due_ms = _IMMEDIATELY
         return self.due_ms <= now_ms
 
     def _send(
         self, request: _ChangeRequest, leader_and_term: tuple[NodeId | None, Term], now_ms: float
     ) -> None:
         """Send ``request`` to the leader, or just stop its resend timer if it is ACCEPTED or DONE."""
-        request.resend_due_ms = inf
-        if request.accepted_entry is not None or request.done_index is not None:
+        request.resend_due_ms = _NEVER
+        if request.is_awaiting_apply:
             return
         context = self._next_context
         if self._node.change_members(context, request.change, force=request.force):

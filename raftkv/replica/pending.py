@@ -37,8 +37,8 @@ class ReplicaLimits:
     # fit in a peer link's send queue.
     max_inflight_bytes: int = 8 << 20
 
-    # Limit on in-flight batches that are slow to apply (``CommandQueue.is_expensive``). Kept low because a
-    # lease renewal waits behind all of them.
+    # Limit on in-flight batches that are slow to apply (``CommandQueue.is_batch_expensive``). Kept low
+    # because a lease renewal waits behind all of them.
     max_inflight_expensive: int = 4
 
     # With this many batches in flight, only full batches are submitted.

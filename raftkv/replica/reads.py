@@ -1,9 +1,13 @@
 """Read barriers, which delay linearizable reads until the local state is recent enough.
 
 A read may proceed once this replica has applied every write that was acknowledged before the read arrived.
-Reads are batched: one request to the leader covers a whole *group*, and reads that arrive in the meantime
-form the next group. The leader replies with a *grant*, which carries the *read index* to wait for. A read
-thus moves through ``waiting``, ``group`` and ``granted``.
+One request to the leader covers a whole *group* of reads. For example:
+
+- Reads A and B arrive, and are ``queued``.
+- They become the ``inflight_group``, and one request goes to the leader. Read C arrives now, and is queued
+  for the next group.
+- The leader replies with a *grant*, whose *read index* is 42. A and B are now ``granted``.
+- This replica applies entry 42, and A and B proceed.
 
 A replica has two ``PendingReads``: one for ReadIndex reads, which need a heartbeat round, and one for lease
 reads, which may rely on the leader lease instead.
@@ -40,9 +44,9 @@ READ_ID_STRIDE = 2
 class ReadGroup:
     """Reads that share one ReadIndex request.
 
-    Each retry uses a new read id. A grant for any id from ``first_id`` onward is valid, because every attempt
-    was sent after these reads arrived. Accepting only the latest id would starve reads whenever the round
-    trip exceeds ``resend_ms``.
+    Each retry uses a new read id. A grant for any id from ``first_read_id`` onward is valid, because every
+    attempt was sent after these reads arrived. Accepting only the latest id would starve reads whenever the
+    round trip exceeds ``resend_ms``.
     """
 
     first_id: int
@@ -84,7 +88,7 @@ class PendingReads:
         # Lower bound on the earliest deadline of any read.
         self._expiry_due_ms = inf
 
-        # When to resend the request for ``group``.
+        # When to resend the request for ``inflight_group``.
         self._resend_due_ms = inf
 
         # Reads queued for the next group.
@@ -96,8 +100,8 @@ class PendingReads:
         # Granted reads, waiting for their read index to be applied.
         self.granted: list[tuple[Index, list[Waiter]]] = []
 
-        # (read index, ``first_sent_at_ms``) of recent grants, used to advance ``read_confirmed_ms`` once the
-        # index is applied. Dropping the oldest only delays that.
+        # (read index, time of the request) of recent grants. Once the index is applied, ``read_confirmed_ms``
+        # advances to that time. If the deque overflows, it merely advances later.
         self._granted_times: deque[tuple[Index, float]] = deque(maxlen=16)
 
         # Every write acknowledged before this time is applied locally.
@@ -211,8 +215,8 @@ class PendingReads:
         group = self.group
         if group is None or grant.read_id < group.first_id:
             return
-        if (grant.read_id - group.first_id) % READ_ID_STRIDE != 0:
-            # The grant is for the other ``PendingReads``.
+        is_for_other_tracker = (grant.read_id - group.first_id) % READ_ID_STRIDE != 0
+        if is_for_other_tracker:
             return
         self.granted.append((grant.index, group.waiters))
         self._granted_times.append((grant.index, group.first_sent_at_ms))

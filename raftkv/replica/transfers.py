@@ -38,7 +38,7 @@ class _TransferRequest:
     # The leader when the request arrived or, if none was known, when the request was sent.
     original_leader: NodeId | None
 
-    # Correlation id that matches a rejection to this request.
+    # Matches a rejection to this request. Consensus messages call it ``context``.
     context: int
 
     # The leader that the request was sent to, and its term; None until sent.
@@ -51,14 +51,14 @@ class PendingTransfers:
     In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
     entries, and calls ``after_apply``.
 
-    The requests' *contexts* (correlation ids) count up from ``last_context + 1``. They must be unique across
+    The requests' correlation ids count up from ``last_correlation_id + 1``. They must be unique across
     restarts of this node.
     """
 
-    def __init__(self, node: ConsensusNode, shared: TrackerContext, last_context: int) -> None:
+    def __init__(self, node: ConsensusNode, shared: TrackerContext, last_correlation_id: int) -> None:
         self._node = node
         self._shared = shared
-        self._last_context = last_context
+        self._last_context = last_correlation_id
         self._requests: list[_TransferRequest] = []
 
         # The earliest deadline of any request.
