@@ -166,9 +166,9 @@ class OnceForClient(Keyless, frozen=True, tag=16):
             raise ValueError("the numbers of a client's write are out of range")
 
 
-def is_seq_in_window(seq: int, low: int) -> bool:
-    """Return whether a client may send write number ``seq`` while ``low`` is its oldest pending write."""
-    return 0 < low <= seq < low + MAX_SEQ_WINDOW
+def is_seq_in_window(seq: int, oldest_pending_seq: int) -> bool:
+    """Return whether a client may send write number ``seq``, given its oldest pending write."""
+    return 0 < oldest_pending_seq <= seq < oldest_pending_seq + MAX_SEQ_WINDOW
 
 
 class AsUser(Keyless, frozen=True, tag=19):
@@ -331,7 +331,11 @@ class _NodeSession:
 
 
 class AppliedBatches:
-    """The session table: tracks the applied batches of each node, so that duplicates are skipped."""
+    """The session table: tracks the applied batches of each node, so that duplicates are skipped.
+
+    For example, with a low watermark of 5 and the applied sequence numbers {5, 7}, batch 4 is obsolete,
+    batches 5 and 7 are duplicates, and batches 6 and 8 are new.
+    """
 
     def __init__(self) -> None:
         self._sessions: dict[str, _NodeSession] = {}

@@ -45,13 +45,13 @@ def compare_row(row: bytes | None, compare: Compare) -> bool:
 
 
 def compare_range(
-    pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, work: WorkBudget
+    pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, budget: WorkBudget
 ) -> Sliced[bool]:
     """Return whether the comparison holds for every row in a range, given as pages of ``(key, row)``.
 
     An empty range is treated as one missing key. This generator may yield between pages, so that a long scan
-    doesn't block the node. It charges the scan to ``work``, in the cost unit *steps*, and raises
-    ``BudgetExceeded`` if that budget runs out.
+    doesn't block the node. It charges the scan to ``budget``, in the cost unit *steps*, and raises
+    ``BudgetExceeded`` if that runs out.
     """
     target = compare.target
     operand = compare.operand
@@ -60,7 +60,7 @@ def compare_range(
     reads_values = target == CompareTarget.VALUE
     # Every row in the range exists, so all rows would give the same answer.
     first_row_decides = target == CompareTarget.EXISTS
-    max_visits = work.remaining_steps // ROW_VISIT_COST
+    max_visits = budget.remaining_steps // ROW_VISIT_COST
     visited = 0
     read_bytes = 0
     read_steps = 0
@@ -73,14 +73,14 @@ def compare_range(
                 read_steps = read_cost(read_bytes)
             # Visits and steps can be added, because a visit costs one step.
             if visited + read_steps > max_visits:
-                raise work.exhaust()
+                raise budget.exhaust()
             holds = relation(get_target(row), operand)
             if not holds or first_row_decides:
-                work.spend(visited * ROW_VISIT_COST + read_steps)
+                budget.spend(visited * ROW_VISIT_COST + read_steps)
                 return holds
         # The budget is charged only at the end, so report this page's steps for the decision to yield.
-        yield from work.maybe_yield(SCAN_ROWS + read_steps - read_steps_before)
-    work.spend(visited * ROW_VISIT_COST + read_steps)
+        yield from budget.maybe_yield(SCAN_ROWS + read_steps - read_steps_before)
+    budget.spend(visited * ROW_VISIT_COST + read_steps)
     if visited == 0:
         return compare_row(None, compare)
     return True

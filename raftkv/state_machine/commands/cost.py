@@ -55,6 +55,10 @@ SCAN_ROWS = 32
 MAX_READ_BYTES = 8 << 20
 DELETE_PAGE_KEYS = 1_000  # keys per page of a range deletion
 
+# Iterables for ``yield from``, which are cheaper than a generator.
+_YIELD_ONCE = (None,)
+_DONT_YIELD = ()
+
 BUDGET_ADVICE = (
     "Split it, use a batch if it needn't be atomic, or start the nodes with a larger --work-budget"
 )
@@ -80,16 +84,16 @@ class WorkBudget:
         self._yield_threshold = limit - self._slice_steps
 
     def maybe_yield(self, uncharged_steps: int = 0) -> tuple[None, ...]:
-        """End the current slice if it has run long enough. Use as ``yield from work.maybe_yield()``.
+        """End the current slice if it has run long enough. Use as ``yield from budget.maybe_yield()``.
 
-        The returned tuple has one element if the caller should yield, and is empty otherwise.
-        ``uncharged_steps`` is work done since the last call that is charged to the budget at another time.
+        Steps passed to ``spend`` count toward the slice automatically. Pass any other work since the last
+        call as ``uncharged_steps``: it shortens the slice, but doesn't reduce the budget.
         """
         self._yield_threshold += uncharged_steps
         if self.remaining_steps > self._yield_threshold:
-            return ()
+            return _DONT_YIELD
         self._yield_threshold = self.remaining_steps - self._slice_steps
-        return (None,)
+        return _YIELD_ONCE
 
     def spend(self, steps: int) -> None:
         """Charge ``steps`` to the budget, or raise ``BudgetExceeded``. Call this before doing the work."""
@@ -162,13 +166,10 @@ def write_cost(value: bytes) -> int:
 
 
 def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
-    """Return the cost of deleting ``rows`` in a range deletion.
-
-    Visiting and fetching the rows costs the same as in a lease revocation, and the other costs are added.
-    """
-    return (
-        revocation_cost(rows) + ROW_DELETE_COST * len(rows) + GRANT_COST * sum(map(has_lease, rows.values()))
-    )
+    """Return the cost of deleting ``rows`` in a range deletion."""
+    visit_and_fetch_cost = revocation_cost(rows)
+    leased_row_count = sum(map(has_lease, rows.values()))
+    return visit_and_fetch_cost + ROW_DELETE_COST * len(rows) + GRANT_COST * leased_row_count
 
 
 def revocation_cost(keys: Collection[bytes]) -> int:

@@ -215,21 +215,19 @@ class Increment(CommandStruct, frozen=True, tag=8):
 class Claim(CommandStruct, frozen=True, tag=20):
     """Claim the first unclaimed key in ``[start, end)``, such as the next job in a queue.
 
-    An ``end`` of None means no upper bound. A *claim* is the marker key ``key + CLAIM_SUFFIX``, which has an
-    empty value and is attached to ``lease``. The claimed key is returned, and is also rewritten unchanged, so
-    that its version counts how often it was claimed.
+    An ``end`` of None means no upper bound. There are three cases, shown for a ``start`` of ``q/``, a job
+    ``q/1`` with the value ``hello``, and a worker with lease 7. All new keys are attached to that lease.
 
-    Waiting: if no key is available and ``waiter`` is set, the lease is registered as a waiter. The marker key
-    ``start + WAITER_PREFIX + waiter`` stays attached to the lease until the lease gets a key.
+    - Claiming: the command creates the empty marker key ``q/1/claim``, and returns the job. It also rewrites
+      ``q/1`` unchanged, so that each claim raises the job's version.
+    - Waiting: if no job is available and ``waiter`` is set, the command creates ``q/waiting/<waiter>``. That
+      key remains until the worker gets a job.
+    - Handover: a command without a ``lease`` claims the job for the first waiter, and returns it without its
+      value. The waiter learns of this from the *receipt* ``q/handed/7``, which contains ``3:q/1hello`` (key
+      length, key, value). The receipt is empty if key and value together exceed ``MAX_RECEIPT_BYTES``.
 
-    Handover: without a ``lease``, the command claims a key on behalf of the first waiter, and returns the key
-    without its value. Only keys that were never claimed are handed over, because the waiter may be dead.
-    Otherwise, after many waiters crash, one key could pass through all of them, and its claim count would
-    suggest that it caused the crashes.
-
-    The waiter learns of a handover from a *receipt*: the key ``start + RECEIPT_PREFIX + <lease id>``,
-    attached to the waiter's lease. The receipt contains ``<key length>:<key><value>``, with the length in
-    decimal. It is empty if the key and value together exceed ``MAX_RECEIPT_BYTES``.
+    Only a job that was never claimed is handed over, because the waiter may be dead. Otherwise, a job could
+    pass through many dead waiters, and its claim count would suggest that the job had crashed them.
     """
 
     start: bytes

@@ -31,6 +31,9 @@ from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.state_machine.store.store import PlainWrite
 
+# The result of a ``Batch`` that accesses no shard is stored under this shard.
+_FALLBACK_BATCH_SHARD = 0
+
 
 def execute_new_numbered_writes(
     state: MachineState,
@@ -48,8 +51,8 @@ def execute_new_numbered_writes(
     time_ms = state.time_ms
     shards = state.shards
     # Only the scoped client id is needed, so the key's sequence numbers are placeholders.
-    scoped_client = table.scope_key(state.user, NumberedKey(client, 0, 0)).client
-    new_writes = table.select_new_writes(scoped_client, writes, time_ms)
+    scoped_client_id = table.scope_key(state.user, NumberedKey(client, 0, 0)).client
+    new_writes = table.select_new_writes(scoped_client_id, writes, time_ms)
     if not new_writes:
         return []
     results = put_all([cast(PlainWrite, as_plain_write(write.command)) for write in new_writes])
@@ -59,7 +62,7 @@ def execute_new_numbered_writes(
         stored_results[write.seq] = StoredResult.for_command(
             time_ms, write.fingerprint, shard, pack_result(result)
         )
-    table.add_new_results(scoped_client, stored_results)
+    table.add_new_results(scoped_client_id, stored_results)
     return results
 
 
@@ -87,26 +90,29 @@ def execute_once(
     In a sharded store, a client's batch is split into one ``Batch`` per shard, all with the same key. Each of
     them is executed once (``state_machine/idempotency/stored_result.py``).
     """
+    # The two tables have the same methods, but different key types.
     table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
     scoped_key = table.scope_key(state.user, key)
-    # The stored result, None for a new key, or the reason why the key can't be used.
-    existing = table.look_up(scoped_key, state.time_ms)
+    stored: StoredResult | RejectionReason | None = table.look_up(scoped_key, state.time_ms)
     revision = state.store.revision
-    if isinstance(existing, RejectionReason):
-        return RejectedResult(*existing, revision)
+    if isinstance(stored, RejectionReason):
+        return RejectedResult(*stored, revision)
+
     shard = None if state.shards is None else state.shards.shard_of_command(command)
-    # Set only for a ``Batch`` in a sharded store. A batch that accesses no shard is filed under shard 0.
+    # Set only for a ``Batch`` in a sharded store.
     batch_shard: int | None = None
     if state.shards is not None and isinstance(command, Batch):
-        batch_shard = shard or 0
-    if existing is not None:
-        # A stored fingerprint may have a suffix that identifies its shards.
-        if not existing.fingerprint.startswith(fingerprint):
+        batch_shard = _FALLBACK_BATCH_SHARD if shard is None else shard
+
+    if stored is not None:
+        # Compare the prefix, to ignore the suffix that identifies the result's shards.
+        is_same_request = stored.fingerprint.startswith(fingerprint)
+        if not is_same_request:
             detail = "this idempotency key was already used for a different request"
             return RejectedResult(RejectionCode.KEY_REUSED, detail, revision)
         # There is no previous result if the batch has so far been executed only for other shards.
-        if (previous_result := existing.decode_for_retry(batch_shard)) is not None:
-            return cast(Result, previous_result)
+        if (previous_result := stored.decode_for_retry(batch_shard)) is not None:
+            return previous_result
     result = yield from execute(command)
     if batch_shard is None:
         packed = pack_for_retry(result, state.store.revision)

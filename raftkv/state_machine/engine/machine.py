@@ -1,16 +1,22 @@
 """``KvMachine``, the deterministic state machine that applies log entries to the key-value store.
 
-``apply_in_slices`` decodes an entry's batch, removes expired leases and, unless the batch is a duplicate,
-executes its commands in order. Every committed entry produces the same result on every node. Invalid content
-never raises an exception: a malformed batch is ignored, and a malformed command gets an error result.
+``apply_in_slices`` decodes a log entry, removes expired leases and, unless the entry is a duplicate, executes
+its commands in order. Every committed entry produces the same result on every node. Invalid content never
+raises an exception: a malformed entry is ignored, and a malformed command gets an error result.
 
-Terms:
+``_execute_all`` sends each command down one of three paths:
 
-- A *batch* is the list of commands in one log entry. In contrast, ``Batch`` is a single command, which groups
-  the operations of one client request.
-- Work is counted in *steps*. A command that exceeds its ``WorkBudget`` is rejected. Once a batch has used too
-  many steps, its remaining budgeted commands are *postponed*: their node proposes them again.
-- A *plain write* is a put or delete without a condition, lease or TTL.
+- A *plain write*, which is a put or delete without a condition, lease or TTL, is applied in bulk with its
+  neighbors (``_apply_plain_writes``).
+- A put or delete with only a condition is applied on its own (``_apply_unleased_write``).
+- Any other command goes to its handler (``_dispatch``) with a ``WorkBudget``, and is rejected if it exceeds
+  that budget. Work is counted in *steps*. Once an entry has used too many steps, its remaining commands of
+  this kind are *postponed*: their node proposes them again.
+
+Other terms:
+
+- An entry's payload is a ``LoggedBatch``, identified by a ``BatchId``. The ``Batch`` command is unrelated: it
+  groups the operations of one client request.
 - A *numbered write* (``OnceForClient``) has a client id and a sequence number as its idempotency key.
 - Methods that return ``Sliced`` are generators. They yield between *slices* of a few milliseconds, so that a
   long command doesn't block the node (``state_machine/store/slices.py``).
@@ -94,8 +100,8 @@ from raftkv.state_machine.store.row import unpack_item
 from raftkv.state_machine.store.slices import Sliced, batched, run_to_completion
 from raftkv.state_machine.store.store import PlainWrite
 
-# After a snapshot replaces the store, each batch frees this many of the old store's buckets (dicts of up to
-# several hundred keys), in about 0.5 ms.
+# After a snapshot replaces the store, each log entry frees this many of the old store's buckets (dicts of up
+# to several hundred keys), in about 0.5 ms.
 _BUCKETS_FREED_PER_BATCH = 8
 
 # Predefined because a union written inside an ``isinstance`` call would be rebuilt for every command.
@@ -123,19 +129,19 @@ class HistoryListener(Protocol):
 class KvMachine(MachineState):
     """The ``StateMachine`` implementation for the key-value store.
 
-    Both individual commands and whole batches have a cost limit (``state_machine/commands/cost.py``). Between
-    the slices of a long command, readers see the store as it was before that command.
+    Both individual commands and whole log entries have a cost limit (``state_machine/commands/cost.py``).
+    Between the slices of a long command, readers see the store as it was before that command.
     """
 
     def __init__(self) -> None:
         super().__init__()
         # If true, other members have custom state that this node lacks. Not included in snapshots.
         self.has_skipped_custom_command = False
-        # The per-command work limit that this node writes into its batches.
+        # The per-command work limit that this node writes into the entries that it proposes.
         self.work_limit = MAX_WORK
-        # The source of the timestamps that this node writes into its batches.
+        # The source of the timestamps in those entries.
         self.wall_clock: Callable[[], int] = lambda: 0
-        # The timestamp of the batch being applied.
+        # The timestamp of the entry being applied.
         self.wall_ms = 0
         self.revision_times = RevisionTimeIndex()
         self.history_listener: HistoryListener | None = None
@@ -143,10 +149,10 @@ class KvMachine(MachineState):
         self._buckets_to_free: list[Bucket] = []
         # Restricts which commands may execute: the running import if any, otherwise the shard state if any.
         self._command_guard: GroupShardState | ImportState | None = None
-        # The current batch's per-command work limit, and the steps spent on the batch so far.
+        # The current entry's per-command work limit, and the steps spent on the entry so far.
         self._batch_work_limit = 0
         self._batch_steps = 0
-        # The steps spent on each command of the current batch, keyed by position.
+        # The steps spent on each command of the current entry, keyed by position.
         self._command_steps: dict[int, int] = {}
 
     def check_supported(self, command: bytes) -> None:
@@ -175,14 +181,14 @@ class KvMachine(MachineState):
         return encode_batch(batch_id, commands, self.work_limit, self.wall_clock())
 
     def apply(self, time_ms: int, data: bytes) -> ApplyResult | None:
-        """Apply a batch without yielding. Intended for tools, which have no other work to interleave.
+        """Apply a log entry without yielding. Intended for tools, which have no other work to interleave.
 
-        Raises ``FatalNodeError`` (exit code 78) if the batch enables the features of a newer release.
+        Raises ``FatalNodeError`` (exit code 78) if the entry enables the features of a newer release.
         """
         return run_to_completion(self.apply_in_slices(time_ms, data))
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
-        """Apply a batch. Return None if it is malformed; a duplicate has ``results`` of None."""
+        """Apply a log entry. Return None if it is malformed; a duplicate has ``results`` of None."""
         try:
             logged = decode_batch(data)
         except ValueError:
@@ -192,7 +198,7 @@ class KvMachine(MachineState):
         self.wall_ms = logged.wall_ms
         if self._buckets_to_free:
             del self._buckets_to_free[-_BUCKETS_FREED_PER_BATCH:]
-        # Reset at the start of a batch, because a snapshot install may have interrupted the previous batch.
+        # Reset these first, because a snapshot install may have interrupted the previous entry.
         self._batch_steps = 0
         self._command_steps = {}
         self.user = NO_USER
@@ -255,13 +261,13 @@ class KvMachine(MachineState):
             self.leases.next_expiry_ms <= time_ms
             and self._batch_steps < max_entry_steps(self._batch_work_limit) // 2
         ):
-            lease = self.leases.find_first_expired(time_ms)
-            if lease is None:
+            lease_id = self.leases.find_first_expired(time_ms)
+            if lease_id is None:
                 return
             self._batch_steps += OPERATION_COST
-            yield from self._delete_lease_and_keys(lease)
+            yield from self._delete_lease_and_keys(lease_id)
 
-    def _delete_lease_and_keys(self, lease: int) -> Sliced[int]:
+    def _delete_lease_and_keys(self, lease_id: int) -> Sliced[int]:
         """Remove a lease, delete all of its keys in a single revision, and return the number of keys.
 
         The work budget doesn't limit this deletion.
@@ -269,7 +275,7 @@ class KvMachine(MachineState):
         store = self.store
         # In the store's format for changes, a key that maps to None is deleted.
         deletions: dict[bytes, None] = {}
-        for keys in batched(store.leased_keys.iter_keys(lease), store.slice_rows):
+        for keys in batched(store.leased_keys.iter_keys(lease_id), store.slice_rows):
             if deletions:
                 yield
             deletions.update(dict.fromkeys(keys))
@@ -278,7 +284,7 @@ class KvMachine(MachineState):
             yield from store.commit_in_slices(deletions)
             # The store lists the leases that have lost their last key. This lease is removed right below.
             store.emptied_leases.clear()
-        self.leases.remove(lease)
+        self.leases.remove(lease_id)
         return len(deletions)
 
     def _update_command_guard(self) -> None:
@@ -286,13 +292,16 @@ class KvMachine(MachineState):
 
     # -- the main loop -------------------------------------------------------------------------------------
 
-    def _execute_all(self, commands: _Commands, work: WorkBudget | None = None) -> Sliced[list[Result]]:
-        """Execute ``commands`` in order. ``work`` is the budget of the enclosing ``Batch`` command, if any.
+    def _execute_all(
+        self, commands: _Commands, shared_budget: WorkBudget | None = None
+    ) -> Sliced[list[Result]]:
+        """Execute the commands of a log entry, or of a ``Batch`` command, which passes its ``shared_budget``.
 
-        Each iteration executes either a single command or a whole *run*. A run is a sequence of adjacent
-        plain writes from one user, which either have no idempotency keys or are all numbered writes from one
-        client. Executing a run in bulk has the same effect as executing its commands one by one, but is much
-        faster.
+        For speed, adjacent plain writes from one user are executed in bulk, as a *run*. The effect is the
+        same as executing them one by one. For example, ``[Put, Put, Delete, Txn, Put]`` takes three
+        iterations: a run of three writes, the transaction, and a run of one write.
+
+        The writes of a run either have no idempotency keys, or are all numbered writes from one client.
         """
         results: list[Result] = []
         # The user of commands without an ``AsUser`` wrapper: the user of the enclosing ``Batch``, if any.
@@ -310,24 +319,27 @@ class KvMachine(MachineState):
                 unwrapped = command.command
                 self.user = command.user
 
+            has_user_wrapper = unwrapped is not command
             guard = self._command_guard
             rejection = None if guard is None else guard.rejection_reason(unwrapped)
             if rejection is not None:
                 results.append(self._reject(*rejection))
             elif (write := as_plain_write(unwrapped)) is not None:
-                results += self._write_all(self._collect_plain_writes(write, commands, position, outer_user))
+                run = self._collect_plain_writes(write, commands, position, outer_user)
+                results += self._write_all(run)
             elif type(unwrapped) is OnceForClient and (
                 run_results := self._execute_numbered_writes(unwrapped, commands, position)
             ):
                 results += run_results
-            elif unwrapped is not command and is_unleased_write(unwrapped):
+            elif has_user_wrapper and is_unleased_write(unwrapped):
                 # A conditional write inside ``AsUser``. Execute it unwrapped, because the wrapper would need
                 # a budget, and could be postponed.
-                results.append((yield from self._execute(unwrapped, work)))
+                results.append((yield from self._execute(unwrapped, shared_budget)))
             else:
                 steps_before = self._batch_steps
-                results.append((yield from self._execute(command, work)))
-                if work is None and self._batch_steps > steps_before:
+                results.append((yield from self._execute(command, shared_budget)))
+                is_top_level = shared_budget is None
+                if is_top_level and self._batch_steps > steps_before:
                     self._command_steps[position] = self._batch_steps - steps_before
         self.user = outer_user
         return results
@@ -389,14 +401,14 @@ class KvMachine(MachineState):
         """Apply a run of writes to the store, and return one result per write."""
         results: list[Result] = []
         revision = self.store.revision
-        for (_, value, _), version in zip(writes, self.store.put_all(writes), strict=True):
+        for (_, value, _), version_or_count in zip(writes, self.store.put_all(writes), strict=True):
             if value is None:
-                # For a delete, ``put_all`` returns the number of deleted keys (0 or 1) instead of a version.
-                # Deleting a missing key doesn't consume a revision.
-                deleted = version
-                revision += deleted
-                results.append(DeleteResult(deleted, revision))
+                # A delete consumes a revision only if the key existed.
+                deleted_count = version_or_count  # 0 or 1
+                revision += deleted_count
+                results.append(DeleteResult(deleted_count, revision))
             else:
+                version = version_or_count
                 revision += 1
                 results.append(PutResult(revision, version))
         if self.store.emptied_leases:
@@ -405,15 +417,15 @@ class KvMachine(MachineState):
 
     # -- single commands -----------------------------------------------------------------------------------
 
-    def _execute(self, command: Command, work: WorkBudget | None = None) -> Sliced[Result]:
-        """Execute one command. ``work`` is the budget of the enclosing ``Batch`` command, if any."""
+    def _execute(self, command: Command, shared_budget: WorkBudget | None = None) -> Sliced[Result]:
+        """Execute one command. ``shared_budget`` belongs to the enclosing ``Batch`` command, if any."""
         if isinstance(command, _PutOrDelete) and is_unleased_write(command):
             result = self._write_one(command)
-        elif work is None:
+        elif shared_budget is None:
             result = yield from self._execute_budgeted(command)
         else:
-            result = yield from self._execute_subcommand(command, work)
-            yield from work.maybe_yield()
+            result = yield from self._execute_subcommand(command, shared_budget)
+            yield from shared_budget.maybe_yield()
         if self.store.emptied_leases:
             yield from self._remove_unused_leases()
         return result
@@ -425,29 +437,29 @@ class KvMachine(MachineState):
     def _execute_budgeted(self, command: Command) -> Sliced[Result]:
         """Execute a command with a fresh budget, or postpone it if the entry has already cost too much.
 
-        An unwrapped ``KeepAlive`` is never postponed, because its lease might expire. A keepalive wrapped
-        with a user or an idempotency key can be postponed, which is why nodes put keepalives first in a
-        batch.
+        A bare ``KeepAlive`` is never postponed, because its lease might expire. This exemption doesn't cover
+        keepalives with a user or an idempotency key, so nodes put keepalives first in an entry.
         """
         if self._must_postpone and type(command) is not KeepAlive:
             return PostponedResult(command)
-        work = WorkBudget(self._batch_work_limit, self.store.slice_rows)
-        result = yield from self._dispatch(command, work)
-        self._batch_steps += self._batch_work_limit - work.remaining_steps
+        budget = WorkBudget(self._batch_work_limit, self.store.slice_rows)
+        result = yield from self._dispatch(command, budget)
+        self._batch_steps += self._batch_work_limit - budget.remaining_steps
         self._update_command_guard()
         return result
 
-    def _execute_subcommand(self, command: Command, work: WorkBudget) -> Sliced[Result]:
+    def _execute_subcommand(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
         """Execute one command of a ``Batch``. Small gets take a fast path, as there may be thousands."""
         if type(command) is Get:
             row = self.store.get_row(command.key)
             if row is None:
                 return GetResult(None, self.store.revision)
             # A row (the packed value and metadata) under 1 KiB has no read cost.
-            if not read_cost(len(row)) and len(row) + len(command.key) <= work.remaining_bytes:
-                work.remaining_bytes -= len(row) + len(command.key)
+            is_free_to_read = read_cost(len(row)) == 0
+            if is_free_to_read and (size_bytes := len(row) + len(command.key)) <= budget.remaining_bytes:
+                budget.remaining_bytes -= size_bytes
                 return GetResult(unpack_item(row), self.store.revision)
-        return (yield from self._dispatch(command, work))
+        return (yield from self._dispatch(command, budget))
 
     def _write_one(self, command: Put | Delete) -> Result:
         """Execute a put or delete outside a run. It may have a condition, but no lease or TTL."""
@@ -465,20 +477,20 @@ class KvMachine(MachineState):
         """Remove implicit leases (created for a single key's TTL) whose key is no longer attached."""
         emptied = self.store.emptied_leases
         key_counts = self.store.leased_keys.counts
-        for slice_index, leases in enumerate(batched(emptied, self.store.slice_rows)):
+        for slice_index, lease_ids in enumerate(batched(emptied, self.store.slice_rows)):
             if slice_index > 0:
                 yield
-            self.leases.remove_implicit([lease for lease in leases if lease not in key_counts])
+            self.leases.remove_implicit([lease for lease in lease_ids if lease not in key_counts])
         emptied.clear()
 
     # -- command handlers ----------------------------------------------------------------------------------
 
-    def _dispatch(self, command: Command, work: WorkBudget) -> Sliced[Result]:
-        """Call the handler for the command's type, with ``work`` as its budget."""
+    def _dispatch(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
+        """Call the handler for the command's type."""
         if isinstance(command, Etcd):
-            return (yield from self._execute_etcd(command, work))
+            return (yield from self._execute_etcd(command, budget))
         if isinstance(command, _AtomicCommand):
-            return (yield from self._execute_txn(command, work))
+            return (yield from self._execute_txn(command, budget))
         match command:
             case OnceForClient():
                 key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
@@ -496,7 +508,7 @@ class KvMachine(MachineState):
                 self.user = NO_USER
                 return result
             case Batch():
-                return (yield from self._execute_batch_command(command.commands, work))
+                return (yield from self._execute_batch_command(command.commands, budget))
             case KeepAlive():
                 renewed = self.leases.keep_alive(command.lease, self.time_ms)
                 if renewed is None:
@@ -525,7 +537,7 @@ class KvMachine(MachineState):
         return MalformedResult("this node has no custom state machine")
 
     def _execute_batch_command(
-        self, commands: Sequence[BatchableCommand], work: WorkBudget
+        self, commands: Sequence[BatchableCommand], budget: WorkBudget
     ) -> Sliced[Result]:
         """Execute the commands of a ``Batch``.
 
@@ -533,16 +545,16 @@ class KvMachine(MachineState):
         commands exhaust the budget.
         """
         try:
-            work.spend(PLAIN_COST * len(commands))
+            budget.spend(PLAIN_COST * len(commands))
         except BudgetExceeded:
             return self._reject_over_budget()
-        results = yield from self._execute_all(commands, work)
+        results = yield from self._execute_all(commands, budget)
         return BatchResult(tuple(results), self.store.revision)
 
-    def _revoke_lease(self, lease: int) -> Sliced[Result]:
-        if self.leases.get(lease) is None:
-            return no_such_lease_result(lease, self.store.revision)
-        deleted = yield from self._delete_lease_and_keys(lease)
+    def _revoke_lease(self, lease_id: int) -> Sliced[Result]:
+        if self.leases.get(lease_id) is None:
+            return no_such_lease_result(lease_id, self.store.revision)
+        deleted = yield from self._delete_lease_and_keys(lease_id)
         return RevokeResult(deleted, self.store.revision)
 
     def _raise_feature_level(self, level: int) -> Result:
@@ -558,17 +570,17 @@ class KvMachine(MachineState):
         self.feature_level = max(self.feature_level, level)
         return EmptyResult(self.store.revision)
 
-    def _execute_etcd(self, command: Etcd, work: WorkBudget) -> Sliced[Result]:
+    def _execute_etcd(self, command: Etcd, budget: WorkBudget) -> Sliced[Result]:
         try:
-            return (yield from execution.execute(self, command.command, work))
+            return (yield from execution.execute(self, command.command, budget))
         except TxnFailed as failure:
             return failure.result
         except BudgetExceeded:
             return self._reject_over_budget()
 
-    def _execute_txn(self, command: _AtomicCommand, work: WorkBudget) -> Sliced[Result]:
+    def _execute_txn(self, command: _AtomicCommand, budget: WorkBudget) -> Sliced[Result]:
         """Execute a command atomically: commit all of its effects, or roll them back on failure."""
-        txn = TxnExecutor(self.store, self.leases, self.time_ms, work, self.user)
+        txn = TxnExecutor(self.store, self.leases, self.time_ms, budget, self.user)
         try:
             if isinstance(command, Grant):
                 return txn.grant_lease(command.ttl_ms, command.lease, command.key)
@@ -587,12 +599,14 @@ class KvMachine(MachineState):
         return result
 
     def _needs_no_revision(self, command: Operation) -> bool:
-        """Return whether ``command`` is an account change that, as in etcd, doesn't consume a revision.
+        """Return whether ``command`` should be committed without consuming a revision.
 
-        There are two exceptions. In a sharded store, groups compare revisions to find the newer copy of the
-        accounts. In a store at revision 0, the first row needs revision 1, which is etcd's initial revision.
+        As in etcd, this applies to account changes. However, they do consume a revision:
+
+        - in a sharded store, where groups compare revisions to find the newer copy of the accounts;
+        - at revision 0, because the first row needs revision 1, which is etcd's initial revision.
         """
-        # Such a transaction ends with the marker operation ``ACCOUNTS_CHANGED``.
+        # An account change is a transaction whose last operation is the marker ``ACCOUNTS_CHANGED``.
         changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
 

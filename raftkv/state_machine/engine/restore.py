@@ -62,8 +62,8 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     Raises ``ValueError`` if the revision is too large or the header is invalid. The other chunks aren't
     validated here; use ``snapshot.SnapshotChecker`` for that.
     """
-    remaining = filter(None, chunks)  # skip empty chunks
-    while is_custom_chunk(chunk := next(remaining, b"")):
+    remaining_chunks = filter(None, chunks)  # skip empty chunks
+    while is_custom_chunk(chunk := next(remaining_chunks, b"")):
         yield chunk
     old_header = decode_state_header(chunk)
     revision = max(old_header.revision, min_revision)
@@ -71,35 +71,37 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     if revision > MAX_REVISION:
         raise ValueError(f"revision {old_header.revision} can't be raised by {skipped}")
     # Lease ids skip no further than the largest id that a client may choose, so that they can't run out.
-    next_lease_after_skip = min(old_header.next_lease + skipped, MAX_CHOSEN_ID)
+    next_lease_after_skip = min(old_header.next_lease_id + skipped, MAX_CHOSEN_ID)
     new_header = old_header._replace(
         version=VERSION_WITHOUT_ETCD,
-        level=FEATURE_LEVEL,
+        feature_level=FEATURE_LEVEL,
         revision=revision,
-        compacted=revision,
+        compacted_revision=revision,
         restored_revision=revision,
-        next_lease=max(1, old_header.next_lease, next_lease_after_skip),
-        sessions=0,
-        changes=0,
+        next_lease_id=max(1, old_header.next_lease_id, next_lease_after_skip),
+        session_count=0,
+        change_count=0,
         checksum=0,
     )
     yield bytes(msgpack.packb(new_header))
 
     # Drop the etcd state, which only the format ``VERSION`` has, and the sessions. The etcd state and each
     # session occupy one chunk.
-    etcd_chunks = 1 if old_header.version == VERSION else 0
-    for _ in islice(remaining, etcd_chunks + old_header.sessions):
-        pass
+    etcd_chunk_count = 1 if old_header.version == VERSION else 0
+    _discard(islice(remaining_chunks, etcd_chunk_count + old_header.session_count))
 
     # Keep the leases and the stored results.
-    yield from _take_row_chunks(
-        remaining, old_header.leases + old_header.idempotency_keys + old_header.clients
-    )
+    kept_row_count = old_header.lease_count + old_header.idempotency_key_count + old_header.client_count
+    yield from _take_row_chunks(remaining_chunks, kept_row_count)
 
     # Drop the history, whose chunks each start with a timestamp, and keep the keys that follow it.
-    for _ in _take_row_chunks(remaining, old_header.changes, leading_values=1):
+    _discard(_take_row_chunks(remaining_chunks, old_header.change_count, leading_values=1))
+    yield from remaining_chunks
+
+
+def _discard(chunks: Iterator[bytes]) -> None:
+    for _ in chunks:
         pass
-    yield from remaining
 
 
 def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, leading_values: int = 0) -> Iterator[bytes]:

@@ -5,10 +5,18 @@ One group, the *home cluster*, coordinates the others, and maintains a table of 
 only a routing hint: a group's own log is the authority on which shards it serves.
 
 A shard moves from a source group to a target group in steps, each of which is a command in one group's log.
-Every move has a higher *epoch* than the previous move, so delayed, duplicated and reordered steps are safe::
+The steps change the shard's ``ShardStage`` in the two groups::
 
-    target   Prepare, Import ...                    Activate, or Refuse, whichever comes first
-    source                        Freeze, (copied)                       Drop, or Thaw after Refuse
+    step       applied by   source stage   target stage
+    Prepare    target       SERVING        STAGING
+    Import     target       SERVING        STAGING        (once per chunk)
+    Freeze     source       FROZEN         STAGING        (then the last chunks are imported)
+    Activate   target       FROZEN         SERVING
+    Drop       source       NONE           SERVING
+
+If ``Refuse`` reaches the target before ``Activate``, the move is aborted, and ``Thaw`` returns the source to
+SERVING. Every move has a higher *epoch* than the previous move, so delayed, duplicated and reordered steps
+are safe.
 
 Two groups never serve the same shard: the source stops before the target is activated, and resumes only after
 the target has applied ``Refuse``. ``tests/unit/state_machine/test_sharding.py`` tries every order of steps.
@@ -108,28 +116,27 @@ class LocalShard(NamedTuple):
 
 def apply_move_step(shard: LocalShard, step: type[steps.OfMove], epoch: int) -> LocalShard | None:
     """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed."""
-    is_current = epoch == shard.epoch
-    is_newer = epoch > shard.epoch
-    stage = shard.stage
+    is_same_move = epoch == shard.epoch
+    is_newer_move = epoch > shard.epoch
+    is_serving = shard.stage is ShardStage.SERVING
+    is_staging = shard.stage is ShardStage.STAGING
+    is_frozen = shard.stage is ShardStage.FROZEN
+    # ``Prepare`` and ``Refuse`` abandon any unfinished copy, whose chunks become leftover rows.
+    has_leftover_rows = shard.has_rows or shard.last_chunk > 0
     match step:
-        case steps.Prepare if is_newer and stage is not ShardStage.SERVING:
-            # The chunks of an unfinished earlier copy become leftover rows. The same goes for ``Refuse``.
-            return LocalShard(ShardStage.STAGING, epoch, has_rows=shard.has_rows or shard.last_chunk > 0)
-        case steps.Freeze if is_newer and stage is ShardStage.SERVING:
+        case steps.Prepare if is_newer_move and not is_serving:
+            return LocalShard(ShardStage.STAGING, epoch, has_rows=has_leftover_rows)
+        case steps.Freeze if is_newer_move and is_serving:
             return shard._replace(stage=ShardStage.FROZEN, epoch=epoch)
-        case steps.Activate if is_current and stage is ShardStage.STAGING and not shard.has_rows:
+        case steps.Activate if is_same_move and is_staging and not shard.has_rows:
             return LocalShard(ShardStage.SERVING, epoch, has_rows=True)
-        case steps.Refuse if stage is not ShardStage.SERVING and (
-            is_newer or (is_current and stage is ShardStage.STAGING)
-        ):
-            return LocalShard(ShardStage.REFUSED, epoch, has_rows=shard.has_rows or shard.last_chunk > 0)
-        case steps.Thaw if (is_current and stage is ShardStage.FROZEN) or (
-            is_newer and stage is ShardStage.SERVING
-        ):
+        case steps.Refuse if (is_same_move and is_staging) or (is_newer_move and not is_serving):
+            return LocalShard(ShardStage.REFUSED, epoch, has_rows=has_leftover_rows)
+        case steps.Thaw if (is_same_move and is_frozen) or (is_newer_move and is_serving):
             # If the epoch is newer, the move was aborted before ``Freeze`` arrived. Adopting the epoch
             # ensures that a delayed ``Freeze`` is rejected.
             return shard._replace(stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_ms=0)
-        case steps.Drop if (is_current or is_newer) and stage is ShardStage.FROZEN:
+        case steps.Drop if (is_same_move or is_newer_move) and is_frozen:
             return shard._replace(stage=ShardStage.NONE, has_rows=True)
         case _:
             return None
@@ -146,7 +153,7 @@ class GroupMembership(NamedTuple):
     status: GroupStatus
     # Lease ids from this value onward encode their shard, as the id modulo ``SHARDS``.
     first_lease: int = 0
-    # The store's ``restored_revision`` when ``home`` was set. A mismatch reveals a later restore.
+    # The store's ``restored_revision`` when ``home_incarnation`` was set. A mismatch reveals a later restore.
     restored_revision: int = 0
     # The revision at which this record last changed. Used to reject steps meant for an earlier state.
     changed_revision: int = 0
@@ -155,11 +162,11 @@ class GroupMembership(NamedTuple):
 class GroupShardState:
     """This group's membership in a sharded store, and its state for every shard.
 
-    ``serving`` is a lookup table with one byte per shard: 1 if this group serves the shard, otherwise 0.
+    ``serves_shard`` is a lookup table with one byte per shard: 1 if this group serves the shard, otherwise 0.
     """
 
     def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShard]) -> None:
-        # Modify only through ``set_shard``, which keeps ``_packed`` and ``serving`` in sync.
+        # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``serves_shard`` in sync.
         self.local_shards = list(local_shards)
         self._packed = [msgpack.packb(local_shard) for local_shard in local_shards]
         self.set_membership(membership)
@@ -173,9 +180,9 @@ class GroupShardState:
             self.is_member and local_shard.stage is ShardStage.SERVING for local_shard in self.local_shards
         )
 
-    def accepts_steps_from(self, home: str) -> bool:
-        """Return whether the home cluster incarnation ``home`` may move this group's shards."""
-        return self.is_member and self.membership.home == home
+    def accepts_steps_from(self, home_incarnation: str) -> bool:
+        """Return whether this incarnation of the home cluster may move this group's shards."""
+        return self.is_member and self.membership.home == home_incarnation
 
     def set_shard(self, shard: int, local_shard: LocalShard) -> None:
         self.local_shards[shard] = local_shard
@@ -207,9 +214,9 @@ class GroupShardState:
             membership, [LocalShard(_STAGES[stage], *rest) for stage, *rest in shard_fields]
         )
 
-    def shard_of_lease(self, lease: int) -> int | None:
+    def shard_of_lease(self, lease_id: int) -> int | None:
         """Return a lease's shard, or None if the lease predates sharding and may have keys in any shard."""
-        return lease % SHARDS if lease >= self.first_lease else None
+        return lease_id % SHARDS if lease_id >= self.first_lease else None
 
     # -- mapping commands to shards ------------------------------------------------------------------------
 
@@ -278,31 +285,33 @@ class GroupShardState:
         """
         common_shard: int | None = None
         # The first key or lease, for the error message.
-        first_name = b""
+        first_label = b""
         for span in spans:
             if span.lease:
                 shard = self.shard_of_lease(span.lease)
-                name = b"lease %d" % span.lease
+                label = b"lease %d" % span.lease
             else:
                 shard = shard_of_range(span.start, span.end)
-                name = span.start
+                label = span.start
             if shard is None:
                 continue
             if common_shard is not None and common_shard != shard:
-                raise _cross_shard_keys_error(first_name, name)
+                raise _cross_shard_keys_error(first_label, label)
             common_shard = shard
-            first_name = first_name or name
+            first_label = first_label or label
         return common_shard
 
     def translate_revision(self, shard: int, revision: int) -> int | None:
         """Translate a ``revision``, which may come from the shard's previous owner, to a local revision.
 
-        Each group counts revisions independently. Return None if ``revision`` predates the shard's move.
+        Each group counts revisions independently. Suppose that the shard left its previous owner at revision
+        100, and arrived here at revision 500. Then 100 becomes 500, and 600 is already local. The result for
+        99 is None, because it predates the move.
         """
         local_shard = self.local_shards[shard]
-        return (
-            None if revision < local_shard.departure_revision else max(revision, local_shard.arrival_revision)
-        )
+        if revision < local_shard.departure_revision:
+            return None
+        return max(revision, local_shard.arrival_revision)
 
     def not_served_reason(self, shard: int) -> str:
         """Return a message that explains why this group doesn't serve ``shard``."""
@@ -356,6 +365,9 @@ def _cross_shard_range_error(start: bytes) -> MultipleShardsError:
 def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     """Return the shard that contains all keys in ``[start, end)``, or None if they aren't client data.
 
+    As in Redis, a key's shard is the hash of its *tag*: the part in braces, or else the whole key. All keys
+    with the prefix ``{user:7}/`` are thus in one shard, but keys with the prefix ``user:7/`` are not.
+
     An ``end`` of None means no upper bound. Raises ``MultipleShardsError`` if the range may span shards.
     """
     # This maps the keys of a lock, an election or a service to its name, which determines their shard.
@@ -370,13 +382,16 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     start, end = effective_range
     if end == start + b"\0":
         # A single key. A leading NUL is stored in escaped form, so unescape it before hashing.
-        return shard_of_key(start if start[0] else to_client_key(start))
-    # As in Redis, only a key's tag is hashed: the part in braces, or else the whole key.
+        is_escaped = start[0] == 0
+        return shard_of_key(to_client_key(start) if is_escaped else start)
     tag = extract_hash_tag(start)
-    if tag != start:
+    has_braced_tag = tag != start
+    if has_braced_tag:
         # The range lies in one shard if all of its keys share the prefix that ends with the tag.
         braced_tag = b"{" + tag + b"}"
         tagged_prefix = start[: start.index(braced_tag) + len(braced_tag)]
-        if end is not None and end <= (prefix_end(tagged_prefix) or end):
-            return shard_of_key(start)
+        if end is not None:
+            tagged_prefix_end = prefix_end(tagged_prefix)
+            if not tagged_prefix_end or end <= tagged_prefix_end:
+                return shard_of_key(start)
     raise _cross_shard_range_error(start)

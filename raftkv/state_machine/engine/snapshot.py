@@ -1,26 +1,23 @@
 """Export and restore of the state machine as a stream of snapshot chunks (docs/internals/snapshots.md).
 
-Every chunk is a flat msgpack array that holds *records* of one section. "..." means that a chunk holds
-several records back to back. A *row* is a key's value and metadata, packed into bytes
-(``state_machine/store/row.py``). Format version 3 has the following sections, in order:
+A snapshot consists of *sections*. Every chunk is a flat msgpack array with *records* of one section, back to
+back. For example, a chunk with two keys is ``[b"a", row_a, b"b", row_b]``. A *row* is a key's value and
+metadata, packed into bytes (``state_machine/store/row.py``). The sections and their records are, in order:
 
 - Header: ``StateHeader``, followed by ``Timeline.export_values``.
-- Sessions, which deduplicate the command batches of each node. One chunk per node, sorted by name:
-  ``[node, incarnation, low_watermark, applied_seqs]`` (see ``AppliedBatches``). ``applied_seqs`` holds
-  sorted, 8-byte little-endian numbers.
-- Leases, sorted by id: ``[id, ttl_ms, expires_ms, origin ...]``. ``origin`` says how the lease was created,
-  and by which user.
-- User-supplied idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``.
-- Clients that generate their idempotency keys from sequence numbers (*numbered keys*), least recently used
-  first: ``[client, used_ms, low_watermark, results ...]``. ``results`` is an encoded msgpack array
-  ``[seq, time_ms, fingerprint, result ...]``.
-- History, oldest first: ``[block_start_ms, revision, key, new, old ...]``. The history groups its changes
-  into blocks. ``block_start_ms`` occurs once per chunk, and is the start time of a new block, or nil if the
-  chunk continues a block. ``new`` and ``old`` are rows, or nil if the key doesn't exist. ``old`` is False if
-  it equals ``new`` in the previous change to the same key.
-- Keys, sorted: ``[key, row ...]``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` records per chunk.
-
-Version 4 adds ``EtcdState.export_values`` as the second chunk, and is only written if that list isn't empty.
+- etcd API state: ``EtcdState.export_values``. If that is empty, the section is omitted, and the format
+  version is 3 instead of 4.
+- Sessions, which detect duplicate log entries: ``node, incarnation, low_watermark, applied_seqs`` (see
+  ``AppliedBatches``). One chunk per node, sorted by name. ``applied_seqs`` holds sorted, 8-byte little-endian
+  numbers.
+- Leases, sorted by id: ``id, ttl_ms, expires_ms, origin``. ``origin`` says how the lease was created, and by
+  which user.
+- User-supplied idempotency keys, oldest first: ``idempotency_key, time_ms, fingerprint, result``.
+- Clients that use sequence numbers as idempotency keys, least recently used first:
+  ``client, used_ms, low_watermark, results``. ``results`` is an encoded msgpack array of the records
+  ``seq, time_ms, fingerprint, result``.
+- History, oldest first: ``revision, key, new_row, old_row``, after a start time (see ``_chunk_history``).
+- Keys, sorted: ``key, row``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` records per chunk.
 
 Chunks must be restored exactly as they were exported. The storage layer detects corruption with checksums.
 The validation here ensures that some log could have produced the restored state, and that a chunk can't
@@ -76,30 +73,32 @@ _KEY_RECORD_VALUES = 2
 # time, for which its limit leaves ample margin.
 _MAX_TABLE_CHUNK_VALUES = CHUNK_VALUES + _METADATA_RECORD_VALUES
 _MAX_HISTORY_CHUNK_VALUES = CHUNK_VALUES * 2
+# Written in place of a change's old row, if that equals the new row of the key's previous change.
+_SAME_AS_PREVIOUS_ROW = False
 
 Machine = TypeVar("Machine")
 
 
 class StateHeader(NamedTuple):
-    """The first chunk of a snapshot. Fields with plural names are the record counts of later sections."""
+    """The first chunk of a snapshot, encoded by position. The counts are the records in later sections."""
 
     version: int
     revision: int
-    keys: int
-    sessions: int
-    # The feature level, which identifies the commands that all members support.
-    level: int
+    key_count: int
+    session_count: int
+    # Identifies the commands that all members support.
+    feature_level: int
     time_ms: int
     # The revision up to which the history was discarded.
-    compacted: int
+    compacted_revision: int
     checksum: int
-    next_lease: int
-    leases: int
-    idempotency_keys: int
-    changes: int
+    next_lease_id: int
+    lease_count: int
+    idempotency_key_count: int
+    change_count: int
     # The first revision after the cluster was restored from a backup or recovered, or 0 if it never was.
     restored_revision: int
-    clients: int
+    client_count: int
 
 
 class UnknownSnapshotVersion(ValueError):
@@ -122,16 +121,16 @@ class StateExporter(Iterator[bytes]):
         self._store = machine.store
         self._snapshot = machine.store.snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
-        # The revision and key count of the exported store.
         self.revision = self._snapshot.revision
         self.keys = self._snapshot.key_count
-        sessions = machine.sessions.export_rows()
-        etcd = machine.etcd.export_values()
+        session_chunks = machine.sessions.export_rows()
+        etcd_values = machine.etcd.export_values()
         header_fields, other_chunks = _export_metadata(machine, machine.store.history)
-        version = VERSION if etcd else VERSION_WITHOUT_ETCD
-        header = list(StateHeader(version, self.revision, self.keys, len(sessions), **header_fields))
+        version = VERSION if etcd_values else VERSION_WITHOUT_ETCD
+        header = list(StateHeader(version, self.revision, self.keys, len(session_chunks), **header_fields))
         header += machine.timeline.export_values()
-        self._metadata_chunks = chain([header, etcd] if etcd else [header], sessions, other_chunks)
+        etcd_chunks = [etcd_values] if etcd_values else []
+        self._metadata_chunks = chain([header], etcd_chunks, session_chunks, other_chunks)
         self._is_closed = False
 
     def __next__(self) -> bytes:
@@ -204,16 +203,22 @@ def _chunk_records(records: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
 
 
 def _chunk_history(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
-    """Yield the history chunks for ``blocks``, which are (start time, changes) pairs."""
+    """Yield the chunks for the history's ``blocks``, which are (start time, changes) pairs.
+
+    A block's first chunk begins with the start time, and its other chunks begin with None. A row of None
+    means that the key doesn't exist. For example, if a block starts at 5000 ms, creates a key at revision 7
+    and updates it at revision 8, its chunk is::
+
+        [5000, 7, key, row_7, None, 8, key, row_8, _SAME_AS_PREVIOUS_ROW]
+    """
     latest_rows: dict[bytes, bytes | None] = {}
 
     def encode_changes(changes: list[Any]) -> Iterator[tuple[Any, ...]]:
-        for revision, key, old, new in changes:
-            # ``old`` usually repeats the key's previous row, and is then replaced by False. The two can
-            # differ in a sharded store, if the key's shard moved away and came back in between.
-            is_repeated = key in latest_rows and latest_rows[key] == old
-            yield revision, key, new, False if is_repeated else old
-            latest_rows[key] = new
+        for revision, key, old_row, new_row in changes:
+            # The rows can differ in a sharded store, if the key's shard moved away and came back in between.
+            is_repeated = key in latest_rows and latest_rows[key] == old_row
+            yield revision, key, new_row, _SAME_AS_PREVIOUS_ROW if is_repeated else old_row
+            latest_rows[key] = new_row
 
     for block_start_ms, changes in blocks:
         start_marker: int | None = block_start_ms
@@ -242,15 +247,14 @@ class StateRestorer(Generic[Machine]):
         self._expected_counts: dict[str, int] = {}
         # Records still to be read, per section.
         self._remaining_counts: dict[str, int] = {}
-        self._next_handler: Callable[[bytes], None] = self._load_header
+        # The loader for the next chunk. None once the restore has failed or finished.
+        self._next_handler: Callable[[bytes], None] | None = self._load_header
 
     def feed(self, chunk: bytes) -> None:
         """Consume the next chunk, ignoring empty chunks. The cost depends only on the chunk's size."""
         if not chunk:
             return
-        # If this chunk is invalid, ``_reject_chunk`` stays in place and rejects all further chunks.
-        handler = self._next_handler
-        self._next_handler = _reject_chunk
+        handler = self._pop_next_handler()
         handler(chunk)
         incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
         # Once all sections are complete, the handler for keys rejects any surplus chunk.
@@ -258,13 +262,8 @@ class StateRestorer(Generic[Machine]):
 
     def finish(self) -> Machine:
         """Install the state, which is fast, and return the machine. No chunks can be fed afterward."""
-        handler = self._next_handler
-        self._next_handler = _reject_chunk
-        if handler == self._load_header:
+        if self._pop_next_handler() == self._load_header:
             raise ValueError("no chunk was fed")
-        if handler == _reject_chunk:
-            # Raise the same error as ``feed`` would.
-            _reject_chunk(b"")
         for section, expected in self._expected_counts.items():
             if self._remaining_counts[section]:
                 received = expected - self._remaining_counts[section]
@@ -305,9 +304,16 @@ class StateRestorer(Generic[Machine]):
         if timeline.begins_after < header.restored_revision:
             # The history can't reach back beyond a restore from a backup.
             timeline.start_history_at(header.restored_revision)
-        self._expected_counts = {_ETCD_SECTION: 1 if header.version == VERSION else 0}
-        for section in ("sessions", "leases", "idempotency_keys", "clients", "changes", "keys"):
-            self._expected_counts[section] = getattr(header, section)
+
+        self._expected_counts = {
+            _ETCD_SECTION: 1 if header.version == VERSION else 0,
+            "sessions": header.session_count,
+            "leases": header.lease_count,
+            "idempotency_keys": header.idempotency_key_count,
+            "clients": header.client_count,
+            "changes": header.change_count,
+            "keys": header.key_count,
+        }
         self._remaining_counts = self._expected_counts.copy()
 
     def _load_etcd_state(self, chunk: bytes) -> None:
@@ -323,8 +329,8 @@ class StateRestorer(Generic[Machine]):
         for lease_id, ttl_ms, expires_ms, origin in self._decode_records(chunk, "leases"):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
-            # ``next_id`` exceeds every id in use, except for ids above ``MAX_CHOSEN_ID`` (the limit for ids
-            # that REST clients choose), which etcd clients can choose without advancing it.
+            # Ids from ``next_id`` onward can't be in use yet. The exception is ids above ``MAX_CHOSEN_ID``,
+            # the limit for REST clients: etcd clients can choose those without advancing ``next_id``.
             is_unallocated = leases.next_id <= lease_id <= MAX_CHOSEN_ID
             has_valid_id = lease_id != 0 and lease_id <= MAX_ID and not is_unallocated
             # A lease whose countdown is paused has a sentinel expiry time in the far future.
@@ -338,17 +344,17 @@ class StateRestorer(Generic[Machine]):
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
-        for name, time_ms, fingerprint, result in self._decode_records(chunk, "idempotency_keys"):
+        for idempotency_key, time_ms, fingerprint, result in self._decode_records(chunk, "idempotency_keys"):
             if (
-                type(name) is not str
+                type(idempotency_key) is not str
                 or type(time_ms) is not int
                 or type(fingerprint) is not bytes
                 or type(result) is not bytes
             ):
                 raise ValueError("an idempotency key record has a field of the wrong type")
-            if table.get(name) is not None:
+            if table.get(idempotency_key) is not None:
                 raise ValueError("an idempotency key is repeated")
-            table.add(name, StoredResult(time_ms, fingerprint, result).validate())
+            table.add(idempotency_key, StoredResult(time_ms, fingerprint, result).validate())
 
     def _load_clients(self, chunk: bytes) -> None:
         for record in self._decode_records(chunk, "clients"):
@@ -367,21 +373,22 @@ class StateRestorer(Generic[Machine]):
         if not (starts_block or continues_block):
             raise ValueError("a history chunk has no valid start time")
         records = self._split_into_records(change_values, _METADATA_RECORD_VALUES, "changes")
-        for revision, key, new, old in records:
+        for revision, key, new_row, encoded_old_row in records:
             if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")
-            if type(key) is not bytes or (old is False and key not in latest_rows):
+            refers_to_previous = encoded_old_row is _SAME_AS_PREVIOUS_ROW
+            if type(key) is not bytes or (refers_to_previous and key not in latest_rows):
                 raise ValueError("a change has an invalid key, or refers to a missing earlier change")
-            old_row = latest_rows[key] if old is False else old
-            for row in (old_row, new):
+            old_row = latest_rows[key] if refers_to_previous else encoded_old_row
+            for row in (old_row, new_row):
                 if type(row) is bytes:
                     check_row(row, revision)
                 elif row is not None:
                     raise ValueError("a change has a row that is neither bytes nor nil")
-            if new is None and old_row is None:
+            if new_row is None and old_row is None:
                 raise ValueError("a change in the history changes nothing")
-            changes.append((revision, key, old_row, new))
-            latest_rows[key] = new
+            changes.append((revision, key, old_row, new_row))
+            latest_rows[key] = new_row
             min_revision = revision
         history.import_changes(changes, block_start_ms)
         history.time_ms = self._state.time_ms
@@ -389,41 +396,46 @@ class StateRestorer(Generic[Machine]):
     def _load_keys(self, chunk: bytes) -> None:
         values = unpack_chunk(chunk, _KEY_RECORD_VALUES * MAX_CHUNK_ROWS)
         self._count_records(values, _KEY_RECORD_VALUES, "keys")
-        if set(map(type, values)) != {bytes}:
+        value_types = set(map(type, values))
+        if value_types != {bytes}:
             raise ValueError("a key or row is not bytes")
         keys = values[::2]
         rows = values[1::2]
         # Keys must be strictly increasing, also across chunks.
         keys_to_check = keys if self._last_key is None else [self._last_key, *keys]
-        if any(map(ge, keys_to_check, keys_to_check[1:])):
+        following_keys = keys_to_check[1:]
+        if any(map(ge, keys_to_check, following_keys)):
             raise ValueError("keys are out of order")
         revision = self._state.store.revision
-        history_rows = self._latest_rows
         for row in rows:
             check_row(row, revision)
         lease_ids = set(map(unpack_lease_id, filter(has_lease, rows)))
         if not all(map(self._state.leases.get, lease_ids)):
             raise ValueError("a key is attached to a lease that doesn't exist")
-        # Share equal row objects between the store and the history, as on the exporting node.
-        if not history_rows.keys().isdisjoint(keys):
-            pairs = zip(map(history_rows.get, keys), rows, strict=True)
-            rows = [history_row if history_row == row else row for history_row, row in pairs]
-        self._append_rows(keys, rows)
+        self._append_rows(keys, self._share_rows_with_history(keys, rows))
         self._last_key = keys[-1]
+
+    def _share_rows_with_history(self, keys: list[bytes], rows: list[bytes]) -> list[bytes]:
+        """Return ``rows``, reusing equal objects from the history to save memory, as the exporter did."""
+        history_rows = self._latest_rows
+        if history_rows.keys().isdisjoint(keys):
+            return rows
+        pairs = zip(map(history_rows.get, keys), rows, strict=True)
+        return [history_row if history_row == row else row for history_row, row in pairs]
 
     def _append_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
         self._state.store.extend(keys, rows)
 
     def _decode_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
-        """Decode a chunk of leases, idempotency keys or clients into its records."""
+        """Decode a chunk of leases, idempotency keys or clients, and count its records toward ``section``."""
         values = unpack_chunk(chunk, _MAX_TABLE_CHUNK_VALUES)
         return self._split_into_records(values, _METADATA_RECORD_VALUES, section)
 
     def _split_into_records(self, values: list[Any], width: int, section: str) -> Iterator[tuple[Any, ...]]:
         """Group ``values`` into records of ``width`` values, and count the records toward ``section``."""
         self._count_records(values, width, section)
-        iterator = iter(values)
-        return zip(*[iterator] * width, strict=True)
+        columns = [values[field_index::width] for field_index in range(width)]
+        return zip(*columns, strict=True)
 
     def _count_records(self, values: list[Any], width: int, section: str) -> None:
         """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
@@ -448,11 +460,8 @@ class SnapshotChecker(StateRestorer[None]):
         self._custom_decoder: CustomChunkDecoder | None = None
 
     def feed(self, chunk: bytes) -> None:
-        if (
-            self._custom_decoder is None
-            and self._next_handler == self._load_header
-            and is_custom_chunk(chunk)
-        ):
+        is_before_header = self._next_handler == self._load_header
+        if self._custom_decoder is None and is_before_header and is_custom_chunk(chunk):
             self._custom_decoder = CustomChunkDecoder()
         if chunk and self._custom_decoder is not None and not self._custom_decoder.is_complete:
             self._append_custom_state(self._custom_decoder.decode(chunk))

@@ -1,15 +1,23 @@
 """The timeline assigns times to changes, and records the history's start, last compaction and last purge.
 
 The timeline is replicated state, so all members agree on it, no matter how much history each of them retains
-(docs/decisions/82-history-and-undo.md). Times are in milliseconds. This module uses these terms:
+(docs/decisions/82-history-and-undo.md). It relates three kinds of time, all in milliseconds:
 
-- *Wall time* is the time that the nodes' clocks show. Each *batch* (the commands in one log entry) can have a
-  timestamp, which is a wall time (``archive/clock.py``).
-- A *rewind* occurs when the clocks are set back.
+- *Wall time* is what the nodes' clocks show. A log entry's timestamp is a wall time (``archive/clock.py``). A
+  *rewind* occurs when the clocks are set back.
 - *History time* is wall time plus the sum of all rewinds so far. It never decreases, and changes are dated
   with it.
 - *Cluster time* counts how long the cluster has had a leader. It predicts the next timestamp, which makes
   clock jumps detectable.
+
+Example: at 10:00 the clocks wrongly jump an hour forward, and 20 minutes later they are corrected::
+
+    event          -       jump    -       rewind  -
+    true time      09:50   10:00   10:10   10:20   10:30
+    wall time      09:50   11:00   11:10   10:20   10:30
+    history time   09:50   11:00   11:10   11:20   11:30
+
+The timeline records this as ``ClockRewind(at_ms=11:20, amount_ms=1 hour, steady_since_ms=11:00)``.
 """
 
 from __future__ import annotations
@@ -21,20 +29,22 @@ from typing import Any, NamedTuple
 
 # The maximum skew between the timestamps of two nodes with correct clocks.
 TOLERANCE_MS = 2_000
-# Timestamps that lag for this long indicate a rewind, rather than a few delayed batches.
+# Timestamps that lag for this long indicate a rewind, rather than a few delayed log entries.
 REWIND_CONFIRMATION_MS = 3_000
 # Beyond this number, the two oldest rewinds are merged.
 MAX_REWINDS = 12
+# The earliest possible history time.
+_START_OF_TIME_MS = 0
 
 
 class ClockRewind(NamedTuple):
-    """A record of the clocks being set back by ``step_ms``, at the history time ``at_ms``.
+    """A record of the clocks being set back."""
 
-    Until then, the clocks had run without a forward jump since the history time ``steady_ms``.
-    """
-
+    # The history time of the rewind.
     at_ms: int
+    # How far the clocks were set back.
     step_ms: int
+    # The history time of the last forward jump before the rewind.
     steady_ms: int
 
 
@@ -56,18 +66,18 @@ class Timeline:
     begins_after: int = 0
     # The earliest point in time that can be read.
     begins_ms: int = 0
-    # Whether ``begins_ms`` is still unknown. The next timestamped batch sets it.
+    # Whether ``start_ms`` is still unknown. The next timestamped log entry sets it.
     is_undated: bool = False
     # The revision up to which a client has compacted the history. Earlier revisions can't be read by number.
     compacted: int = 0
     # The revision of the last purge, which erases a key's old versions from the history.
     purged: int = 0
-    # The time of the last batch, or 0 if no batch has had a timestamp.
+    # The time of the last timestamped log entry, or 0 if there has been none.
     now_ms: int = 0
-    # The cluster time of the last batch.
+    # The cluster time of that entry.
     cluster_ms: int = 0
-    # The time since which the timestamps have advanced without a forward jump. A jump occurs when the clocks
-    # are set forward, and after a leaderless period.
+    # The time of the last forward jump in the timestamps. They jump when the clocks are set forward, and
+    # after a leaderless period.
     steady_ms: int = 0
     # The cluster time since which all timestamps have been lagging, or 0 if they aren't lagging.
     lagging_since_cluster_ms: int = 0
@@ -76,10 +86,9 @@ class Timeline:
     # -- updates from the log ------------------------------------------------------------------------------
 
     def advance(self, timestamp_ms: int, cluster_ms: int) -> None:
-        """Advance the history time for the next batch, and detect clock jumps.
+        """Advance the history time for the next log entry, and detect clock jumps.
 
-        ``timestamp_ms`` is the batch's wall time, or 0 if it has none. ``cluster_ms`` is the cluster time of
-        its log entry.
+        ``timestamp_ms`` is the entry's wall time, or 0 if it has none. ``cluster_ms`` is its cluster time.
         """
         if not timestamp_ms:
             return
@@ -89,21 +98,26 @@ class Timeline:
             # The timestamp is on time or ahead, so trust it.
             self.now_ms = max(self.now_ms, history_ms)
             self.lagging_since_cluster_ms = 0
-            if history_ms > expected_ms + TOLERANCE_MS:
+            has_jumped_forward = history_ms > expected_ms + TOLERANCE_MS
+            if has_jumped_forward:
                 self.steady_ms = history_ms
         else:
-            # The batch was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
+            # The entry was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
             self.now_ms = expected_ms
-            self.lagging_since_cluster_ms = self.lagging_since_cluster_ms or cluster_ms
-            if cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS:
+            if not self.lagging_since_cluster_ms:
+                self.lagging_since_cluster_ms = cluster_ms
+            if self._lag_confirms_rewind(cluster_ms):
                 self._record_rewind(expected_ms - history_ms)
         self.cluster_ms = cluster_ms
         if self.is_undated:
             self.begins_ms = self.now_ms
             self.is_undated = False
 
-    def _record_rewind(self, step_ms: int) -> None:
-        rewinds = (*self.rewinds, ClockRewind(self.now_ms, step_ms, self.steady_ms))
+    def _lag_confirms_rewind(self, cluster_ms: int) -> bool:
+        return cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
+
+    def _record_rewind(self, amount_ms: int) -> None:
+        rewinds = (*self.rewinds, ClockRewind(self.now_ms, amount_ms, self.steady_ms))
         if len(rewinds) > MAX_REWINDS:
             first, second, *rest = rewinds
             rewinds = (second._replace(step_ms=first.step_ms + second.step_ms), *rest)
@@ -122,7 +136,7 @@ class Timeline:
         Earlier points in time remain readable, because the cluster had none of the store's keys then.
         """
         self.begins_after = revision
-        self.begins_ms = 0
+        self.begins_ms = _START_OF_TIME_MS
         self.is_undated = False
 
     # -- converting between wall time and history time -----------------------------------------------------
@@ -141,7 +155,7 @@ class Timeline:
     @property
     def is_complete(self) -> bool:
         """Whether the history covers all past times: no restore, import or reset has moved its start."""
-        return self.covers_time(0)
+        return self.covers_time(_START_OF_TIME_MS)
 
     def covers_time(self, history_ms: int) -> bool:
         """Return whether ``history_ms`` is known to be at or after the start of the history."""
@@ -153,32 +167,34 @@ class Timeline:
 
     def unrecorded_rewind_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
         """Return how far the clocks appear to be set back beyond the recorded rewinds. Usually 0."""
-        behind_ms = self._expected_time_ms(cluster_ms) - self._offset_ms - wall_now_ms
+        expected_wall_ms = self._expected_time_ms(cluster_ms) - self._offset_ms
+        behind_ms = expected_wall_ms - wall_now_ms
         return behind_ms if behind_ms > TOLERANCE_MS else 0
 
     def current_time_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
-        """Return the history time that a batch would be assigned now."""
+        """Return the history time that a log entry would be assigned now."""
         return max(
             self.now_ms, wall_now_ms + self._offset_ms + self.unrecorded_rewind_ms(wall_now_ms, cluster_ms)
         )
 
     def needs_timestamp(self, wall_now_ms: int, cluster_ms: int) -> bool:
-        """Return whether the log needs a timestamped batch now, even if there are no writes.
+        """Return whether the log needs a timestamped entry now, even if there are no writes.
 
-        Such a batch dates the start of the history, or helps to confirm or rule out a suspected rewind.
+        Such an entry dates the start of the history, or helps to confirm or rule out a suspected rewind.
         """
         if not wall_now_ms:
             # This node has no wall time to offer.
             return False
         if self.is_undated:
             return True
-        is_rewind_suspected = self.lagging_since_cluster_ms > 0
-        if not self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
-            # If a delayed batch raised a suspicion, clear it with a fresh timestamp. Otherwise, a second
-            # delayed batch could falsely confirm a rewind.
-            return is_rewind_suspected
-        # The clock appears to be set back. One batch raises the suspicion, and a later batch confirms it.
-        return not is_rewind_suspected or cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
+        is_log_lagging = self.lagging_since_cluster_ms > 0
+        is_local_clock_behind = self.unrecorded_rewind_ms(wall_now_ms, cluster_ms) > 0
+        if is_local_clock_behind:
+            # Recording a rewind takes two lagging entries: the first starts the lag, the second confirms it.
+            return not is_log_lagging or self._lag_confirms_rewind(cluster_ms)
+        # The clock is right, so any lag comes from a delayed entry. End the lag with a fresh timestamp,
+        # before a second delayed entry falsely confirms a rewind.
+        return is_log_lagging
 
     def resolve_wall_time(
         self, wall_ms: int, wall_now_ms: int, cluster_ms: int, *, is_age: bool
@@ -187,14 +203,24 @@ class Timeline:
 
         ``is_age`` means that the user gave a relative time, such as "5 minutes ago", which was subtracted
         from ``wall_now_ms`` to get ``wall_ms``. ``cluster_ms`` is the current cluster time.
+
+        After the rewind in the module's example:
+
+        - "10:30" gives exactly 11:30.
+        - "11:10" gives 11:10 to 12:10, because the clocks showed 11:10 twice.
+        - At 10:30, "20 minutes ago" gives exactly 11:10.
+        - At 10:30, "40 minutes ago" gives 09:50 to 10:50, because it reaches back across the jump. The
+          timeline can't tell whether that hour really passed (without a leader) or was a clock error.
         """
         rewinds = self.rewinds
         if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
-            # Treat the apparent rewind as if it happened now. The only evidence is this node's clock, which
-            # may be wrong. For an absolute time, a steady time of 0 therefore keeps the interpretation
-            # without the rewind in the range.
-            steady_ms = self.steady_ms if is_age else 0
-            rewinds += (ClockRewind(self._expected_time_ms(cluster_ms), behind_ms, steady_ms),)
+            # This node's clock is behind the log. Treat that as a rewind that happens now.
+            rewind = ClockRewind(self._expected_time_ms(cluster_ms), behind_ms, self.steady_ms)
+            if not is_age:
+                # Only this node's clock may be wrong. Make the rewind ambiguous for every past time, so that
+                # the range covers both cases: that it happened, and that it didn't.
+                rewind = rewind._replace(steady_ms=_START_OF_TIME_MS)
+            rewinds += (rewind,)
         latest_ms = wall_ms + self._offset_ms + behind_ms
         return HistoryTimeRange(_earliest_history_time_ms(latest_ms, rewinds, is_age=is_age), latest_ms)
 
@@ -213,9 +239,8 @@ class Timeline:
         rewind_width = len(ClockRewind._fields)
         if not values:
             return Timeline()
-        if len(values) not in range(
-            scalar_count, scalar_count + rewind_width * MAX_REWINDS + 1, rewind_width
-        ):
+        rewind_count, leftover_count = divmod(len(values) - scalar_count, rewind_width)
+        if leftover_count or not 0 <= rewind_count <= MAX_REWINDS:
             raise ValueError(f"the first chunk has {len(values)} numbers for the timeline")
         rewinds = tuple(
             ClockRewind(*values[offset : offset + rewind_width])
@@ -226,22 +251,23 @@ class Timeline:
 
 
 def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *, is_age: bool) -> int:
-    """Return the earliest history time that a requested point in time may refer to.
+    """Return the lower bound for ``Timeline.resolve_wall_time``, given the upper bound ``latest_ms``.
 
-    ``latest_ms`` is the requested wall time plus the steps of all rewinds. That is the intended time if the
-    clocks were already ahead then, and the user means the true time. Subtract the step of each rewind for
-    which that is in doubt.
+    The upper bound is the requested wall time plus all rewinds. A rewind is *ambiguous* if adding it may be
+    wrong for the time that the user means. The lower bound leaves out the ambiguous rewinds.
     """
     earliest_ms = latest_ms
-    for at_ms, step_ms, steady_ms in reversed(rewinds):
+    for rewind in reversed(rewinds):
+        without_rewind_ms = earliest_ms - rewind.step_ms
         if is_age:
             # The age reaches back across a forward jump, which may be when the clocks went wrong.
-            is_ambiguous = earliest_ms < steady_ms
+            is_ambiguous = earliest_ms < rewind.steady_ms
         else:
-            precedes_rewind = earliest_ms < at_ms
+            # Before the rewind, the clocks may or may not have been ahead already.
+            precedes_rewind = earliest_ms < rewind.at_ms
             # The user may have read the time from the clocks while they were ahead.
-            was_shown_before_rewind = steady_ms <= earliest_ms - step_ms < at_ms
+            was_shown_before_rewind = rewind.steady_ms <= without_rewind_ms < rewind.at_ms
             is_ambiguous = precedes_rewind or was_shown_before_rewind
         if is_ambiguous:
-            earliest_ms -= step_ms
-    return max(0, earliest_ms)
+            earliest_ms = without_rewind_ms
+    return max(_START_OF_TIME_MS, earliest_ms)

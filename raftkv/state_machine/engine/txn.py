@@ -90,6 +90,11 @@ from raftkv.state_machine.store.store import OptionalRow, Store, prefix_end
 MAX_DIGITS = 20
 # Stands in for a missing key: it has no content type and no lease.
 _NO_ITEM = Item(b"", 0, 0, 0, None)
+# The lowest version of a key that was ever claimed: keys start at version 1, and each claim adds 1.
+_MIN_CLAIMED_VERSION = 2
+# The minimum cost of each row that a range operation returns or deletes.
+_COST_PER_READ_ROW = ROW_VISIT_COST + ROW_FETCH_COST
+_COST_PER_DELETED_ROW = _COST_PER_READ_ROW + ROW_DELETE_COST
 
 
 class TxnFailed(Exception):
@@ -176,9 +181,11 @@ class TxnExecutor:
         max_keys = max_keys_per_lease(self._budget.limit)
         key_count_deltas = dict.fromkeys(self._attached_leases, 0)
         for key, new_row in self._overlay.rows.items():
-            for row, delta in ((self._store.get_row(key), -1), (new_row, 1)):
-                if row is not None and (lease := unpack_lease_id(row)) in key_count_deltas:
-                    key_count_deltas[lease] += delta
+            old_row = self._store.get_row(key)
+            if old_row is not None and (old_lease := unpack_lease_id(old_row)) in key_count_deltas:
+                key_count_deltas[old_lease] -= 1
+            if new_row is not None and (new_lease := unpack_lease_id(new_row)) in key_count_deltas:
+                key_count_deltas[new_lease] += 1
             yield from self._budget.maybe_yield(ROW_VISIT_COST)
         if any(
             delta > 0 and self._store.count_leased_keys(lease) + delta > max_keys
@@ -295,7 +302,7 @@ class TxnExecutor:
         waiter_key = claim.waiter_prefix + claim.waiter
         if unclaimed is None:
             if claim.waiter:
-                self._write(waiter_key, b"", None, claim.lease)
+                self._write(waiter_key, b"", content_type=None, lease=claim.lease)
             return ClaimResult(None, self.revision)
         key, item = unclaimed
         if claim.waiter and self._overlay.get_row(waiter_key) is not None:
@@ -305,8 +312,8 @@ class TxnExecutor:
     def _assign_to_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
         """Claim the first unclaimed key on behalf of the first waiter.
 
-        The waiter is notified by a *receipt*: a key whose value is ``<key length>:<key><value>`` of the
-        claimed key, or is empty if that is too large.
+        The waiter is notified by a *receipt* key, which contains ``<key length>:<key><value>``. For the key
+        ``q/1`` with the value ``hello``, that is ``3:q/1hello``. A receipt that would be too large is empty.
         """
         waiters = yield from self._read_first_rows(
             self._iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), limit=1
@@ -314,54 +321,53 @@ class TxnExecutor:
         if not waiters:
             return ClaimResult(None, self.revision)
         waiter_key, waiter_row = waiters.popitem()
-        lease = unpack_lease_id(waiter_row)
-        if not lease:
+        waiter_lease = unpack_lease_id(waiter_row)
+        if not waiter_lease:
             return ClaimResult(None, self.revision)
         unclaimed = yield from self._find_unclaimed_key(claim)
         if unclaimed is None:
             return ClaimResult(None, self.revision)
         key, item = unclaimed
-        # A key's version counts its claims. The waiter may have died, so it only gets a key that has never
-        # been claimed. Otherwise, one key could pass through many dead waiters, and appear to have crashed
-        # them.
-        if item.version > 1:
+        # The waiter may be dead, so it only gets a key that was never claimed. Otherwise, a job could pass
+        # through many dead waiters, and its claim count would suggest that the job had crashed them.
+        if item.version >= _MIN_CLAIMED_VERSION:
             return ClaimResult(None, self.revision)
-        self._register_lease_use(lease)
+        self._register_lease_use(waiter_lease)
         self._overlay.remove([waiter_key])
-        item = self._write_claim(key, item, lease)
-        fits = len(key) + len(item.value) <= MAX_RECEIPT_BYTES
-        receipt = b"%d:%b%b" % (len(key), key, item.value) if fits else b""
+        item = self._write_claim(key, item, waiter_lease)
+        fits_in_receipt = len(key) + len(item.value) <= MAX_RECEIPT_BYTES
+        receipt = b"%d:%b%b" % (len(key), key, item.value) if fits_in_receipt else b""
         self._budget.spend(CHANGE_COST + write_cost(receipt))
-        self._write(b"%b%d" % (claim.receipt_prefix, lease), receipt, None, lease)
+        receipt_key = b"%b%d" % (claim.receipt_prefix, waiter_lease)
+        self._write(receipt_key, receipt, content_type=None, lease=waiter_lease)
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
         """Return the first claimable key and its item. Its marker key must be within the range, too."""
         for page in self._iter_pages(claim.start, claim.end):
             for key, row in page:
-                self._budget.spend(ROW_VISIT_COST + ROW_FETCH_COST)
-                if (
-                    not key.endswith(CLAIM_SUFFIX)
-                    and self._overlay.get_row(key + CLAIM_SUFFIX) is None
-                    and not key.startswith((claim.waiter_prefix, claim.receipt_prefix))
-                    and (claim.end is None or key + CLAIM_SUFFIX < claim.end)
-                ):
+                self._budget.spend(_COST_PER_READ_ROW)
+                if key.endswith(CLAIM_SUFFIX):
+                    continue
+                marker_key = key + CLAIM_SUFFIX
+                is_claimed = self._overlay.get_row(marker_key) is not None
+                if is_claimed or key.startswith((claim.waiter_prefix, claim.receipt_prefix)):
+                    continue
+                if claim.end is None or marker_key < claim.end:
                     return key, unpack_item(row)
             yield from self._budget.maybe_yield(SCAN_ROWS)
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
-        """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item.
-
-        Version 1 means that a key has never been claimed, so a claimed key gets at least version 2, even if
-        this transaction created it.
-        """
+        """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item."""
         self._charge_read_bytes(len(key) + len(item.value))
         self._budget.spend(write_cost(item.value))
-        self._write(key + CLAIM_SUFFIX, b"", None, lease)
+        self._write(key + CLAIM_SUFFIX, b"", content_type=None, lease=lease)
         revision = self._store.revision + 1
         create_revision, version = _next_version(self._overlay.get_row(key), revision)
-        row = pack_row(item.value, create_revision, revision, max(2, version), item.content_type, item.lease)
+        # A key that this transaction created would otherwise stay at version 1.
+        version = max(_MIN_CLAIMED_VERSION, version)
+        row = pack_row(item.value, create_revision, revision, version, item.content_type, item.lease)
         self._overlay.put(key, row)
         return unpack_item(row)
 
@@ -369,7 +375,8 @@ class TxnExecutor:
         """Read a range. The result is truncated at the byte limit, but always includes the first item."""
         budget = self._budget
         pages = self._iter_pages(operation.start, operation.end, reverse=operation.reverse)
-        max_rows = min(operation.limit, budget.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST))
+        affordable_rows = budget.remaining_steps // _COST_PER_READ_ROW
+        max_rows = min(operation.limit, affordable_rows)
         # Read one extra row, to learn whether the range has more.
         rows = yield from self._read_first_rows(pages, max_rows + 1)
         items: list[tuple[bytes, Item]] = []
@@ -381,10 +388,10 @@ class TxnExecutor:
             size_bytes += len(key) + len(item.value)
             items.append((key, without_value(item) if operation.keys_only else item))
         has_more = len(rows) > len(items)
-        if has_more and len(items) == max_rows < operation.limit:
-            # The work budget cut the range short, rather than the requested limit or the byte limit.
+        is_limited_by_budget = affordable_rows < operation.limit
+        if has_more and is_limited_by_budget and len(items) == affordable_rows:
             raise budget.exhaust()
-        budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(items))
+        budget.spend(_COST_PER_READ_ROW * len(items))
         self._charge_read_bytes(size_bytes)
         return RangeResult(tuple(items), has_more, self.revision)
 
@@ -398,19 +405,23 @@ class TxnExecutor:
         """
         budget = self._budget
         pages = self._iter_pages(start, end)
-        affordable_rows = budget.remaining_steps // (ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST)
-        max_rows = min(limit or affordable_rows, affordable_rows)
+        affordable_rows = budget.remaining_steps // _COST_PER_DELETED_ROW
+        has_limit = limit != 0
+        is_limited_by_budget = not has_limit or affordable_rows < limit
+        max_rows = affordable_rows if is_limited_by_budget else limit
+        # Read one extra row, to learn whether the range has more.
         rows = yield from self._read_first_rows(pages, max_rows + 1)
         has_more = len(rows) > max_rows
         if has_more:
-            # Drop the extra row, which was only read to detect this case.
             rows.popitem()
-            is_cut_short_by_budget = not limit or max_rows < limit
-            if is_cut_short_by_budget:
+            if is_limited_by_budget:
                 raise budget.exhaust()
-        while limit and len(rows) > 1 and deletion_cost(rows) > budget.remaining_steps:
+
+        # ``affordable_rows`` assumed the minimum cost per row. Halve the deletion until its real cost fits.
+        while has_limit and len(rows) > 1 and deletion_cost(rows) > budget.remaining_steps:
             rows = dict(islice(rows.items(), len(rows) // 2))
             has_more = True
+
         total_cost = 0
         for chunk in map(dict, batched(rows.items(), self._store.slice_rows)):
             total_cost += deletion_cost(chunk)
@@ -464,11 +475,11 @@ class TxnExecutor:
                 self._build_rejection(RejectionCode.LEASE_EXISTS, f"there is a lease {lease} already")
             )
         shard = None if key is None else shard_of_row(key)
-        granted = self._leases.grant(
+        granted_id = self._leases.grant(
             ttl_ms, self._time_ms, is_implicit=is_implicit, lease=lease, shard=shard, user=user
         )
-        self._granted_leases.append(granted)
-        return granted
+        self._granted_leases.append(granted_id)
+        return granted_id
 
     def _read(self, key: bytes) -> OptionalRow:
         """Return the key's row, and charge the budget for reading its value."""
@@ -498,10 +509,9 @@ class TxnExecutor:
         for compare in compares:
             key = compare.key
             if compare.end is None:
-                is_met = compare_row(
-                    self._read(key) if compare.target == CompareTarget.VALUE else self._overlay.get_row(key),
-                    compare,
-                )
+                needs_value = compare.target == CompareTarget.VALUE
+                row = self._read(key) if needs_value else self._overlay.get_row(key)
+                is_met = compare_row(row, compare)
             else:
                 self._budget.spend(RANGE_COST)
                 is_met = yield from compare_range(

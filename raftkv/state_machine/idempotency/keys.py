@@ -100,7 +100,7 @@ class IdempotencyTable:
         return RejectionReason(RejectionCode.TOO_MANY_KEYS, detail)
 
     def get(self, scoped_key: str) -> StoredResult | None:
-        """Return the key's result, even if it has expired. Unlike ``look_up``, this has no side effects."""
+        """Return the key's result, even if it has expired."""
         return self._results.get(scoped_key)
 
     def add(self, scoped_key: str, result: StoredResult) -> None:
@@ -121,9 +121,10 @@ class IdempotencyTable:
         combined, unless the older had expired by then.
         """
         if scoped_key in self._results:
-            older, result = sorted([result, self._remove(scoped_key)], key=lambda stored: stored.time_ms)
-            if result.time_ms < older.time_ms + RETENTION_MS:
-                result = result.merge(older)
+            existing = self._remove(scoped_key)
+            older, newer = sorted([result, existing], key=lambda stored: stored.time_ms)
+            had_older_expired = older.time_ms + RETENTION_MS <= newer.time_ms
+            result = newer if had_older_expired else newer.merge(older)
         self.add(scoped_key, result)
 
     def _remove(self, scoped_key: str) -> StoredResult:

@@ -5,8 +5,10 @@ has the response.
 
 A numbered key has the form ``client:ID:SEQ:LOW``: the client's random id, the write's sequence number, and
 the client's *low watermark*. All writes below the watermark are *settled*, meaning that the client has
-received their responses or abandoned them. Their results are discarded, and a delayed duplicate of a settled
-write is rejected, however late it arrives.
+received their responses or abandoned them.
+
+For example, ``client:ID:7:5`` is write 7 of a client that may still retry writes 5 and 6. The table discards
+the results of writes 1 to 4, and rejects any delayed duplicates of them, however late they arrive.
 
 A client is evicted after ``RETENTION_MS`` without a write, so it must not retry a write for longer than that.
 ``MAX_RETRY_MS`` leaves a margin for requests in flight. All times come from the cluster's replicated clock.
@@ -134,7 +136,7 @@ class NumberedKeyTable:
         )
 
     def get(self, key: NumberedKey) -> StoredResult | None:
-        """Return the key's stored result, if any. Unlike ``look_up``, this has no side effects."""
+        """Return the key's stored result, if any."""
         session = self._clients.get(key.client)
         return None if session is None else session.results.get(key.seq)
 
@@ -160,7 +162,7 @@ class NumberedKeyTable:
                 return session.results[key.seq]
         user = parse_user(key.client)
         if self._bytes_by_user.has_capacity(user, MAX_BYTES) and (
-            session or self._clients_by_user.has_capacity(user, MAX_CLIENTS)
+            session is not None or self._clients_by_user.has_capacity(user, MAX_CLIENTS)
         ):
             return None
         share_hint = (
@@ -172,10 +174,10 @@ class NumberedKeyTable:
     def select_new_writes(
         self, scoped_client: str, writes: Iterable[OnceForClient], time_ms: int
     ) -> list[OnceForClient]:
-        """Look up one client's plain puts and deletes in bulk, and return the leading writes that are new.
+        """Admit one client's plain puts and deletes in bulk, and return the admitted prefix of ``writes``.
 
-        This is a fast path for ``look_up``, with the same side effects. It stops at the first write that
-        needs the regular path, and returns nothing for an unknown client. The caller must apply the returned
+        This is a fast path for ``admit_write``, with the same side effects. It stops at the first write that
+        needs the regular path, and admits nothing for an unknown client. The caller must apply the returned
         writes, and then call ``add_new_results``.
         """
         self._evict_idle_clients(time_ms)
@@ -184,15 +186,18 @@ class NumberedKeyTable:
             return []
 
         # While the table is at most half full, every user is within their fair share.
-        max_writes = max(0, MAX_BYTES // 2 - self._bytes_by_user.total) // _MAX_PLAIN_RESULT_BYTES
+        uncontended_bytes = max(0, MAX_BYTES // 2 - self._bytes_by_user.total)
+        max_writes = uncontended_bytes // _MAX_PLAIN_RESULT_BYTES
         low_watermark = session.low_watermark
         min_seq = inf
         for write in islice(writes, max_writes):
             seq = write.seq
             min_seq = min(min_seq, seq)
-            # Whether this write is settled, or its watermark (``write.low``) settles a write selected above.
-            is_any_settled = min_seq < low_watermark or min_seq < write.low
-            if is_any_settled or seq in new_writes or seq in session.results:
+            if seq in new_writes or seq in session.results:
+                # The write is a retry.
+                break
+            if min_seq < low_watermark or min_seq < write.low:
+                # The write is settled, or its watermark would settle a write that was just admitted.
                 break
             low_watermark = max(low_watermark, write.low)
             new_writes[seq] = write
@@ -203,7 +208,7 @@ class NumberedKeyTable:
         return list(new_writes.values())
 
     def add_new_results(self, scoped_client: str, results: Mapping[int, StoredResult]) -> None:
-        """Store the results, keyed by sequence number, of the writes that ``select_new_writes`` returned."""
+        """Store the results, keyed by sequence number, of the writes that ``admit_new_writes`` returned."""
         session = self._clients[scoped_client]
         session.results.update(results)
         self._bytes_by_user.add(session.user, sum([result.size_bytes for result in results.values()]))
@@ -217,14 +222,14 @@ class NumberedKeyTable:
             settled = [seq for seq in range(session.low_watermark, low_watermark) if seq in session.results]
         else:
             settled = [seq for seq in session.results if seq < low_watermark]
-        self._bytes_by_user.add(session.user, -sum([session.results.pop(seq).size_bytes for seq in settled]))
+        freed_bytes = sum([session.results.pop(seq).size_bytes for seq in settled])
+        self._bytes_by_user.add(session.user, -freed_bytes)
         session.low_watermark = low_watermark
 
     def add(self, key: NumberedKey, result: StoredResult) -> None:
-        """Store a write's result. Call ``look_up`` with ``key`` first."""
-        self._store_result(
-            self._get_or_create_client(key.client, result.time_ms, key.low_watermark), key.seq, result
-        )
+        """Store a write's result. Call ``admit_write`` with ``key`` first."""
+        session = self._get_or_create_client(key.client, result.time_ms, key.low_watermark)
+        self._store_result(session, key.seq, result)
 
     def _get_or_create_client(
         self, scoped_client: str, last_used_ms: int, low_watermark: int
@@ -232,9 +237,8 @@ class NumberedKeyTable:
         """Return a client's session. The other arguments are only used to initialize a new session."""
         session = self._clients.get(scoped_client)
         if session is None:
-            session = self._clients[scoped_client] = _ClientSession(
-                parse_user(scoped_client), last_used_ms, low_watermark
-            )
+            session = _ClientSession(parse_user(scoped_client), last_used_ms, low_watermark)
+            self._clients[scoped_client] = session
             self._clients_by_user.add(session.user, 1)
         return session
 
@@ -254,9 +258,8 @@ class NumberedKeyTable:
                 return
             self._clients.popitem(last=False)
             self._clients_by_user.add(session.user, -1)
-            self._bytes_by_user.add(
-                session.user, -sum(result.size_bytes for result in session.results.values())
-            )
+            freed_bytes = sum(result.size_bytes for result in session.results.values())
+            self._bytes_by_user.add(session.user, -freed_bytes)
 
     def export_rows(self) -> list[ClientRow]:
         """Return a copy of all client sessions, least recently active first."""
@@ -273,7 +276,7 @@ class NumberedKeyTable:
             raise ValueError("a client entry is a duplicate, or has invalid numbers")
         session = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
         for seq, result in row.results:
-            if seq in session.results or not row.low_watermark <= seq:
+            if seq in session.results or seq < row.low_watermark:
                 raise ValueError("a client entry has invalid writes")
             self._store_result(session, seq, result)
 
@@ -305,8 +308,9 @@ def unpack_client(values: Sequence[Any]) -> ClientRow:
     try:
         max_values = _VALUES_PER_RESULT * MAX_SEQ_WINDOW
         flat = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
-        # Zipping an iterator with itself groups consecutive values.
-        results = [_decode_stored_result(fields) for fields in zip(*[flat] * _VALUES_PER_RESULT, strict=True)]
+        # Zipping an iterator with itself groups consecutive values: (seq, time, fingerprint, result).
+        fields_per_result = zip(*[flat] * _VALUES_PER_RESULT, strict=True)
+        results = [_decode_stored_result(fields) for fields in fields_per_result]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"a client entry can't be decoded: {error}") from None
     return ClientRow(client, used_ms, low, tuple(results))

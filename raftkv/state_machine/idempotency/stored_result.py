@@ -1,14 +1,16 @@
 """The record stored for an idempotency key: the request's fingerprint (hash), its shards, and its result.
 
-In a sharded store, shards move between *groups* (Raft clusters). A result must move with its shard, so a
-*shard suffix* is appended to the fingerprint. The suffix has one of three forms:
+In a sharded store, shards move between *groups* (Raft clusters), and a result must move with its shard. The
+field ``fingerprint_and_shards`` therefore holds the 16-byte fingerprint, followed by a *shard suffix*::
 
-- Empty: the result predates sharding, or belongs to no shard.
-- One byte: the result's shard.
-- A bitmask with one bit per shard: the shards in which a *batch* (a request with many independent operations)
-  has been applied. A batch is applied shard by shard, always with the key and fingerprint of the whole batch,
-  because any shard may move before a retry (docs/decisions/38-requests-between-groups.md). The result is
-  encoded as ``[revision, results]``: see ``_StoredBatch``.
+    suffix     meaning
+    0 bytes    The result predates sharding, or belongs to no shard.
+    1 byte     The number of the result's shard.
+    32 bytes   A bitmask of the shards in which a batch has been applied (see ``_StoredBatch``).
+
+A *batch* is a request with many independent operations. It is applied shard by shard. Every shard uses the
+key and fingerprint of the whole batch, because any shard may move before a retry
+(docs/decisions/38-requests-between-groups.md).
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from raftkv.state_machine.store.ring import SHARDS
 
 FINGERPRINT_BYTES = 16
 _SHARD_MASK_BYTES = SHARDS // 8
+_ALL_SHARDS_MASK = (1 << SHARDS) - 1
 _ENTRY_OVERHEAD_BYTES = 200
 _EMPTY_TUPLE_BYTES = len(pack_result(()))
 
@@ -40,14 +43,14 @@ class StoredResult(NamedTuple):
 
     # The time at which the command was applied, on the cluster's replicated clock.
     time_ms: int
-    # The request's fingerprint, followed by the shard suffix.
     fingerprint: bytes
     result: bytes
 
     @staticmethod
     def for_command(time_ms: int, fingerprint: bytes, shard: int | None, result: bytes) -> StoredResult:
         """Create the record for a single command. ``result`` must be encoded by ``pack_for_retry``."""
-        return StoredResult(time_ms, fingerprint if shard is None else fingerprint + bytes([shard]), result)
+        fingerprint_and_shards = fingerprint if shard is None else fingerprint + bytes([shard])
+        return StoredResult(time_ms, fingerprint_and_shards, result)
 
     @staticmethod
     def for_batch(time_ms: int, fingerprint: bytes, shard: int, result: BatchResult) -> StoredResult:
@@ -65,7 +68,7 @@ class StoredResult(NamedTuple):
 
     @property
     def has_shard(self) -> bool:
-        """Whether the fingerprint has a shard suffix. Results that predate sharding have none."""
+        """Whether the result belongs to particular shards. Results that predate sharding don't."""
         return len(self.fingerprint) > FINGERPRINT_BYTES
 
     def first_matching_shard(self, shards: Collection[int]) -> int | None:
@@ -76,9 +79,8 @@ class StoredResult(NamedTuple):
         suffix = self.fingerprint[FINGERPRINT_BYTES:]
         if len(suffix) == 1:
             return suffix[0] if suffix[0] in shards else None
-        # -1 has all bits set.
-        shard_mask = int.from_bytes(suffix) if suffix else -1
-        return next((shard for shard in shards if shard_mask >> shard & 1), None)
+        shard_mask = int.from_bytes(suffix) if suffix else _ALL_SHARDS_MASK
+        return next((shard for shard in shards if shard_mask & (1 << shard)), None)
 
     def decode_for_retry(self, batch_shard: int | None) -> Result | None:
         """Decode the result to return for a retry.
@@ -94,11 +96,12 @@ class StoredResult(NamedTuple):
                 return BatchResult(None, result.revision)
             return result
         batch = _StoredBatch.from_stored_result(self)
-        if batch_shard is not None and not batch.shard_mask >> batch_shard & 1:
+        if batch_shard is not None and not batch.covers_shard(batch_shard):
             return None
         if batch_shard is None or batch.results is None:
             return BatchResult(None, batch.revision)
-        return BatchResult(unpack_results(batch.results[batch.result_index(batch_shard)]), batch.revision)
+        encoded_results = batch.results[batch.result_index(batch_shard)]
+        return BatchResult(unpack_results(encoded_results), batch.revision)
 
     def merge(self, other: StoredResult) -> StoredResult:
         """Combine two partial results of the same batch, adding the shards that only ``other`` covers.
@@ -106,15 +109,12 @@ class StoredResult(NamedTuple):
         If they don't belong to the same batch, return this result unchanged.
         """
         fingerprint = self.fingerprint[:FINGERPRINT_BYTES]
-        if not (
-            self._is_sharded_batch and other._is_sharded_batch and other.fingerprint.startswith(fingerprint)
-        ):
+        are_both_batches = self._is_sharded_batch and other._is_sharded_batch
+        if not are_both_batches or not other.fingerprint.startswith(fingerprint):
             return self
-        return (
-            _StoredBatch.from_stored_result(self)
-            .merge(_StoredBatch.from_stored_result(other))
-            .to_stored_result(self.time_ms, fingerprint)
-        )
+        batch = _StoredBatch.from_stored_result(self)
+        other_batch = _StoredBatch.from_stored_result(other)
+        return batch.merge(other_batch).to_stored_result(self.time_ms, fingerprint)
 
     def validate(self) -> StoredResult:
         """Validate a result from a snapshot or another group, and return it.
@@ -131,7 +131,11 @@ class StoredResult(NamedTuple):
 
 
 class _StoredBatch(NamedTuple):
-    """The decoded ``StoredResult`` of a batch in a sharded store."""
+    """The decoded ``StoredResult`` of a batch in a sharded store.
+
+    For example, a batch that has been applied in shards 1 and 4 has the mask ``0b10010``.
+    ``shard_results[0]`` then belongs to shard 1, and ``shard_results[1]`` to shard 4.
+    """
 
     # One bit for each shard in which the batch has been applied.
     shard_mask: int
@@ -147,20 +151,24 @@ class _StoredBatch(NamedTuple):
         match msgpack.unpackb(stored.result, max_array_len=SHARDS):
             case [int(revision), None]:
                 return _StoredBatch(shard_mask, revision, None)
-            case [int(revision), list(results)] if (
-                list(map(type, results)) == [bytes] * shard_mask.bit_count()
-            ):
-                return _StoredBatch(shard_mask, revision, results)
-            case _:
-                raise ValueError("not the stored result of a batch")
+            case [int(revision), list(results)]:
+                has_one_per_shard = len(results) == shard_mask.bit_count()
+                are_all_bytes = {bytes}.issuperset(map(type, results))
+                if has_one_per_shard and are_all_bytes:
+                    return _StoredBatch(shard_mask, revision, results)
+        raise ValueError("not the stored result of a batch")
 
     def to_stored_result(self, time_ms: int, fingerprint: bytes) -> StoredResult:
-        suffixed_fingerprint = fingerprint + self.shard_mask.to_bytes(_SHARD_MASK_BYTES)
-        return StoredResult(time_ms, suffixed_fingerprint, msgpack.packb((self.revision, self.results)))
+        fingerprint_and_shards = fingerprint + self.shard_mask.to_bytes(_SHARD_MASK_BYTES)
+        return StoredResult(time_ms, fingerprint_and_shards, msgpack.packb((self.revision, self.results)))
+
+    def covers_shard(self, shard: int) -> bool:
+        return bool(self.shard_mask & (1 << shard))
 
     def result_index(self, shard: int) -> int:
-        """Return the position of ``shard`` in ``results``: the number of lower shards in the mask."""
-        return (self.shard_mask & ((1 << shard) - 1)).bit_count()
+        """Return the position of ``shard`` in ``shard_results``: the number of lower shards in the mask."""
+        lower_shards_mask = (1 << shard) - 1
+        return (self.shard_mask & lower_shards_mask).bit_count()
 
     def merge(self, other: _StoredBatch) -> _StoredBatch:
         """Add the shards that only ``other`` covers. The results become None if they grow too large."""
@@ -172,10 +180,11 @@ class _StoredBatch(NamedTuple):
             return merged
         results = self.results.copy()
         while added_mask:
-            # Take the lowest set bit. The last line of the loop clears it.
-            shard = (added_mask & -added_mask).bit_length() - 1
-            results.insert(merged.result_index(shard), other.results[other.result_index(shard)])
-            added_mask &= added_mask - 1
+            lowest_bit = added_mask & -added_mask
+            added_mask -= lowest_bit
+            shard = lowest_bit.bit_length() - 1
+            added_results = other.results[other.result_index(shard)]
+            results.insert(merged.result_index(shard), added_results)
         # Count the size as if the results were one tuple, as they are in a store with a single group.
         size_bytes = sum(map(len, results)) - _EMPTY_TUPLE_BYTES * len(results)
         return merged._replace(results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged

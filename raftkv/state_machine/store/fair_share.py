@@ -43,7 +43,7 @@ class FairShareQuota:
 
     @contextmanager
     def reserve(self, user: str) -> Iterator[None]:
-        """Charge one unit to ``user`` for the duration of the ``with`` block."""
+        """Add 1 to the user's usage for the duration of the ``with`` block."""
         self.add(user, 1)
         try:
             yield

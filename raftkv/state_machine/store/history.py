@@ -1,13 +1,16 @@
 """The in-memory history of recent changes, which serves watches and reads at earlier revisions.
 
-Each write appends one ``Change`` tuple, with the key's old and new *row*: its value and metadata, packed into
-bytes. The changes of a revision are adjacent, with at most one per key. A read at an earlier revision walks
-backwards from the current row: the row's mod_revision identifies the change that wrote it, that change holds
-the previous row, and so on.
+Each write appends one ``Change``, with the key's old and new *row*: its value and metadata, packed into
+bytes. The changes of a revision are adjacent, with at most one per key. Changes are plain tuples, because the
+garbage collector stops tracking a tuple of numbers and bytes after its first visit.
 
-The history retains about the last ``MAX_CHANGES`` changes, up to about ``MAX_BYTES``. Changes are stored in
-*blocks* of about ``BLOCK_BYTES``, and these limits are enforced a whole block at a time. Changes are plain
-tuples, because the garbage collector stops tracking a tuple of numbers and bytes after its first visit.
+Changes are stored in *blocks*, which go through four stages:
+
+1. The last block receives new changes. A revision never spans blocks.
+2. At about ``BLOCK_BYTES``, the block is *closed*, and a new one starts.
+3. When the closed blocks exceed ``MAX_CHANGES`` or ``MAX_BYTES``, the oldest is *compacted*: it can no longer
+   be read.
+4. Its memory is *freed* later, in small batches.
 """
 
 from __future__ import annotations
@@ -51,15 +54,15 @@ _MAX_LOOKBACK_STEPS = 16
 
 
 class CompactedError(Exception):
-    """The requested revision is compacted. Reads and watches can start at revision ``oldest``."""
+    """The requested revision is compacted. Reads and watches can start at ``oldest_revision``."""
 
-    def __init__(self, oldest: int) -> None:
-        super().__init__(f"revisions before {oldest} are compacted")
-        self.oldest = oldest
+    def __init__(self, oldest_revision: int) -> None:
+        super().__init__(f"revisions before {oldest_revision} are compacted")
+        self.oldest = oldest_revision
 
 
 class ExtraRetention(NamedTuple):
-    """An allowance on top of ``MAX_CHANGES`` and ``MAX_BYTES``, valid until ``revision`` is compacted.
+    """An allowance on top of ``MAX_CHANGES`` and ``MAX_BYTES``. It ends when ``until_revision`` is compacted.
 
     It is needed because a history imported from etcd can have any length.
     """
@@ -74,7 +77,7 @@ _UNLIMITED = ExtraRetention(MAX_REVISION, MAX_REVISION, MAX_REVISION)
 
 
 class ChangeHistory:
-    """The store's changes with a revision above ``compacted``.
+    """The store's changes after ``compacted_revision``.
 
     ``checksum`` covers all changes since the history began, in order, so two state machines with the same
     checksum at the same revision have applied the same changes.
@@ -83,34 +86,31 @@ class ChangeHistory:
     def __init__(self, compacted: int, checksum: int = 0) -> None:
         self.compacted = compacted
         self.checksum = checksum
-        # The revision and the checksum at the end of the last full block. Nodes compare it to detect
-        # divergence.
+        # (revision, checksum) at the end of the last closed block. Nodes compare it to detect divergence.
         self.checksum_checkpoint: tuple[int, int] | None = None
         self.extra_retention = ExtraRetention()
-        # The changes at revision ``compacted``, where etcd watches may still start. As in etcd, they omit the
+        # The changes at ``compacted_revision``, where etcd watches may still start. As in etcd, they omit the
         # old rows. None if they are unknown or too numerous. Not stored in snapshots.
         self.last_compacted_changes: list[Change] | None = None
         # The current cluster time (the replicated clock), which the state machine keeps up to date.
         self.time_ms = 0
-        # The next four lists have one element per block. A revision never spans blocks. The first revision
-        # and start time of the first block are never read.
+
+        # Four parallel lists, with one element per block. The first block's first revision and start time are
+        # placeholders, and so is the last block's size.
         self._blocks: list[list[Change]] = [[]]
-        # The first revision in each block.
         self._first_revisions: list[int] = [0]
-        # The cluster time at which each block was started.
         self._start_times_ms: list[int] = [0]
-        # The size of each block. The last block's size is only set when it is full.
         self._sizes: list[int] = [0]
-        # The number and the size of the changes in all blocks but the last.
-        self._closed_change_count = self._closed_bytes = 0
+        # Totals over the closed blocks.
+        self._closed_change_count = 0
+        self._closed_bytes = 0
         self._last_block: list[Change] = self._blocks[0]
         # The free space in the last block. Negative if the block has overflowed.
         self._block_bytes_left = BLOCK_BYTES
         # The deletion index: the last revision at which each key was deleted. Reads of earlier revisions need
         # it, because a deleted key has no row to walk back from.
         self._last_deletions: dict[bytes, int] = {}
-        # The revisions of each key's earlier deletions. Separate, because a list for every key would be too
-        # slow.
+        # Earlier deletions of keys that were deleted repeatedly. A list for every key would be too slow.
         self._earlier_deletions: dict[bytes, list[int]] = {}
         # Compacted changes whose memory hasn't been freed yet.
         self._blocks_to_free: deque[list[Change]] = deque()
@@ -124,7 +124,7 @@ class ChangeHistory:
 
     @property
     def last_revision(self) -> int:
-        """The revision of the last change; ``compacted`` if there is none."""
+        """The revision of the last change; ``compacted_revision`` if there is none."""
         if not self._last_block:
             return self.compacted
         revision, _, _, _ = self._last_block[-1]
@@ -140,7 +140,7 @@ class ChangeHistory:
         checksum = self.checksum
         last_deletions = self._last_deletions
         for change in changes:
-            revision, key, _, new = change
+            revision, key, _, new_row = change
             # A full block still accepts the remaining changes of its last revision.
             if free_bytes <= 0 and block[-1][0] != revision:
                 self._block_bytes_left = free_bytes
@@ -149,7 +149,7 @@ class ChangeHistory:
                 block = self._last_block
                 free_bytes = self._block_bytes_left
             block.append(change)
-            if new is None:
+            if new_row is None:
                 free_bytes -= len(key) + _TUPLE_BYTES
                 # A row contains its revision. A deletion has no row, so mix in the revision's low 32 bits.
                 checksum = crc32(key, checksum ^ (revision & 0xFFFFFFFF))
@@ -157,22 +157,23 @@ class ChangeHistory:
                     self._earlier_deletions.setdefault(key, []).append(last_deletions[key])
                 last_deletions[key] = revision
             else:
-                free_bytes -= len(key) + len(new) + _TUPLE_BYTES
-                checksum = crc32(new, crc32(key, checksum))
+                free_bytes -= len(key) + len(new_row) + _TUPLE_BYTES
+                checksum = crc32(new_row, crc32(key, checksum))
         self._block_bytes_left = free_bytes
         self.checksum = checksum
 
     def extend_puts(self, changes: Sequence[Change]) -> None:
         """Append changes that include no deletions. This is the fast path for nearly all writes."""
         if len(changes) >= _MIN_BULK_CHANGES:
-            parts = [part for _, key, _, new in changes for part in (key, new) if part is not None]
-            free_bytes = self._block_bytes_left - sum(map(len, parts)) - len(changes) * _TUPLE_BYTES
+            keys_and_rows = [part for _, key, _, new in changes for part in (key, new) if part is not None]
+            added_bytes = sum(map(len, keys_and_rows)) + len(changes) * _TUPLE_BYTES
+            free_bytes = self._block_bytes_left - added_bytes
             # If the block fills up, fall back to ``extend``, which starts a new block.
             if free_bytes > 0:
                 self._last_block += changes
                 self._block_bytes_left = free_bytes
                 # One CRC over the joined parts equals the incremental CRC that ``extend`` computes.
-                self.checksum = crc32(b"".join(parts), self.checksum)
+                self.checksum = crc32(b"".join(keys_and_rows), self.checksum)
                 return
         self.extend(changes)
 
@@ -201,6 +202,7 @@ class ChangeHistory:
         If ``block_start_ms`` is given, the changes go into a new block with that start time (see
         ``export_blocks``).
         """
+        # Lift the retention limits while appending, and undo the updates of the checksum afterwards.
         saved_state = self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms
         self.extra_retention = _UNLIMITED
         if block_start_ms is not None and self._last_block:
@@ -210,7 +212,8 @@ class ChangeHistory:
         self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms = saved_state
 
     def _is_too_long(self) -> bool:
-        extra = self.extra_retention if self.compacted < self.extra_retention.revision else ExtraRetention()
+        has_allowance = self.compacted < self.extra_retention.revision
+        extra = self.extra_retention if has_allowance else ExtraRetention()
         return (
             self._closed_change_count > MAX_CHANGES + extra.changes
             or self._closed_bytes > MAX_BYTES + extra.size_bytes
@@ -218,10 +221,12 @@ class ChangeHistory:
 
     def _start_block(self, revision: int) -> None:
         """Close the last block, start a new block at ``revision``, and enforce the size limits."""
-        # An import may have raised the store's revision beyond that of the last change.
-        checkpoint_revision = max(_get_revision(self._last_block[-1]), self.extra_retention.revision)
+        # An import from etcd may have raised the store's revision beyond that of the last change.
+        imported_revision = self.extra_retention.revision
+        checkpoint_revision = max(_last_revision_in(self._last_block), imported_revision)
         self.checksum_checkpoint = checkpoint_revision, self.checksum
-        closed_block_bytes = self._sizes[-1] = BLOCK_BYTES - self._block_bytes_left
+        closed_block_bytes = BLOCK_BYTES - self._block_bytes_left
+        self._sizes[-1] = closed_block_bytes
         self._closed_bytes += closed_block_bytes
         self._closed_change_count += len(self._last_block)
         self._last_block = []
@@ -233,7 +238,7 @@ class ChangeHistory:
         # Always retain two blocks: the new block, and the block that was just closed, however large, because
         # watchers may not have read it yet.
         while self._is_too_long() and len(self._blocks) > 2:
-            self.compact(_get_revision(self._blocks[0][-1]))
+            self.compact(_last_revision_in(self._blocks[0]))
         # Free as many bytes as were added, so that freeing keeps up even with large log entries.
         self.free_compacted(closed_block_bytes)
 
@@ -246,19 +251,27 @@ class ChangeHistory:
         if revision <= self.compacted:
             return
         self.compacted = revision
-        last_changes = takewhile(lambda change: change[0] == revision, self._iter_changes_from(revision))
-        self.last_compacted_changes = [
-            (revision, key, None, new) for _, key, _, new in islice(last_changes, _MAX_LAST_COMPACTED)
-        ]
-        if next(last_changes, None) is not None:
-            self.last_compacted_changes = None
-        while len(self._blocks) > 1 and _get_revision(self._blocks[0][-1]) <= revision:
-            self._blocks_to_free.append(self._blocks[0])
-            self._closed_bytes -= self._sizes[0]
-            self._closed_change_count -= len(self._blocks[0])
-            for per_block_list in (self._blocks, self._first_revisions, self._start_times_ms, self._sizes):
-                del per_block_list[0]
+        self.last_compacted_changes = self._copy_changes_without_old_rows(revision)
+        while len(self._blocks) > 1 and _last_revision_in(self._blocks[0]) <= revision:
+            self._drop_first_block()
         self._trim_first_block(revision)
+
+    def _copy_changes_without_old_rows(self, revision: int) -> list[Change] | None:
+        """Return the changes at ``revision``, or None if there are more than ``_MAX_LAST_COMPACTED``."""
+        changes = takewhile(lambda change: change[0] == revision, self._iter_changes_from(revision))
+        copies: list[Change] = [
+            (revision, key, None, new_row) for _, key, _, new_row in islice(changes, _MAX_LAST_COMPACTED)
+        ]
+        has_more = next(changes, None) is not None
+        return None if has_more else copies
+
+    def _drop_first_block(self) -> None:
+        block = self._blocks.pop(0)
+        self._blocks_to_free.append(block)
+        self._closed_bytes -= self._sizes.pop(0)
+        self._closed_change_count -= len(block)
+        del self._first_revisions[0]
+        del self._start_times_ms[0]
 
     def free_compacted(self, budget_bytes: int = _FREE_BATCH_BYTES) -> None:
         """Free about ``budget_bytes`` of compacted changes.
@@ -270,12 +283,15 @@ class ChangeHistory:
             block = self._blocks_to_free.popleft()
             # Split a block that has too many changes, or too many bytes, to be freed in one batch.
             if len(block) > _FREE_BATCH_CHANGES:
-                self._blocks_to_free.extendleft(reversed([*batched(block, _FREE_BATCH_CHANGES)]))
+                smaller_blocks = list(batched(block, _FREE_BATCH_CHANGES))
+                self._blocks_to_free.extendleft(reversed(smaller_blocks))
                 continue
-            old_row_bytes = sum(map(len, filter(None, map(_get_old_row, block))))
-            size_bytes = old_row_bytes + _FREE_COST_PER_CHANGE_BYTES * len(block)
-            if size_bytes > _FREE_BATCH_BYTES and (half := len(block) // 2):
-                self._blocks_to_free.extendleft((block[half:], block[:half]))
+            old_rows = filter(None, map(_get_old_row, block))
+            size_bytes = sum(map(len, old_rows)) + _FREE_COST_PER_CHANGE_BYTES * len(block)
+            if size_bytes > _FREE_BATCH_BYTES and len(block) > 1:
+                middle = len(block) // 2
+                self._blocks_to_free.appendleft(block[middle:])
+                self._blocks_to_free.appendleft(block[:middle])
             else:
                 # The memory is freed implicitly, when the last reference to ``block`` is dropped.
                 self._prune_deletion_index(block)
@@ -287,33 +303,38 @@ class ChangeHistory:
         The list is replaced rather than modified, because a snapshot export may still be reading it.
         """
         block = self._blocks[0]
-        count = bisect_right(block, revision, key=_get_revision)
-        if not count:
+        removed_count = bisect_right(block, revision, key=_get_revision)
+        if not removed_count:
             return
-        self._blocks_to_free.append(block[:count])
-        # The sum is cheap. A revision with very many changes always ends its block, so it is either removed
-        # with the whole block by ``compact``, or is covered by the ``count == len(self)`` shortcut.
-        removed_bytes = self.size_bytes if count == len(self) else sum(map(_change_size_bytes, block[:count]))
-        remainder = self._blocks[0] = block[count:]
+        self._blocks_to_free.append(block[:removed_count])
+        if removed_count == len(self):
+            removed_bytes = self.size_bytes
+        else:
+            # This sum is cheap. A huge revision always ends its block, so it isn't among these changes.
+            removed_bytes = sum(map(_change_size_bytes, block[:removed_count]))
+        remainder = block[removed_count:]
+        self._blocks[0] = remainder
         if block is self._last_block:
             self._last_block = remainder
             self._block_bytes_left += removed_bytes
         else:
             self._closed_bytes -= removed_bytes
             self._sizes[0] -= removed_bytes
-            self._closed_change_count -= count
+            self._closed_change_count -= removed_count
 
     def _prune_deletion_index(self, changes: list[Change]) -> None:
         """Remove the deletions among the compacted ``changes`` from the deletion index."""
         if not self._last_deletions:
             return
         # Count the deletions first, because a key may have been deleted tens of thousands of times.
-        for key, count in Counter([key for _, key, _, new in changes if new is None]).items():
+        deletion_counts = Counter([key for _, key, _, new_row in changes if new_row is None])
+        for key, compacted_count in deletion_counts.items():
+            # The oldest deletions are compacted first, so the last deletion goes only after all earlier ones.
             earlier = self._earlier_deletions.pop(key, ())
-            if count > len(earlier):
+            if compacted_count > len(earlier):
                 del self._last_deletions[key]
-            elif count < len(earlier):
-                self._earlier_deletions[key] = list(earlier[count:])
+            elif compacted_count < len(earlier):
+                self._earlier_deletions[key] = list(earlier[compacted_count:])
 
     # -- reading the history -------------------------------------------------------------------------------
 
@@ -336,17 +357,27 @@ class ChangeHistory:
         start = bisect_left(block, revision, key=_get_revision) + offset
         # Avoid ``islice``, which would iterate over all earlier changes in the block.
         rest_of_block = map(block.__getitem__, range(start, len(block)))
-        return chain(rest_of_block, chain.from_iterable(islice(self._blocks, block_index + 1, None)))
+        later_blocks = islice(self._blocks, block_index + 1, None)
+        return chain(rest_of_block, chain.from_iterable(later_blocks))
 
     def changes_at(self, revision: int) -> list[Change]:
         """Return the changes made at ``revision``, which must not be compacted."""
-        block = self._blocks[max(0, bisect_right(self._first_revisions, revision) - 1)]
-        return block[
-            bisect_left(block, revision, key=_get_revision) : bisect_right(block, revision, key=_get_revision)
-        ]
+        block_index = max(0, bisect_right(self._first_revisions, revision) - 1)
+        block = self._blocks[block_index]
+        start = bisect_left(block, revision, key=_get_revision)
+        end = bisect_right(block, revision, key=_get_revision)
+        return block[start:end]
 
     def row_at(self, key: bytes, current_row: bytes | None, revision: int) -> bytes | None:
-        """Return the row that ``key`` had at ``revision``. Raises ``CompactedError``."""
+        """Return the row that ``key`` had at ``revision``. Raises ``CompactedError``.
+
+        This walks backwards from the current row. Suppose that the key was put at revision 3, deleted at 6
+        and put again at 9. A read at revision 4 takes three steps:
+
+        1. The current row was written at 9, which is too late. The change at 9 has no old row.
+        2. The deletion index has a deletion at 6, which is also too late. The change at 6 has an old row.
+        3. That row was written at 3, so it is the result.
+        """
         self.check_not_compacted(revision)
         row = current_row
         change_revision = self.last_revision + 1
@@ -388,21 +419,21 @@ class ChangeHistory:
         The last block is always retained. Other blocks can be discarded, oldest first, while any of these
         conditions holds:
 
-        - At least ``keep`` changes would remain.
+        - At least ``keep_changes`` changes would remain.
         - The block was closed before the cluster time ``before_ms``.
         - The history is still larger than ``max_bytes``.
         """
         remaining_changes = len(self)
         remaining_bytes = self.size_bytes
         revision = 0
-        for block, size_bytes, closed_ms in zip(
-            self._blocks, self._sizes, self._start_times_ms[1:], strict=False
-        ):
+        # A block is closed when the next one starts. The last block has no such time, so the loop omits it.
+        close_times_ms = self._start_times_ms[1:]
+        for block, size_bytes, closed_ms in zip(self._blocks, self._sizes, close_times_ms, strict=False):
             remaining_changes -= len(block)
             if remaining_changes < keep and closed_ms >= before_ms and remaining_bytes <= max_bytes:
                 break
             remaining_bytes -= size_bytes
-            revision = _get_revision(block[-1])
+            revision = _last_revision_in(block)
         return revision
 
     # -- snapshots -----------------------------------------------------------------------------------------
@@ -412,6 +443,11 @@ class ChangeHistory:
         blocks = [*self._blocks[:-1], self._last_block.copy()]
         start_times_ms = [0, *self._start_times_ms[1:]]
         return [(start_ms, block) for start_ms, block in zip(start_times_ms, blocks, strict=True) if block]
+
+
+def _last_revision_in(block: list[Change]) -> int:
+    revision, _, _, _ = block[-1]
+    return revision
 
 
 def _change_size_bytes(change: Change) -> int:

@@ -6,10 +6,17 @@ clock that stops while there is no leader, because clients can't renew leases th
 For the same reason, leases are *paused* while their shard moves to another group (Raft cluster), and later
 *resume* with their remaining time. After an import or a restore, they resume with their full TTL.
 
-There may be 200,000 leases, so pausing and resuming a shard doesn't iterate over them. Instead, each shard
-has a time offset, its *shift*. A lease's *row* (its encoded form) stores a *base expiry*, and the actual
-expiry time is the base expiry plus the shard's shift. Pausing shifts a shard's leases into the far future
-(``PAUSED_MS``), and resuming shifts them back.
+There may be 200,000 leases, so pausing and resuming a shard doesn't iterate over them. It only changes the
+shard's time offset, its *shift*. A lease's *row* (its encoded form) stores a *base expiry*, and the lease
+expires at base expiry + shift. Pausing shifts that time into the far future (``PAUSED_MS``)::
+
+    time   event                base expiry   shift             expiry
+    100    grant with TTL 500   600           none              600
+    400    pause                600           PAUSED_MS - 400   PAUSED_MS + 200
+    900    resume               600           500               1,100
+
+Base expiries are only comparable among leases with the same shift. Each shifted shard therefore has its own
+*expiry index*, and all other leases share the *main* expiry index.
 """
 
 from __future__ import annotations
@@ -48,6 +55,9 @@ MAX_CHOSEN_ID = 1 << 52
 
 # An encoded ``Lease``: TTL, base expiry and ``is_implicit``. The user's name follows.
 _ROW = Struct("<Qq?")
+_IS_IMPLICIT_OFFSET = _ROW.size - 1
+# No lease has this id.
+_NO_LEASE = 0
 # A key in an expiry index: base expiry and lease id. Big-endian, so that the bytes sort like the numbers.
 _EXPIRY_KEY = Struct(">QQ")
 # Added to a signed 64-bit number to make it unsigned, which preserves the order.
@@ -87,25 +97,22 @@ class LeaseTable:
 
     def __init__(self) -> None:
         self.next_id = 1
-        # The number of leases of each user.
         self.shares = FairShareQuota()
         # Ids at or above this one encode the lease's shard as id modulo SHARDS. None in an unsharded store.
         self.first_sharded_id: int | None = None
         # No lease expires before this cluster time.
         self.next_expiry_ms = float("inf")
-        # The rows of all leases, by id.
         self._leases = OrderedRows()
         # The ids of all leases, grouped by id modulo SHARDS.
         self._by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
         # The shift of each shard that has ever been paused.
         self._shifts_ms: dict[int, int] = {}
-        # Expiry indexes are sorted sets, so their values are empty. Each lease has one ``_EXPIRY_KEY``. The
-        # key goes into ``_expiry_index`` if the lease's shard has no shift when the row is written, and
-        # otherwise into the shard's index in ``_shifted_expiry_indexes``. If a shard gets a shift later,
-        # ``find_first_expired`` moves its keys lazily.
+        # The expiry indexes are sorted sets of ``_EXPIRY_KEY``, so their values are empty. Each lease is in
+        # exactly one index. When a shard first gets a shift, its leases stay in the main index until they are
+        # rewritten, or ``find_first_expired`` reaches them.
         self._expiry_index = OrderedRows()
         self._shifted_expiry_indexes: dict[int, OrderedRows] = {}
-        # For each shard, a lower bound on the expiry times of the leases in its shifted index.
+        # No lease in the shard's expiry index expires before this cluster time.
         self._shard_expiry_ms: dict[int, int] = {}
 
     def __len__(self) -> int:
@@ -124,13 +131,13 @@ class LeaseTable:
         time_ms: int,
         *,
         is_implicit: bool = False,
-        lease: int = 0,
+        lease: int = _NO_LEASE,
         shard: int | None = None,
         user: str = NO_USER,
     ) -> int:
         """Grant a lease whose TTL starts at ``time_ms``, and return its id.
 
-        ``lease`` is an unused id, or 0 to choose an id that belongs to ``shard``.
+        ``lease`` is an unused id. By default, the table chooses an id that belongs to ``shard``.
         """
         # Skip ids that are in use, because an etcd client may have chosen the next id.
         while not lease or self.get(lease):
@@ -138,7 +145,8 @@ class LeaseTable:
                 lease = self.next_id
             else:
                 # Round up to a multiple of SHARDS, so that the remainder encodes the shard.
-                lease = -(-self.next_id // SHARDS) * SHARDS + (shard or 0)
+                id_for_shard_zero = (self.next_id + SHARDS - 1) // SHARDS * SHARDS
+                lease = id_for_shard_zero + (shard or 0)
             self.next_id = lease + 1
         self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, is_implicit, user))
         return lease
@@ -154,8 +162,8 @@ class LeaseTable:
             self._put(lease_id, renewed)
         return renewed
 
-    def add(self, lease_id: int, state: Lease) -> None:
-        """Add or replace a lease, for example one that ``rows`` returned.
+    def add(self, lease_id: int, lease: Lease) -> None:
+        """Add or replace a lease, for example one that ``iter_snapshot`` returned.
 
         Adding a paused lease pauses its whole shard.
         """
@@ -163,7 +171,7 @@ class LeaseTable:
         # Don't advance past a huge id that an etcd client chose. A sharded store has no etcd clients.
         if lease_id <= MAX_CHOSEN_ID or self.first_sharded_id is not None:
             self.next_id = max(self.next_id, lease_id + 1)
-        self._put(lease_id, state)
+        self._put(lease_id, lease)
 
     def remove(self, lease_id: int) -> None:
         self._by_shard[lease_id % SHARDS].discard(lease_id)
@@ -173,18 +181,17 @@ class LeaseTable:
 
     def remove_implicit(self, lease_ids: Iterable[int]) -> None:
         """Remove the implicit leases among ``lease_ids``. Faster than calling ``remove`` repeatedly."""
-        keys = []
+        row_keys = []
         expiry_keys = {}
         for lease_id in lease_ids:
             key = _encode_lease_id(lease_id)
             row = self._leases.find_bucket(key).get(key)
-            # The last byte of ``_ROW`` is ``is_implicit``.
-            if row is not None and row[_ROW.size - 1]:
+            if row is not None and row[_IS_IMPLICIT_OFFSET]:
                 self._by_shard[lease_id % SHARDS].discard(lease_id)
                 self.shares.add(_decode_user(row), -1)
-                keys.append(key)
+                row_keys.append(key)
                 expiry_keys[lease_id] = _expiry_key_from_row(lease_id, row)
-        self._leases.remove_all(keys)
+        self._leases.remove_all(row_keys)
         removed_values = self._expiry_index.remove_all([*expiry_keys.values()])
         for (lease_id, expiry_key), removed_value in zip(expiry_keys.items(), removed_values, strict=True):
             if removed_value is None:
@@ -196,30 +203,39 @@ class LeaseTable:
 
         This updates ``next_expiry_ms``, but doesn't remove the lease.
         """
-        # A lease in the main index may only appear to be due, if its shard was shifted after it was indexed.
-        # Move such leases to their shards' indexes.
+        # The earliest (expiry time, lease id) of each index.
+        candidates = [self._advance_main_index(time_ms)]
+        for shard, lower_bound_ms in list(self._shard_expiry_ms.items()):
+            if lower_bound_ms > time_ms:
+                # Nothing in this shard has expired, so only the time matters.
+                candidates.append((lower_bound_ms, _NO_LEASE))
+                continue
+            earliest = _peek_earliest_expiry(self._shifted_expiry_indexes[shard])
+            if earliest is None:
+                del self._shard_expiry_ms[shard]
+                continue
+            base_expiry_ms, lease_id = earliest
+            expires_ms = base_expiry_ms + self._shifts_ms[shard]
+            self._shard_expiry_ms[shard] = expires_ms
+            candidates.append((expires_ms, lease_id))
+        self.next_expiry_ms, lease_id = min(candidates)
+        return lease_id if self.next_expiry_ms <= time_ms else None
+
+    def _advance_main_index(self, time_ms: int) -> tuple[float, int]:
+        """Move shifted leases off the front of the main index, and return its first (expiry time, lease id).
+
+        A lease whose shard was shifted after it was indexed may only appear to have expired by ``time_ms``.
+        """
         while (earliest := _peek_earliest_expiry(self._expiry_index)) is not None:
             base_expiry_ms, lease_id = earliest
             if base_expiry_ms > time_ms:
-                break
+                return earliest
             shard = self.shard_of_lease(lease_id)
             if shard not in self._shifts_ms:
-                break
+                return earliest
             self._expiry_index.remove(_encode_expiry_key(base_expiry_ms, lease_id))
             self._add_shifted_expiry(shard, base_expiry_ms, lease_id)
-        # The earliest (expiry time, lease id) of each index. Id 0 is a placeholder if nothing is due.
-        candidates = [earliest or (float("inf"), 0)]
-        for shard, due_ms in list(self._shard_expiry_ms.items()):
-            if due_ms > time_ms:
-                candidates.append((due_ms, 0))
-            elif (earliest := _peek_earliest_expiry(self._shifted_expiry_indexes[shard])) is None:
-                del self._shard_expiry_ms[shard]
-            else:
-                base_expiry_ms, lease_id = earliest
-                self._shard_expiry_ms[shard] = base_expiry_ms + self._shifts_ms[shard]
-                candidates.append((self._shard_expiry_ms[shard], lease_id))
-        self.next_expiry_ms, lease_id = min(candidates)
-        return lease_id if self.next_expiry_ms <= time_ms else None
+        return float("inf"), _NO_LEASE
 
     def list_page(self, after: int, limit: int) -> list[tuple[int, Lease]]:
         """Return the first ``limit`` (id, lease) pairs with an id above ``after``, in id order."""
@@ -241,8 +257,9 @@ class LeaseTable:
 
     def list_by_shard(self, shard: int) -> list[int]:
         """Return the sorted ids of the shard's leases."""
-        # With no key counts, no lease is filtered out.
-        return self.list_without_keys(shard, key_counts={})
+        return sorted(
+            lease_id for lease_id in self._by_shard[shard] if self.shard_of_lease(lease_id) == shard
+        )
 
     def shard_of_lease(self, lease_id: int) -> int:
         if self.first_sharded_id is None or lease_id < self.first_sharded_id:
@@ -261,11 +278,11 @@ class LeaseTable:
             self._shard_expiry_ms.pop(shard, None)
 
     def pause_all(self) -> None:
-        """Pause all leases, and reset them to their full TTL. Unlike ``pause``, this visits every lease."""
-        for lease_id, state in self.rows():
+        """Reset all leases to their full TTL, and pause them. This visits every lease."""
+        for lease_id, lease in self.rows():
             is_sharded = self.shard_of_lease(lease_id) != NO_SHARD
-            expires_ms = PAUSED_MS + state.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
-            self._put(lease_id, state._replace(expires_ms=expires_ms))
+            expires_ms = PAUSED_MS + lease.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
+            self._put(lease_id, lease._replace(expires_ms=expires_ms))
 
     def resume(self, shard: int, time_ms: int) -> None:
         """Resume the shard's leases if they are paused. Their remaining time counts from ``time_ms``."""
@@ -296,15 +313,17 @@ class LeaseTable:
                 expires_ms = PAUSED_WITHOUT_SHARD_MS
         return Lease(ttl_ms, expires_ms, is_implicit, _decode_user(row))
 
-    def _put(self, lease_id: int, state: Lease) -> None:
-        """Write a lease's row, and update the expiry indexes and the users' shares."""
-        ttl_ms, expires_ms, is_implicit, user = state
+    def _put(self, lease_id: int, lease: Lease) -> None:
+        """Write a lease's row, and update the expiry indexes and the users' counts.
+
+        Writing a paused lease pauses its shard.
+        """
+        ttl_ms, expires_ms, is_implicit, user = lease
         shard = self.shard_of_lease(lease_id)
-        # Whether the row's expiry is relative to the shard's shift, and belongs in the shard's index.
-        is_shifted = True
-        if expires_ms > MAX_TIME_MS:
-            # The lease is paused. Infer from its expiry time whether it has a shard, because a snapshot's
-            # leases are loaded before it is known whether the store is sharded.
+        is_lease_paused = expires_ms > MAX_TIME_MS
+        if is_lease_paused:
+            # ``shard_of_lease`` may be wrong here: a snapshot's leases are loaded before it is known whether
+            # the store is sharded. The expiry time shows whether the lease has a shard.
             if expires_ms == PAUSED_WITHOUT_SHARD_MS:
                 shard = NO_SHARD
                 expires_ms = PAUSED_MS + ttl_ms
@@ -312,19 +331,22 @@ class LeaseTable:
                 shard = lease_id % SHARDS
             # Any pause time will do for this lease, because the resulting shift is subtracted below.
             self.pause(shard, time_ms=0)
+            is_shifted = True
         else:
+            # The shift applies if the shard has been paused and resumed.
             is_shifted = shard in self._shifts_ms and not self.is_paused(shard)
         base_expiry_ms = expires_ms - self._shifts_ms[shard] if is_shifted else expires_ms
         key = _encode_lease_id(lease_id)
-        packed = _ROW.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
+        new_row = _ROW.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
         bucket = self._leases.find_bucket(key)
         self.shares.add(user, 1)
         if key in bucket:
-            self.shares.add(_decode_user(bucket[key]), -1)
-            self._remove_expiry(lease_id, _expiry_key_from_row(lease_id, bucket[key]))
-            bucket[key] = packed
+            old_row = bucket[key]
+            self.shares.add(_decode_user(old_row), -1)
+            self._remove_expiry(lease_id, _expiry_key_from_row(lease_id, old_row))
+            bucket[key] = new_row
         else:
-            self._leases.add(key, packed)
+            self._leases.add(key, new_row)
         if is_shifted:
             self._add_shifted_expiry(shard, base_expiry_ms, lease_id)
         else:

@@ -11,7 +11,8 @@ from struct import Struct
 
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 
-# ``_pack(lease, False)`` is the prefix of a lease's index keys. ``_pack(lease, True)`` sorts after them all.
+# Packs (lease, is_end). With False, this is the prefix of the lease's index keys. With True, it sorts after
+# all of them.
 _pack = Struct(">q?").pack
 # Extracts the attached key from an (index key, attached key) pair.
 _KEY = itemgetter(1)

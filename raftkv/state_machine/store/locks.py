@@ -7,10 +7,17 @@ it. Entries use reserved keys (``row.py``), which key-value requests can't acces
 A lock's entries are ordered by creation. The entry with the smallest ``create_revision`` holds the lock, and
 that revision is its fencing token. The other entries wait. An election works the same way.
 
-Semaphores and read locks allow several holders, up to a *limit*. Their keys end with ``/LIMIT``, so an
-entry's limit never changes. An entry holds the lock if all earlier entries hold it, have the same mode
-(semaphore or reader), and number fewer than this entry's limit. This rule lets the entries of one semaphore
-have different limits. New entries are only appended, so a holder keeps the lock until its entry is deleted.
+Semaphores and read locks allow several holders. Their keys end with ``/MODE`` (see ``LockMode``), so an
+entry's mode never changes. Such an entry holds the lock if all of these are true:
+
+- All earlier entries hold it.
+- They are of the same *family* as this entry: all semaphore entries, or all readers.
+- There are fewer of them than the number of holders that this entry allows.
+
+For example, take four semaphore entries that allow 3, 3, 2 and 5 holders. The first two hold the lock. The
+third waits, because it allows only two holders. The fourth waits behind the third.
+
+New entries are only appended, so a holder keeps the lock until its entry is deleted.
 """
 
 from __future__ import annotations
@@ -27,12 +34,14 @@ LOCK = b"\x00lock/"
 ELECTION = b"\x00election/"
 SERVICE = b"\x00service/"
 
-# An entry's limit also encodes its mode: EXCLUSIVE for a plain lock or a writer, 1 to MAX_LIMIT for a
-# semaphore, and SHARED for a reader, which is thus also the maximum number of concurrent readers. Limits are
-# small because a waiter watches as many entries as its limit.
+# How an entry shares its lock: ``EXCLUSIVE``, ``SHARED``, or a semaphore's size from 1 to ``MAX_LIMIT``.
+LockMode = int
+# A plain lock, or a writer.
 EXCLUSIVE = 0
-MAX_LIMIT = 100
+# A reader. Up to this many readers can hold a lock.
 SHARED = 250
+# The numbers of holders are small, because a waiter watches as many entries as it allows holders.
+MAX_LIMIT = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +60,9 @@ class LockId:
         """The exclusive upper bound of this lock's entry keys."""
         return self.kind + self.name + b"\x01"
 
-    def entry_key(self, suffix: bytes, limit: int = EXCLUSIVE) -> bytes:
-        return self.prefix + suffix + (b"/%d" % limit if limit else b"")
+    def entry_key(self, suffix: bytes, mode: LockMode = EXCLUSIVE) -> bytes:
+        mode_suffix = b"" if mode == EXCLUSIVE else b"/%d" % mode
+        return self.prefix + suffix + mode_suffix
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,57 +77,65 @@ class LockEntry:
     value: bytes
 
     @property
-    def limit(self) -> int:
+    def limit(self) -> LockMode:
         return parse_holder_limit(self.key)
 
 
-def parse_holder_limit(key: bytes) -> int:
-    """Return the limit encoded in the key of a lock or election entry, or ``EXCLUSIVE`` if it has none."""
+def parse_holder_limit(key: bytes) -> LockMode:
+    """Return the mode encoded in the key of a lock or election entry."""
     _, _, suffix = key.rpartition(b"\0")
-    _, _, limit_digits = suffix.partition(b"/")
-    return int(limit_digits or EXCLUSIVE)
+    _, _, mode_digits = suffix.partition(b"/")
+    return int(mode_digits) if mode_digits else EXCLUSIVE
 
 
-def is_semaphore(limit: int) -> bool:
-    return 0 < limit <= MAX_LIMIT
+def is_semaphore(mode: LockMode) -> bool:
+    return 0 < mode <= MAX_LIMIT
 
 
-def find_blockers(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
-    """Return a subset of the ``earlier`` entries that is enough to block an entry with this ``limit``.
+def _max_holders(mode: LockMode) -> int:
+    return 1 if mode == EXCLUSIVE else mode
+
+
+def find_blockers(mode: LockMode, earlier: Iterable[LockEntry]) -> list[LockEntry]:
+    """Return a subset of the ``earlier`` entries that is enough to block an entry with this ``mode``.
 
     The entry can't acquire the lock as long as all of the returned entries exist. An empty list means that it
     holds the lock.
     """
+    max_holders = _max_holders(mode)
     predecessors: list[LockEntry] = []
     for entry in earlier:
-        if not _is_same_lock_mode(entry.limit, limit):
+        if not _is_same_lock_mode(entry.limit, mode):
             return [entry]
         predecessors.append(entry)
-        if len(predecessors) >= limit:
+        if len(predecessors) >= max_holders:
             return predecessors
-    # This entry's limit isn't reached, but an earlier entry with a smaller limit may still be waiting, and
-    # must be served first.
     predecessors.sort(key=lambda entry: entry.token)
     holder_count = count_holders(predecessors)
-    return predecessors[: holder_count + 1] if holder_count < len(predecessors) else []
+    if holder_count == len(predecessors):
+        return []
+    # An earlier entry that allows fewer holders is waiting, and must be served first. Return the holders and
+    # that waiter.
+    return predecessors[: holder_count + 1]
 
 
 def count_holders(entries: Iterable[LockEntry]) -> int:
     """Return how many of a lock's entries hold it. ``entries`` must be in creation order."""
-    count = 0
-    previous_limit = EXCLUSIVE
+    holder_count = 0
+    previous_mode: LockMode | None = None
     for entry in entries:
-        limit = entry.limit
-        # The first entry always holds the lock.
-        if count and (count >= limit or not _is_same_lock_mode(limit, previous_limit)):
+        mode = entry.limit
+        if holder_count >= _max_holders(mode):
             break
-        count += 1
-        previous_limit = limit
-    return count
+        if previous_mode is not None and not _is_same_lock_mode(mode, previous_mode):
+            break
+        holder_count += 1
+        previous_mode = mode
+    return holder_count
 
 
-def _is_same_lock_mode(limit: int, other_limit: int) -> bool:
-    return limit == other_limit or (is_semaphore(limit) and is_semaphore(other_limit))
+def _is_same_lock_mode(mode: LockMode, other_mode: LockMode) -> bool:
+    return mode == other_mode or (is_semaphore(mode) and is_semaphore(other_mode))
 
 
 class LockQueue:
@@ -159,21 +177,28 @@ class LockQueue:
 
     def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
         """Return the oldest entry that has this ``lease`` or this ``token``, or None. 0 means not given."""
-        keys = list(self._store.leased_keys.iter_keys(lease, self._prefix, prefix_end(self._prefix)))
+        candidate_keys = list(
+            self._store.leased_keys.iter_keys(lease, self._prefix, prefix_end(self._prefix))
+        )
         if 0 < token <= MAX_REVISION:
-            keys += islice(self._store.lock_order.keys_since(self._prefix, token), 1)
+            candidate_keys += islice(self._store.lock_order.keys_since(self._prefix, token), 1)
         matches = [
-            entry for entry in map(self.get, keys) if entry and (entry.lease == lease or entry.token == token)
+            entry
+            for entry in map(self.get, candidate_keys)
+            if entry and (entry.lease == lease or entry.token == token)
         ]
         return min(matches, key=lambda entry: entry.token, default=None)
 
 
 def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
-    """Return the key range that determines the permissions and the shard for ``[start, end)``.
+    """Return the range of ordinary keys that determines the permissions and the shard for ``[start, end)``.
 
-    For ordinary keys, which start at ``FIRST_KEY``, that is the range itself. A lock's reserved keys are
-    treated like the ordinary key with the lock's name. Return None for any other range of reserved keys. An
-    ``end`` of None means no upper bound.
+    - A range of ordinary keys, which start at ``FIRST_KEY``, maps to itself.
+    - The entries of the lock ``x`` map to the single key ``x``.
+    - The entries of all locks (or all elections, or all services) map to all ordinary keys.
+    - Any other range of reserved keys maps to None.
+
+    An ``end`` of None means no upper bound.
     """
     if start >= FIRST_KEY:
         return start, end
@@ -183,12 +208,11 @@ def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes |
         kind_end = prefix_end(kind) or b""
         if end > kind_end:
             continue
-        # A range over all names of one kind is treated like a range over all keys.
         if (start, end) == (kind, kind_end):
             return FIRST_KEY, None
         name, separator, _ = start[len(kind) :].partition(b"\0")
-        if name and separator and end <= kind + name + b"\x01":
-            # The range ends within this lock's entries (see ``LockId.range_end``). Map it to the single key.
+        lock_range_end = kind + name + b"\x01"
+        if name and separator and end <= lock_range_end:
             return name, name + b"\0"
     return None
 
@@ -204,5 +228,5 @@ def shard_of_row(key: bytes) -> int | None:
     key_range = effective_key_range(key, key + b"\0")
     if key_range is None:
         return None
-    effective_key, _ = key_range
-    return shard_of_key(to_client_key(effective_key))
+    ordinary_key, _ = key_range
+    return shard_of_key(to_client_key(ordinary_key))

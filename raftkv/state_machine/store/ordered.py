@@ -37,8 +37,8 @@ class OrderedRows:
         # A bucket that shrinks to this size is merged with its neighbor if possible.
         self._merge_threshold = self._half_bucket_keys // 4
         # Buckets that grow at the same rate would all split at the same time, hundreds in one batch of puts.
-        # To spread the splits out, a bucket that is 5/8 full is split early if the map's size has changed by
-        # ``_split_interval`` keys since the last split.
+        # To spread the splits out, a bucket that is 5/8 full is split early, unless there was a split
+        # recently.
         self._early_split_threshold = max_bucket_keys * 5 // 8
         self._split_interval = max_bucket_keys - self._early_split_threshold
         self._len_at_last_split = 0
@@ -57,9 +57,9 @@ class OrderedRows:
     def add(self, key: bytes, row: bytes) -> None:
         """Add ``key``, which must be new."""
         index = bisect_right(self._first_keys, key) - 1
-        size = len(self._buckets[index])
-        if size >= self._early_split_threshold and (
-            size >= self._max_keys or abs(self._len - self._len_at_last_split) >= self._split_interval
+        bucket_size = len(self._buckets[index])
+        if bucket_size >= self._early_split_threshold and (
+            bucket_size >= self._max_keys or abs(self._len - self._len_at_last_split) >= self._split_interval
         ):
             self._split_bucket(index)
             if key >= self._first_keys[index + 1]:
@@ -129,25 +129,34 @@ class OrderedRows:
         self, start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[Iterable[tuple[bytes, bytes]]]:
         """Yield each bucket's part of a range as a built-in iterator, so that no Python code runs per row."""
-        first = bisect_right(self._first_keys, start) - 1
-        last = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
-        for index in range(last, first - 1, -1) if reverse else range(first, last + 1):
+        first_bucket = bisect_right(self._first_keys, start) - 1
+        last_bucket = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
+        indexes = (
+            range(last_bucket, first_bucket - 1, -1) if reverse else range(first_bucket, last_bucket + 1)
+        )
+        for index in indexes:
             bucket = self._sorted_bucket(index)
-            low = self._count_before(start, index) if index == first else 0
-            high = self._count_before(end, index) if index == last and end is not None else len(bucket)
+            start_offset = self._count_before(start, index) if index == first_bucket else 0
+            end_offset = (
+                self._count_before(end, index) if index == last_bucket and end is not None else len(bucket)
+            )
             if reverse:
-                yield islice(reversed(bucket.items()), len(bucket) - high, len(bucket) - low)
+                yield islice(reversed(bucket.items()), len(bucket) - end_offset, len(bucket) - start_offset)
             else:
-                yield islice(bucket.items(), low, high)
+                yield islice(bucket.items(), start_offset, end_offset)
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """Count the keys with ``start <= key < end``. An ``end`` of None is unbounded."""
         if end is not None and end <= start:
             return 0
-        first = bisect_right(self._first_keys, start) - 1
-        last = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
-        count = sum(map(len, self._buckets[first:last])) - self._count_before(start, first)
-        return count + (len(self._buckets[last]) if end is None else self._count_before(end, last))
+        first_bucket = bisect_right(self._first_keys, start) - 1
+        last_bucket = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
+        before_last_bucket = sum(map(len, self._buckets[first_bucket:last_bucket]))
+        before_start = self._count_before(start, first_bucket)
+        in_last_bucket = (
+            len(self._buckets[last_bucket]) if end is None else self._count_before(end, last_bucket)
+        )
+        return before_last_bucket - before_start + in_last_bucket
 
     def _count_before(self, key: bytes, index: int) -> int:
         """Count the keys below ``key`` in the bucket at ``index``, without sorting the bucket."""
@@ -227,19 +236,20 @@ class CopyOnWriteRows(OrderedRows):
             self._buckets[index] = self._buckets[index].copy()
         return self._buckets[index]
 
-    def add(self, key: bytes, row: bytes) -> None:
-        # Copy the bucket before modifying it.
+    def _unshare_bucket(self, key: bytes) -> None:
+        """Give this draft its own copy of the key's bucket, so that the base class may modify it."""
         self.find_bucket(key)
+
+    def add(self, key: bytes, row: bytes) -> None:
+        self._unshare_bucket(key)
         super().add(key, row)
 
     def remove(self, key: bytes) -> bytes | None:
-        # Copy the bucket before modifying it.
-        self.find_bucket(key)
+        self._unshare_bucket(key)
         return super().remove(key)
 
     def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        # Copy each affected bucket, using one of its keys.
-        key_by_bucket = {bisect_right(self._first_keys, key): key for key in keys}
-        for key in key_by_bucket.values():
-            self.find_bucket(key)
+        one_key_per_bucket = {bisect_right(self._first_keys, key): key for key in keys}
+        for key in one_key_per_bucket.values():
+            self._unshare_bucket(key)
         return super().remove_all(keys)

@@ -145,7 +145,8 @@ class RangeReader:
         """
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
-        size_bytes = skipped = 0
+        size_bytes = 0
+        skipped = 0
         next_bound: bytes | None = bound
         if bound is None:
             bound = self._end if reverse else self._start
@@ -199,18 +200,16 @@ class RangeReader:
 
     def _iter_rows(self, bound: bytes | None, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the rows from ``bound``, or in reverse over those before it (None: from the end)."""
-        start, end = (self._start, bound) if reverse else (bound or b"", self._end)
+        start = self._start if reverse else (bound or b"")
+        end = bound if reverse else self._end
         rows = self._store.rows(start, end, reverse=reverse)
         if self._is_hidden is not None:
             is_hidden = self._is_hidden
             rows = ((key, _ABSENT if is_hidden(key) else row) for key, row in rows)
         if not self._old_rows:
             return rows
-        return _merge_old_rows(
-            rows,
-            self._old_rows.iter_descending(bound) if reverse else self._old_rows.iter_ascending(start),
-            reverse,
-        )
+        old_rows = self._old_rows.iter_descending(bound) if reverse else self._old_rows.iter_ascending(start)
+        return _merge_old_rows(rows, old_rows, reverse)
 
 
 def extract_folder(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
@@ -233,12 +232,12 @@ def _merge_old_rows(
     """Merge two sorted iterators of (key, row) pairs. If both have a key, ``old_rows`` takes precedence."""
     old_pair = next(old_rows, None)
     for current_pair in rows:
-        while old_pair is not None and (
-            old_pair[0] > current_pair[0] if reverse else old_pair[0] < current_pair[0]
-        ):
+        key, _ = current_pair
+        # First yield the old rows that come before ``key``. Their keys are no longer in the store.
+        while old_pair is not None and (old_pair[0] > key if reverse else old_pair[0] < key):
             yield old_pair
             old_pair = next(old_rows, None)
-        if old_pair is not None and old_pair[0] == current_pair[0]:
+        if old_pair is not None and old_pair[0] == key:
             yield old_pair
             old_pair = next(old_rows, None)
         else:

@@ -237,7 +237,7 @@ class Store:
         self.on_changes(applied)
 
     def commit_in_slices(self, new_rows: NewRows) -> Sliced[None]:
-        """Like ``commit``, but yield after every ``slice_rows`` rows so that the node stays responsive.
+        """Like ``commit``, but yield after every ``rows_per_slice`` rows so that the node stays responsive.
 
         No other write may happen until this finishes. A large commit is staged in a copy-on-write *draft*,
         which becomes visible to readers atomically at the end.
@@ -404,7 +404,6 @@ class Store:
 
 
 def _preserve_old_rows(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
-    """Pass the replaced rows to open snapshots."""
     for snapshot in snapshots:
         for _, key, old, _ in changes:
             if old is not None:

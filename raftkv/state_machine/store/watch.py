@@ -1,13 +1,19 @@
 """Watches: notifying watchers of key changes, and tracking how far each has read the change history.
 
-The ``WatchHub`` *polls* the store for new changes and *wakes* the affected watchers, which then *pull* their
-changes from the store's history.
+A watcher has no event queue, only a *position*: the revision up to which it has seen all changes. A slow
+watcher therefore uses no extra memory, but fails if the changes that it needs have been compacted. Up-to-date
+watchers share the position of the ``WatchHub``, so a write costs nothing for watchers of other keys.
 
-- A watcher has no event queue, only a *position*: the revision up to which it has seen all changes. A slow
-  watcher therefore uses no extra memory. If the changes that it needs have been compacted, its pull fails.
-- Up-to-date watchers share the position of the hub, so a write costs nothing for watchers of other keys.
-- A pull never splits a revision. Collecting the changes of a large revision may take several pulls.
-- Polling, pulling and waking all work in small batches, so that other tasks can run in between.
+For example, the hub and a watcher of key ``a`` are at revision 10. Revision 11 writes ``b``, and 12 writes
+``a``:
+
+1. The hub *polls* the store, and advances to 12. It gives the watcher its own position, 11.
+2. The hub *wakes* the watcher, by calling its callback.
+3. The watcher *pulls* the changes after 11 from the store's history, and then shares the hub's position
+   again.
+
+All three steps work in small batches, so that other tasks can run in between. A pull never splits a revision,
+so collecting the changes of a large revision may take several pulls.
 
 A ``Change`` is the tuple (revision, key, old row, new row). A *row* is a key's encoded value and metadata, or
 None if the key is absent. The module is sans-I/O: the caller decides when to poll, and schedules the
@@ -69,15 +75,15 @@ class _LargeRevision:
     bounds: dict[int, tuple[bytes, bytes]] = field(default_factory=dict)
 
     def search(self, start: bytes, end: bytes | None) -> Iterator[list[Change]]:
-        """Yield lists of the changes to keys in [start, end), scanning at most one chunk per step."""
+        """Yield lists of the changes to keys in [start, end), scanning at most one chunk between yields."""
         for offset in range(0, len(self.changes), _SCANNED_PER_PULL):
             if offset not in self.bounds:
                 keys = [key for _, key, _, _ in self.changes[offset : offset + _SCANNED_PER_PULL]]
                 self.bounds[offset] = min(keys), max(keys)
-                # Computing the bounds has used up this step.
+                # Computing the bounds has scanned the chunk once.
                 yield []
-            low, high = self.bounds[offset]
-            if high >= start and (end is None or low < end):
+            min_key, max_key = self.bounds[offset]
+            if max_key >= start and (end is None or min_key < end):
                 chunk = self.changes[offset : offset + _SCANNED_PER_PULL]
                 yield [change for change in chunk if change[1] >= start and (end is None or change[1] < end)]
 
@@ -108,7 +114,12 @@ class Watcher:
     )  # fmt: skip
 
     def __init__(
-        self, hub: WatchHub, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
+        self,
+        hub: WatchHub,
+        start: bytes,
+        end: bytes | None,
+        after_revision: int | None,
+        wake: Callable[[], None],
     ) -> None:
         self.start = start
         self.end = end
@@ -119,7 +130,7 @@ class Watcher:
         # The store increments this counter when an import adds changes to a past revision.
         self._late_change_count = hub.store.late_change_count
         # None while the watcher is up to date, and so shares the hub's position.
-        self._position = after
+        self._position = after_revision
         self._scan: _RevisionScan | None = None
         # Whether the watcher is in the hub's wake queue.
         self.is_queued = False
@@ -139,14 +150,14 @@ class Watcher:
         """Whether the changes that the watcher needs next are no longer in memory."""
         return self._scan is None and self.position < self._hub.store.history.compacted
 
-    def mark_changed(self, first: int, last: int) -> bool:
-        """Record that the watched keys may have changed in revisions ``first`` through ``last``.
+    def mark_changed(self, first_revision: int, last_revision: int) -> bool:
+        """Record that the watched keys may have changed in this inclusive range of revisions.
 
         Return whether the watcher needs to be woken.
         """
         if self._position is None:
-            self._position = first - 1
-        return last > self._position and not (self.is_queued or self.is_notified)
+            self._position = first_revision - 1
+        return last_revision > self._position and not (self.is_queued or self.is_notified)
 
     def pull(self, until: int = MAX_REVISION) -> ChangeBatch:
         """Return the next changes, up to revision ``until``, and advance the position.
@@ -166,26 +177,24 @@ class Watcher:
         known_large_revision = None if cached is None else cached.revision
         changes: list[Change] = []
         size_bytes = 0
-        revision = self._position
-        for scanned, change in enumerate(self._hub.changes_since(revision)):
+        current_revision = self._position
+        for scanned, change in enumerate(self._hub.changes_since(current_revision)):
             change_revision, key, _, new_row = change
-            if change_revision != revision:
-                # ``revision`` is complete, so the pull may end here.
+            if change_revision != current_revision:
+                # ``current_revision`` is complete, so the pull may end here.
                 if change_revision > until:
-                    self._position = max(revision, until)
+                    self._position = max(current_revision, until)
                     return ChangeBatch(changes, more=True)
                 if scanned >= _SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
-                    self._position = revision
+                    self._position = current_revision
                     return ChangeBatch(changes, more=True)
-                revision = change_revision
+                current_revision = change_revision
 
-            # A revision counts as large if it still hasn't ended at twice the scan limit. Leave all of it to
-            # later pulls, which search it in chunks, and return only the changes of earlier revisions.
-            if revision == known_large_revision or scanned == 2 * _SCANNED_PER_PULL:
-                steps = self._hub.get_large_revision(revision).search(self.start, self.end)
-                self._position = revision - 1
-                self._scan = _RevisionScan(revision, steps, matches=[])
-                return ChangeBatch([match for match in changes if match[0] < revision], more=True)
+            # A revision counts as large if it still hasn't ended at twice the scan limit.
+            if current_revision == known_large_revision or scanned == 2 * _SCANNED_PER_PULL:
+                self._start_large_revision_scan(current_revision)
+                earlier_changes = [match for match in changes if match[0] < current_revision]
+                return ChangeBatch(earlier_changes, more=True)
             if key >= self.start and (self.end is None or key < self.end):
                 changes.append(change)
                 size_bytes += len(key) + (len(new_row) if new_row is not None else 0)
@@ -194,6 +203,12 @@ class Watcher:
         if self._position <= self._hub.revision:
             self._position = None
         return ChangeBatch(changes, more=False)
+
+    def _start_large_revision_scan(self, revision: int) -> None:
+        """Leave all of ``revision`` to later pulls, which search it in chunks."""
+        chunks = self._hub.get_large_revision(revision).search(self.start, self.end)
+        self._position = revision - 1
+        self._scan = _RevisionScan(revision, chunks, matches=[])
 
     def _continue_scan(self, scan: _RevisionScan, until: int) -> list[Change]:
         """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
@@ -224,7 +239,6 @@ class _KeySubscription:
     """The key and callback registered with ``WatchHub.subscribe_key``. The defaults do nothing."""
 
     key: bytes = b""
-    # The revision at which the key was last changed.
     revision: int = 0
     callback: Callable[[], None] = lambda: None
 
@@ -252,10 +266,8 @@ class WatchHub:
         # this count, and exempt these watchers from the watch limit. Lock requests have a separate limit.
         self.lock_watcher_count = 0
         self.is_closed = False
-        # Hook that is called whenever a watcher is added.
         self.on_watch: Callable[[], None] = lambda: None
         self._watchers: _WatcherSet = {}
-        # The groups: by key, by prefix length and then prefix, and by (start, end).
         self._keys: dict[bytes, _WatcherSet] = {}
         self._prefixes: dict[int, dict[bytes, _WatcherSet]] = {}
         self._ranges: dict[tuple[bytes, bytes | None], _WatcherSet] = {}
@@ -299,7 +311,9 @@ class WatchHub:
     ) -> Watcher:
         self.poll_changes()
         self.on_watch()
-        watcher = Watcher(self, start, end, None if after == self.revision else after, wake)
+        # A watcher that is up to date shares the hub's position.
+        own_position = None if after == self.revision else after
+        watcher = Watcher(self, start, end, own_position, wake)
         watcher.group = group
         group[watcher] = None
         self._watchers[watcher] = None
@@ -361,10 +375,8 @@ class WatchHub:
             self._late_change_count = self.store.late_change_count
             self.cached_large_revision = None
             self.send_heartbeat()
-        if (
-            self.cached_large_revision is not None
-            and self.cached_large_revision.revision <= self.store.history.compacted
-        ):
+        cached = self.cached_large_revision
+        if cached is not None and cached.revision <= self.store.history.compacted:
             self.cached_large_revision = None
         if self._unversioned_change_count != self.store.unversioned_change_count:
             # Users, roles or tokens may have changed without a new revision, and so may the subscribed key.
@@ -375,8 +387,9 @@ class WatchHub:
         previous_revision = self.revision
         self.revision = revision
         subscription = self._subscription
-        if subscription.revision != (changed_at := self.store.mod_revision(subscription.key)):
-            subscription.revision = changed_at
+        mod_revision = self.store.mod_revision(subscription.key)
+        if subscription.revision != mod_revision:
+            subscription.revision = mod_revision
             subscription.callback()
         if not self._watchers:
             return
@@ -389,35 +402,39 @@ class WatchHub:
             self._notify_group(self._watchers, previous_revision + 1, revision)
             return
         lookups_per_change = 1 + len(self._prefixes)
-        limit = min(_MAX_EXAMINED, max(1, _MAX_LOOKUPS // lookups_per_change))
-        examined = list(islice(changes, limit + 1))
+        max_examined = min(_MAX_EXAMINED, max(1, _MAX_LOOKUPS // lookups_per_change))
+        examined = list(islice(changes, max_examined + 1))
         # If there are too many changes to examine, as after installing a snapshot, notify every watcher.
-        if len(examined) > limit:
-            first_revision = examined[0][0]
+        if len(examined) > max_examined:
+            first_revision, _, _, _ = examined[0]
             self._notify_group(self._watchers, first_revision, revision)
             return
 
-        # Notify the key and prefix groups, each only once, because a group may have thousands of watchers and
-        # thousands of changes. Groups aren't hashable, so each is represented by its first watcher, which
-        # maps to the revisions of the group's first and last change.
-        touched: dict[Watcher, tuple[int, int]] = {}
-        for changed_at, key, _, _ in examined:
-            # Skip empty groups: a new group is still empty during ``_add_watcher``.
-            for group in filter(None, self._iter_matching_groups(key)):
+        # Notify each key or prefix group only once, because it may have thousands of watchers and thousands
+        # of changes. Groups aren't hashable, so a group's first watcher represents it.
+        revision_spans: dict[Watcher, tuple[int, int]] = {}
+        for change_revision, key, _, _ in examined:
+            for group in self._iter_matching_groups(key):
+                if not group:
+                    # A new group is still empty during ``_add_watcher``.
+                    continue
                 representative = next(iter(group))
-                revisions = touched.get(representative)
-                first = changed_at if revisions is None else revisions[0]
-                touched[representative] = first, changed_at
-        for representative, (first, last) in touched.items():
-            self._notify_group(representative.group, first, last)
+                span = revision_spans.get(representative)
+                first_revision = change_revision if span is None else span[0]
+                revision_spans[representative] = first_revision, change_revision
+        for representative, (first_revision, last_revision) in revision_spans.items():
+            self._notify_group(representative.group, first_revision, last_revision)
+        if self._ranges:
+            self._notify_range_groups(examined, revision)
 
-        # Notify the range groups that contain a changed key.
-        keys = sorted([key for _, key, _, _ in examined]) if self._ranges else []
+    def _notify_range_groups(self, changes: list[Change], last_revision: int) -> None:
+        """Notify the groups whose range contains a changed key."""
+        changed_keys = sorted([key for _, key, _, _ in changes])
         for (start, end), group in self._ranges.items():
-            index = bisect_left(keys, start)
-            if index < len(keys) and (end is None or keys[index] < end):
-                first_revision = examined[0][0]
-                self._notify_group(group, first_revision, revision)
+            index = bisect_left(changed_keys, start)
+            if index < len(changed_keys) and (end is None or changed_keys[index] < end):
+                first_revision, _, _, _ = changes[0]
+                self._notify_group(group, first_revision, last_revision)
 
     def _iter_matching_groups(self, key: bytes) -> Iterator[_WatcherSet]:
         """Yield the groups that watch ``key`` or a prefix of it. Range watches aren't included."""
@@ -427,10 +444,10 @@ class WatchHub:
             if (group := groups.get(key[:length])) is not None:
                 yield group
 
-    def _notify_group(self, group: _WatcherSet, first: int, last: int) -> None:
-        """Notify a group that its keys may have changed in revisions ``first`` through ``last``."""
+    def _notify_group(self, group: _WatcherSet, first_revision: int, last_revision: int) -> None:
+        """Notify a group that its keys may have changed in this inclusive range of revisions."""
         for watcher in group:
-            if watcher.mark_changed(first, last):
+            if watcher.mark_changed(first_revision, last_revision):
                 self._schedule_wake(watcher)
 
     def send_heartbeat(self) -> None:

@@ -40,10 +40,11 @@ from raftkv.state_machine.store.lease import (
 )
 from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id, unpack_mod_revision
 
-# Imported leases are paused until the import finishes. ``PAUSED_WITHOUT_SHARD_MS`` is the sentinel expiry
-# time of a paused lease in an unsharded store. This lease is a placeholder for a lease that old rows refer
-# to, but that no longer exists in etcd.
+# Stands in for a lease that old rows refer to, but that no longer exists in etcd. Like every imported lease,
+# it has the special expiry time that pauses its countdown.
 _EXPIRED_LEASE = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_implicit=False)
+# The ``last_part_number`` of an import whose ``BeginImport`` hasn't completed yet.
+_NO_PART_APPLIED = -1
 # The maximum number of keys or leases from an earlier attempt that one ``BeginImport`` removes.
 _CLEAR_BATCH_SIZE = 2_000
 
@@ -58,25 +59,18 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
     is_finish = isinstance(part, FinishImport)
     # ``ANY_IMPORT`` is a wildcard id, for finishing an import whose process is no longer running.
     if import_id == ANY_IMPORT and is_finish:
-        if progress.phase in (ImportPhase.NONE, ImportPhase.LOADING):
-            raise _rejection_error(
-                state, progress.rejection_message if progress.is_running else "there is no import"
-            )
-        # Treat the command as the next part of a running import, or as a retry if the import has finished.
         import_id = progress.id
-        part_number = progress.last_part_number
-        if progress.is_running:
-            part_number += 1
-    if (
-        import_id == progress.id
-        and (is_finish or progress.is_running)
-        and part_number <= progress.last_part_number
-    ):
-        # A retry of a part that was already applied.
+        part_number = _resolve_wildcard_part_number(state)
+
+    is_same_import = import_id == progress.id
+    is_retry = is_same_import and part_number <= progress.last_part_number
+    # Once the import has ended, only ``FinishImport`` can be retried.
+    if is_retry and (progress.is_running or is_finish):
         return EtcdResult(store.revision)
     if isinstance(part, BeginImport):
         return _begin_import(state, import_id, part_number)
-    if (import_id, part_number) != (progress.id, progress.last_part_number + 1) or not progress.is_running:
+    is_next_part = is_same_import and part_number == progress.last_part_number + 1
+    if not is_next_part or not progress.is_running:
         raise _rejection_error(state, "this import has ended, or another one has replaced it")
     history = store.history
     match part:
@@ -108,6 +102,18 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
     state.timeline.start_history_at(store.revision)
     apply_import_state(state)
     return EtcdResult(store.revision)
+
+
+def _resolve_wildcard_part_number(state: MachineState) -> int:
+    """Return the part number for a wildcard ``FinishImport``. Reject it if there is no complete copy."""
+    progress = state.etcd.last_import
+    if progress.phase in (ImportPhase.NONE, ImportPhase.LOADING):
+        detail = progress.rejection_message if progress.is_running else "there is no import"
+        raise _rejection_error(state, detail)
+    if progress.is_running:
+        return progress.last_part_number + 1
+    # The import has already finished, so the command is a retry of its last part.
+    return progress.last_part_number
 
 
 def apply_import_state(state: MachineState) -> None:
@@ -143,16 +149,16 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     # A row of None deletes the key.
     store.import_rows([(key, None) for key in keys])
     if not keys:
-        for lease, _ in leases.list_page(after=MIN_ID - 1, limit=_CLEAR_BATCH_SIZE):
-            leases.remove(lease)
+        for lease_id, _ in leases.list_page(after=MIN_ID - 1, limit=_CLEAR_BATCH_SIZE):
+            leases.remove(lease_id)
     # In etcd, an empty store is at revision 1.
     store.revision = max(1, store.revision)
     store.history = ChangeHistory(
         compacted=store.revision if has_data else 0, checksum=store.history.checksum
     )
     store.history.time_ms = state.time_ms
-    # Part number -1 keeps the repeated ``BeginImport`` from being skipped as a retry.
-    state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, -1 if has_data else part_number)
+    last_part_number = _NO_PART_APPLIED if has_data else part_number
+    state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, last_part_number)
     state.timeline.start_history_at(store.revision)
     apply_import_state(state)
     return EtcdResult(store.revision, more=has_data)
@@ -163,24 +169,19 @@ def _add_leases(state: MachineState, ttls_ms: dict[int, int]) -> None:
     leases = state.leases
     if 0 in ttls_ms:
         raise malformed_error("0 isn't the id of a lease")
-    if len(leases) + sum(leases.get(lease) is None for lease in ttls_ms) > MAX_LEASES:
+    new_lease_count = sum(leases.get(lease_id) is None for lease_id in ttls_ms)
+    if len(leases) + new_lease_count > MAX_LEASES:
         raise _rejection_error(state, f"etcd has more than {MAX_LEASES} leases")
-    for lease, ttl_ms in ttls_ms.items():
-        leases.add(lease, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
-        # Make the lease a candidate for ``_remove_expired_leases``.
-        state.store.emptied_leases.append(lease)
+    for lease_id, ttl_ms in ttls_ms.items():
+        leases.add(lease_id, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
+        # The lease may have no keys, so list it among those that the cleanup below checks.
+        state.store.emptied_leases.append(lease_id)
     _remove_expired_leases(state)
 
 
-def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
-    """Validate (revision, key, row) changes, and add them to the store and its history.
-
-    A row of None is a deletion.
-    """
-    store = state.store
-    leases = state.leases
-    history = state.store.history
-    last_revision = history.last_revision if len(history) else 0
+def _validate_changes(changes: Sequence[tuple[int, bytes, bytes | None]], min_revision: int) -> int:
+    """Raise ``TxnFailed`` if a change is invalid. Return the last revision, or ``min_revision`` if empty."""
+    last_revision = min_revision
     try:
         for revision, key, row in changes:
             if revision < last_revision or key < FIRST_KEY:
@@ -192,6 +193,18 @@ def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes 
                     raise ValueError("its row has another revision")
     except ValueError as error:
         raise malformed_error(f"not a change: {error}") from None
+    return last_revision
+
+
+def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
+    """Validate (revision, key, row) changes, and add them to the store and its history.
+
+    A row of None is a deletion.
+    """
+    store = state.store
+    leases = state.leases
+    history = state.store.history
+    last_revision = _validate_changes(changes, min_revision=history.last_revision if len(history) else 0)
     if changes:
         first_revision, _, _ = changes[0]
         if first_revision <= store.revision:
@@ -201,27 +214,27 @@ def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes 
     old_rows = store.import_rows([(key, row) for _, key, row in changes])
     history.import_changes(
         [
-            (revision, key, old, new)
-            for (revision, key, new), old in zip(changes, old_rows, strict=True)
-            if revision > history.compacted and (old or new)
+            (revision, key, old_row, new_row)
+            for (revision, key, new_row), old_row in zip(changes, old_rows, strict=True)
+            if revision > history.compacted and (old_row or new_row)
         ]
     )
-    for lease in [unpack_lease_id(row) for _, _, row in changes if row]:
-        if lease and leases.get(lease) is None:
-            leases.add(lease, _EXPIRED_LEASE)
+    for lease_id in [unpack_lease_id(row) for _, _, row in changes if row]:
+        if lease_id and leases.get(lease_id) is None:
+            leases.add(lease_id, _EXPIRED_LEASE)
     _remove_expired_leases(state)
 
 
 def _remove_expired_leases(state: MachineState) -> None:
-    """Remove the ``_EXPIRED_LEASE`` placeholders that no key refers to anymore.
+    """Remove the leases that equal ``_EXPIRED_LEASE_PLACEHOLDER``, once no key refers to them.
 
     Only ``store.emptied_leases`` is checked, which lists the leases that have just lost their last key.
     """
     store = state.store
     leases = state.leases
-    for lease in store.emptied_leases:
-        if leases.get(lease) == _EXPIRED_LEASE and not store.count_leased_keys(lease):
-            leases.remove(lease)
+    for lease_id in store.emptied_leases:
+        if leases.get(lease_id) == _EXPIRED_LEASE and not store.count_leased_keys(lease_id):
+            leases.remove(lease_id)
 
 
 def _rejection_error(state: MachineState, detail: str) -> TxnFailed:

@@ -27,6 +27,8 @@ _PAGE_BYTES = 256 << 10
 _HEADER_POSITIONS = {SortTarget.CREATE: 0, SortTarget.MOD: 1, SortTarget.VERSION: 2}
 # Values are sorted by a prefix of this length. Full values are compared only to break ties.
 _SORT_PREFIX_BYTES = 128
+# Enough bits for the length of such a prefix.
+_PREFIX_LENGTH_BITS = 8
 # A row count that no range reaches.
 _UNLIMITED_ROWS = MAX_REVISION
 
@@ -64,7 +66,10 @@ class RangeCollector:
     """Collects the result of a range query.
 
     While ``rows_needed`` is nonzero, pass the next rows to ``add`` in key order, or in descending key order
-    if ``is_reversed``. Then iterate over the collector or its ``pages``.
+    if ``needs_reverse_scan``. Then iterate over the collector or over ``iter_pages``.
+
+    Sorting by anything but the key is a merge sort, so that no single call takes long: ``add`` sorts each
+    page, and ``iter_pages`` merges the pages lazily.
     """
 
     def __init__(self, query: EtcdRange) -> None:
@@ -79,7 +84,7 @@ class RangeCollector:
         # whereas ``heapq.merge`` would compare the first rows of all pages in a single step.
         self._merge_heap: list[tuple[Any, int, int]] = []
         self._match_count = 0
-        self.is_reversed = self._sign < 0 and not self._needs_sort
+        self.is_reversed = query.order == SortOrder.DESCEND and not self._needs_sort
 
     @property
     def rows_needed(self) -> int:
@@ -87,10 +92,14 @@ class RangeCollector:
         query = self._query
         if query.count_only:
             return 0
-        # Match etcd 3.4 and 3.5, which sort only the first ``limit + 1`` keys if no sort order is given.
-        sorts_all = self._needs_sort and (query.order != SortOrder.NONE or self._has_filters)
+        if query.limit <= 0:
+            return _UNLIMITED_ROWS
+        # Sorting normally needs every row. But without a sort order or filters, etcd 3.4 and 3.5 sort only
+        # the first ``limit + 1`` keys, and so does this class.
+        if self._needs_sort and (query.order != SortOrder.NONE or self._has_filters):
+            return _UNLIMITED_ROWS
         # With filters, any number of rows may be needed to find enough matches.
-        if query.limit <= 0 or sorts_all or (self._has_filters and not self.has_more):
+        if self._has_filters and not self.has_more:
             return _UNLIMITED_ROWS
         # One match beyond the limit establishes ``has_more``.
         return max(0, query.limit + 1 - self._match_count)
@@ -108,7 +117,8 @@ class RangeCollector:
         if self._needs_sort and matches:
             matches.sort(key=lambda pair: self._sort_key(pair[1]))
             _, first_row = matches[0]
-            heappush(self._merge_heap, (self._sort_key(first_row), len(self._pages), 0))
+            page_index = len(self._pages)
+            heappush(self._merge_heap, (self._sort_key(first_row), page_index, 0))
         if query.limit > 0:
             del matches[query.limit :]
         page = self._build_page(matches)
@@ -118,9 +128,12 @@ class RangeCollector:
 
     def page_size_bytes(self, page: RowPage) -> int:
         """Return the size of the page's keys, plus its values if they are returned or used for sorting."""
-        rows = () if page.keys_only and self._query.sort_by != SortTarget.VALUE else page.rows
-        # A row's ``value_offset`` is the size of its metadata, which doesn't count.
-        return sum(map(len, page.keys + rows)) - sum(map(value_offset, rows))
+        key_bytes = sum(map(len, page.keys))
+        if page.keys_only and self._query.sort_by != SortTarget.VALUE:
+            return key_bytes
+        row_bytes = sum(map(len, page.rows))
+        metadata_bytes = sum(map(value_offset, page.rows))
+        return key_bytes + row_bytes - metadata_bytes
 
     def _build_page(self, pairs: Sequence[KeyRow]) -> RowPage:
         keys, rows = zip(*pairs, strict=True) if pairs else ((), ())
@@ -141,10 +154,13 @@ class RangeCollector:
             return self._sign * unpack_header(row)[_HEADER_POSITIONS[self._query.sort_by]]
         offset = value_offset(row)
         prefix = row[offset : offset + _SORT_PREFIX_BYTES]
-        # Encode the prefix as an integer, so that it can be negated. The lowest 8 bits hold the prefix's
-        # length, which distinguishes trailing NULs from padding.
-        rank = int.from_bytes(prefix.ljust(_SORT_PREFIX_BYTES, b"\0")) << 8 | len(prefix)
-        tie_breaker = _VALUE_SORT_KEYS[self._sign](row) if len(prefix) == _SORT_PREFIX_BYTES else None
+        # Bytes can't be negated, so convert the prefix to an integer that sorts the same way: pad it, and
+        # append its length, which tells trailing NULs from padding. With 3-byte prefixes, the ranks would be:
+        #   b"a" -> 0x610000_01,  b"a\0" -> 0x610000_02,  b"b" -> 0x620000_01
+        padded_prefix = prefix.ljust(_SORT_PREFIX_BYTES, b"\0")
+        rank = (int.from_bytes(padded_prefix) << _PREFIX_LENGTH_BITS) | len(prefix)
+        may_be_truncated = len(prefix) == _SORT_PREFIX_BYTES
+        tie_breaker = _VALUE_SORT_KEYS[self._sign](row) if may_be_truncated else None
         return self._sign * rank, tie_breaker
 
     def __len__(self) -> int:
@@ -158,14 +174,14 @@ class RangeCollector:
 
     def pages(self) -> Iterator[RowPage]:
         """Yield the result in order, as non-empty pages."""
-        remaining = len(self)
+        remaining_rows = len(self)
         if self._needs_sort:
-            yield from map(self._build_page, paginate_rows(islice(self._merge_pages(), remaining)))
+            yield from map(self._build_page, paginate_rows(islice(self._merge_pages(), remaining_rows)))
             return
         for page in self._pages:
-            if remaining > 0:
-                yield RowPage(page.keys[:remaining], page.rows[:remaining], page.keys_only)
-            remaining -= len(page.keys)
+            if remaining_rows > 0:
+                yield RowPage(page.keys[:remaining_rows], page.rows[:remaining_rows], page.keys_only)
+            remaining_rows -= len(page.keys)
 
     def _merge_pages(self) -> Iterator[KeyRow]:
         heap = self._merge_heap.copy()

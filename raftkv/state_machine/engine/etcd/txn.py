@@ -78,9 +78,11 @@ class EtcdTxnExecutor(TxnExecutor):
 
                 # None means "keep the current value or lease", which requires the key to exist.
                 is_key_missing = (value is None or lease is None) and self._overlay.get_row(key) is None
-                # If both the key and the lease are missing, match etcd: report the key within a transaction
-                # (``is_nested``), and the lease for a standalone put.
-                if lease and not (is_key_missing and is_nested):
+                # If both the key and the lease are missing, match etcd: report the key within a transaction,
+                # and the lease for a standalone put.
+                if is_key_missing and is_nested:
+                    raise self._no_such_key_error()
+                if lease:
                     self._require_lease(lease)
                 if is_key_missing:
                     raise self._no_such_key_error()
@@ -185,7 +187,8 @@ class EtcdTxnExecutor(TxnExecutor):
         size_bytes = 0
         while (rows_needed := collector.rows_needed) and (page := next(pages, None)) is not None:
             for rows in paginate_rows(page[:rows_needed]):
-                page_bytes = collector.page_size_bytes(collector.add(rows))
+                matches = collector.add(rows)
+                page_bytes = collector.page_size_bytes(matches)
                 self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(page_bytes))
                 size_bytes += page_bytes
             yield from self._budget.maybe_yield(SCAN_ROWS)

@@ -3,15 +3,13 @@
 A *group* is a Raft cluster that serves some of the shards. A *row* is a key's value and revisions, packed
 into bytes. Times are in the source's *cluster time*, its replicated clock. A copy has three phases:
 
-- ``read_rows`` scans all rows, while the source still serves the shards and accepts writes.
-- ``read_changes`` catches up with the changes made since, until few remain. Each row is sent in its current
-  state, and is sent again in a later chunk if it changes.
-- Once the shards are *frozen* (no longer served), ``read_metadata_page`` reads the *metadata*, which isn't
-  stored in rows: leases, and the results stored for retries. Those results are filed under user-supplied
-  idempotency keys, or by client and sequence number.
+1. ``read_rows`` scans all rows, while the source still serves the shards and accepts writes.
+2. ``read_changed_rows`` sends the rows that have changed since, and is repeated until few remain.
+3. The shards are *frozen* (no longer served). ``read_metadata_page`` then reads the *metadata*, which isn't
+   stored in rows: leases, and the results that are stored for retries.
 
-Each chunk becomes an entry in the target's log, so every kind of chunk ends once it reaches ``CHUNK_BYTES``.
-Only its last row or result can exceed that limit, and that item has fit into a log entry before.
+Each chunk becomes an entry in the target's log, so a chunk ends once it reaches ``CHUNK_BYTES``. Its last row
+or result may overshoot that limit. This is safe, because that item has fit into a log entry before.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from raftkv.state_machine.commands.steps import MAX_SWEEP_ITEMS, MovedLease, Mov
 from raftkv.state_machine.engine.shards import ShardStage
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
-from raftkv.state_machine.idempotency.numbered_keys import pack_client
+from raftkv.state_machine.idempotency.numbered_keys import ClientRow, pack_client
 from raftkv.state_machine.store.lease import MAX_TIME_MS, PAUSED_MS
 from raftkv.state_machine.store.locks import shard_of_row
 from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, unpack_mod_revision
@@ -38,14 +36,30 @@ _MAX_SWEEP_BYTES = 16 << 20
 _PAGE_BYTES = 4 << 20
 # The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
 _ITEM_BYTES = 200
-# The metadata sections, in reading order. A metadata cursor starts with one of these numbers.
+# The metadata sections, in reading order. The last two hold the results for retries: those with a
+# user-supplied idempotency key, and those identified by client and sequence number.
 _LEASES, _IDEMPOTENCY_KEYS, _CLIENTS = range(3)
+# Stands in for the sequence number of a client that has no stored results. Real numbers start at 1.
+_NO_SEQ = 0
 
-# A metadata item's position, which serves as a cursor: (_LEASES, shard, lease id), (_IDEMPOTENCY_KEYS, key)
-# or (_CLIENTS, client id, sequence number). The empty tuple precedes all items.
+# A metadata item's position, which serves as a cursor. Positions are compared as tuples:
+#
+#     ()                                       precedes all items
+#     (_LEASES, shard, lease id)
+#     (_IDEMPOTENCY_KEYS, key)
+#     (_CLIENTS, client id, sequence number)
 _Position = tuple[Any, ...]
-# (position, shard, the values to send, their size in addition to ``_ITEM_BYTES``)
-_MetadataItem = tuple[_Position, int, Sequence[Any], int]
+
+
+class _MetadataItem(NamedTuple):
+    """One lease or stored result to send."""
+
+    position: _Position
+    shard: int
+    # The item in the format that ``moves`` imports.
+    values: Sequence[Any]
+    # Its size in addition to ``_ITEM_OVERHEAD_BYTES``.
+    size_bytes: int
 
 
 class ShardChunk(NamedTuple):
@@ -106,29 +120,30 @@ def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> Sha
 def read_changes(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardChunk:
     """Read a chunk of the keys that changed after ``cursor``, with their current rows.
 
-    ``cursor`` holds the last fully copied revision, and the number of changes already copied from the next
-    revision, because a single revision may not fit into a chunk. Raises ``CompactedError``.
+    A revision may not fit into one chunk, so ``cursor`` can point into it. For example, ``(40, 3)`` means
+    that everything up to revision 40 has been copied, plus the first 3 changes of revision 41.
+
+    Raises ``CompactedError``.
     """
-    changed: dict[bytes, bytes | None] = {}
+    changed_rows: dict[bytes, bytes | None] = {}
     copied_revision, offset = cursor
     size_bytes = 0
-    for visited, (revision, key, _, _) in enumerate(
-        state.store.history.changes_since(copied_revision, offset)
-    ):
+    changes = state.store.history.changes_since(copied_revision, offset)
+    for visited, (revision, key, _, _) in enumerate(changes):
         if revision != copied_revision + 1:
             # This is the first change of a later revision.
             copied_revision = revision - 1
             offset = 0
         if visited == _MAX_VISITED or size_bytes >= CHUNK_BYTES:
-            return _build_chunk(state, changed.items(), (copied_revision, offset), is_last=False)
+            return _build_chunk(state, changed_rows.items(), (copied_revision, offset), is_last=False)
         offset += 1
-        if key not in changed and shard_of_row(key) in shards:
+        if key not in changed_rows and shard_of_row(key) in shards:
             row = state.store.get_row(key)
             # A row that has changed again is sent with its later change.
             if row is None or unpack_mod_revision(row) <= revision:
-                changed[key] = row
+                changed_rows[key] = row
                 size_bytes += len(key) + len(row or b"")
-    return _build_chunk(state, changed.items(), (state.store.revision, 0), is_last=True)
+    return _build_chunk(state, changed_rows.items(), (state.store.revision, 0), is_last=True)
 
 
 def read_leftover_keys(
@@ -152,42 +167,41 @@ def read_leftover_keys(
 
 
 def read_metadata_page(
-    state: MachineState, shards: Mapping[int, int], copy_started_ms: int, cursor: Sequence[Any] = ()
+    state: MachineState, epoch_by_shard: Mapping[int, int], copy_started_ms: int, cursor: Sequence[Any] = ()
 ) -> ShardMetadataPage:
     """Read a page of metadata: the state that is missing from the row chunks, or may be outdated in them.
 
-    ``shards`` maps each shard to its move's epoch (sequence number). ``copy_started_ms`` is the time at which
-    the first rows were read. ``cursor`` is the previous page's ``next_cursor``. Raises
-    ``ShardNotFrozenError`` if any of the shards can still change.
+    An *epoch* is the sequence number of a shard's move. ``copy_started_ms`` is the time at which the first
+    rows were read. ``cursor`` is the previous page's ``next_cursor``.
+
+    Raises ``ShardNotFrozenError`` if any of the shards can still change.
     """
     assert state.shards is not None
-    local_shards = {shard: state.shards.local_shards[shard] for shard in shards}
-    if any(
-        (local.stage, local.epoch) != (ShardStage.FROZEN, shards[shard])
-        for shard, local in local_shards.items()
-    ):
-        raise ShardNotFrozenError("the source still serves a shard, or has frozen it for another move")
-    frozen = {shard: (local.frozen_revision, local.frozen_ms) for shard, local in local_shards.items()}
+    local_shards = {shard: state.shards.local_shards[shard] for shard in epoch_by_shard}
+    for shard, local in local_shards.items():
+        if local.stage != ShardStage.FROZEN or local.epoch != epoch_by_shard[shard]:
+            raise ShardNotFrozenError("the source still serves a shard, or has frozen it for another move")
+    frozen_at = {shard: (local.frozen_revision, local.frozen_ms) for shard, local in local_shards.items()}
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]] = []
     # The chunk that is being filled for each shard, as one list per metadata section.
     open_chunks: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
-    # The free space in each shard's open chunk; initially 0, so that the first item opens a chunk.
-    free_bytes = dict.fromkeys(shards, 0)
+    open_chunk_bytes: dict[int, int] = {}
     page_bytes = 0
-    for position, shard, values, size_bytes in _iter_metadata(
-        state, list(shards), copy_started_ms, tuple(cursor)
-    ):
+    for item in _iter_metadata(state, list(epoch_by_shard), copy_started_ms, tuple(cursor)):
         if page_bytes >= _PAGE_BYTES:
-            return ShardMetadataPage(chunks, position, frozen, state.leases.next_id)
-        if free_bytes[shard] <= 0:
+            return ShardMetadataPage(chunks, item.position, frozen_at, state.leases.next_id)
+        shard = item.shard
+        if shard not in open_chunks or open_chunk_bytes[shard] >= CHUNK_BYTES:
             open_chunks[shard] = ([], [], [])
-            free_bytes[shard] = CHUNK_BYTES
+            open_chunk_bytes[shard] = 0
+            # The page shares the three lists, and so receives the items that are appended to them.
             chunks.append((shard, *open_chunks[shard]))
-        section = position[0]
-        open_chunks[shard][section].append(values)
-        free_bytes[shard] -= _ITEM_BYTES + size_bytes
-        page_bytes += _ITEM_BYTES + size_bytes
-    return ShardMetadataPage(chunks, None, frozen, state.leases.next_id)
+        section = item.position[0]
+        open_chunks[shard][section].append(item.values)
+        item_bytes = _ITEM_BYTES + item.size_bytes
+        open_chunk_bytes[shard] += item_bytes
+        page_bytes += item_bytes
+    return ShardMetadataPage(chunks, None, frozen_at, state.leases.next_id)
 
 
 def _iter_metadata(
@@ -207,15 +221,18 @@ def _iter_leases(
 ) -> Iterator[_MetadataItem]:
     """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
     start_section_and_shard = start[:2]
-    for shard in sorted(shard for shard in shards if (_LEASES, shard) >= start_section_and_shard):
-        for lease in state.leases.list_by_shard(shard):
-            if (position := (_LEASES, shard, lease)) >= start:
-                values = _export_lease(state, lease)
-                _, ttl_ms, expires_ms, _ = values
-                # A renewal changes no row, so ``read_changes`` misses it.
-                renewed_at_ms = expires_ms - ttl_ms
-                if renewed_at_ms >= copy_started_ms or not state.store.count_leased_keys(lease):
-                    yield position, shard, values, 0
+    remaining_shards = sorted(shard for shard in shards if (_LEASES, shard) >= start_section_and_shard)
+    for shard in remaining_shards:
+        for lease_id in state.leases.list_by_shard(shard):
+            position = (_LEASES, shard, lease_id)
+            if position < start:
+                continue
+            lease = _export_lease(state, lease_id)
+            _, ttl_ms, expires_ms, _ = lease
+            # A renewal changes no row, so ``read_changed_rows`` misses it.
+            renewed_at_ms = expires_ms - ttl_ms
+            if renewed_at_ms >= copy_started_ms or not state.store.count_leased_keys(lease_id):
+                yield _MetadataItem(position, shard, lease, size_bytes=0)
 
 
 def _iter_idempotency_keys(
@@ -229,19 +246,19 @@ def _iter_idempotency_keys(
         if (first_shard := stored.first_matching_shard(moving_shards)) is not None
         and (_IDEMPOTENCY_KEYS, key) >= start
     ]
-    for key, shard, (time_ms, fingerprint, result) in sorted(results):
+    for key, shard, (time_ms, fingerprint_and_shards, result) in sorted(results):
         if (age_ms := state.time_ms - time_ms) < RETENTION_MS:
-            values = (key, age_ms, fingerprint, result)
-            yield (_IDEMPOTENCY_KEYS, key), shard, values, len(key) + len(result)
+            values = (key, age_ms, fingerprint_and_shards, result)
+            yield _MetadataItem((_IDEMPOTENCY_KEYS, key), shard, values, len(key) + len(result))
 
 
 def _iter_client_results(
     state: MachineState, shards: Sequence[int], start: _Position
 ) -> Iterator[_MetadataItem]:
-    """Yield a copy of a client's session for each of its results, containing only that result.
+    """Yield the clients' sessions, split into one item per stored result.
 
-    A session without results is sent once, as sequence number 0, because it also tells the target which of
-    the client's writes are finished, and must not be applied again.
+    A session without results is sent too, because it tells the target which of the client's writes are
+    finished, and must not be applied again.
     """
     moving_shards = dict.fromkeys(shards)  # an ordered set
     start_section_and_client = start[:2]
@@ -256,13 +273,19 @@ def _iter_client_results(
             for seq, stored in session.results
             if stored.first_matching_shard(moving_shards) is not None
         )
-        for index, seq in enumerate([seq for seq, _ in results] or [0]):
-            position = (_CLIENTS, session.client, seq)
-            if position >= start or not results:
-                values = pack_client(session._replace(results=tuple(results[index : index + 1])))
-                _, _, _, encoded_results = values
-                # A client doesn't belong to a particular shard, so it travels with the first.
-                yield position, shards[0], values, len(encoded_results)
+        # A client doesn't belong to a particular shard, so it travels with the first.
+        shard = shards[0]
+        if not results:
+            yield _make_client_item(session._replace(results=()), _NO_SEQ, shard)
+        for seq, stored in results:
+            if (_CLIENTS, session.client, seq) >= start:
+                yield _make_client_item(session._replace(results=((seq, stored),)), seq, shard)
+
+
+def _make_client_item(session: ClientRow, seq: int, shard: int) -> _MetadataItem:
+    values = pack_client(session)
+    _, _, _, encoded_results = values
+    return _MetadataItem((_CLIENTS, session.client, seq), shard, values, len(encoded_results))
 
 
 def _build_chunk(
@@ -276,15 +299,15 @@ def _build_chunk(
         shard = shard_of_row(key)
         assert shard is not None
         rows_by_shard.setdefault(shard, []).append((key, row))
-        if row is not None and (lease := unpack_lease_id(row)):
-            if lease < first_sharded_id:
+        if row is not None and (lease_id := unpack_lease_id(row)):
+            if lease_id < first_sharded_id:
                 raise ShardPinnedError(
-                    f"{format_stored_key(key)!r} is attached to lease {lease}, which predates sharding"
+                    f"{format_stored_key(key)!r} is attached to lease {lease_id}, which predates sharding"
                 )
-            lease_ids_by_shard.setdefault(shard, set()).add(lease)
+            lease_ids_by_shard.setdefault(shard, set()).add(lease_id)
     leases_by_shard = {
-        shard: [_export_lease(state, lease) for lease in sorted(leases)]
-        for shard, leases in lease_ids_by_shard.items()
+        shard: [_export_lease(state, lease_id) for lease_id in sorted(lease_ids)]
+        for shard, lease_ids in lease_ids_by_shard.items()
     }
     return ShardChunk(
         rows_by_shard, leases_by_shard, state.store.revision, state.time_ms, next_cursor, is_last

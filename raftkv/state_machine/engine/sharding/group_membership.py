@@ -8,7 +8,7 @@ docs/decisions/48-identity-of-groups.md for the design.
 Any step may be delayed or duplicated, so each step identifies the state that it expects. The ``home``
 arguments are the sender's *incarnation*: its cluster id, which changes when it is restored from a backup.
 
-All functions here that return a string return a rejection reason, or "" on success.
+The functions that execute or check a step return a rejection reason, or ``_ACCEPTED``.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 
 _OWNED_SHARD = LocalShard(ShardStage.SERVING, epoch=1, has_rows=True)
+# Returned in place of a rejection reason if a step succeeds.
+_ACCEPTED = ""
 
 
 def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
@@ -59,12 +61,12 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
     match step:
         case steps.Fence():
             _update_membership(state, shards.membership._replace(status=GroupStatus.REPLACED))
-            return ""
+            return _ACCEPTED
         case steps.Follow():
             if reason := _switch_home_cluster(state, shards.membership, home, step.store_id, step.former):
                 return reason
             _skip_to_revision(state, step.revision)
-            return ""
+            return _ACCEPTED
         case steps.Confirm():
             if reason := _reject_if_outdated(shards, home, step.changed_at):
                 return reason
@@ -82,9 +84,8 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
 
 def _initialize_home_cluster(state: MachineState, home: str, name: str, urls: tuple[str, ...]) -> str:
     """Make this cluster the home cluster of a new sharded store, owning all shards."""
-    # Lease ids from ``first_lease`` onward encode their shard, as the id modulo SHARDS. Round up to a
-    # multiple.
-    first_lease = -(-state.leases.next_id // SHARDS) * SHARDS
+    # Lease ids from ``first_lease`` onward encode their shard as id modulo SHARDS, so round up to a multiple.
+    first_lease = (state.leases.next_id + SHARDS - 1) // SHARDS * SHARDS
     # This cluster's id also becomes the id of the store, and of its first group.
     membership = GroupMembership(
         name, store_id=home, group_id=home, home=home, status=GroupStatus.MEMBER, first_lease=first_lease
@@ -101,7 +102,7 @@ def _initialize_home_cluster(state: MachineState, home: str, name: str, urls: tu
         first_lease=first_lease,
     )
     state.store.put(TABLE_KEY, table.encode(), content_type=None)
-    return ""
+    return _ACCEPTED
 
 
 def _join_store(state: MachineState, membership: GroupMembership, revision: int) -> str:
@@ -115,7 +116,7 @@ def _join_store(state: MachineState, membership: GroupMembership, revision: int)
     state.timeline.on_store_joined(state.store.revision)
     state.store.history.compact(state.store.revision)
     _skip_to_revision(state, revision)
-    return ""
+    return _ACCEPTED
 
 
 def _skip_to_revision(state: MachineState, revision: int) -> None:
@@ -151,21 +152,21 @@ def _take_over_as_home(state: MachineState, home: str, encoded_table: bytes) -> 
         return reason
     # Only the other groups' copies of the table have version numbers.
     state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None)
-    return ""
+    return _ACCEPTED
 
 
 def _reject_unless_retry(shards: GroupShardState, requested: GroupMembership) -> str:
-    """Return "" if the group already has the ``requested`` membership, or else a rejection reason.
+    """Accept a step only if the group already has the ``requested`` membership.
 
     A match means that the step is a retry, sent because the original response was lost.
     """
     current = shards.membership
-    is_same = (current.name, current.group_id, current.home) == (
-        requested.name,
-        requested.group_id,
-        requested.home,
+    is_retry = (
+        current.name == requested.name
+        and current.group_id == requested.group_id
+        and current.home == requested.home
     )
-    return "" if is_same else f"this is group {current.name} already"
+    return _ACCEPTED if is_retry else f"this is group {current.name} already"
 
 
 def _become_group(state: MachineState, membership: GroupMembership, initial_shard: LocalShard) -> str:
@@ -180,7 +181,7 @@ def _become_group(state: MachineState, membership: GroupMembership, initial_shar
     leases.first_sharded_id = membership.first_lease
     leases.next_id = max(leases.next_id, membership.first_lease)
     _update_membership(state, membership)
-    return ""
+    return _ACCEPTED
 
 
 # -- steps for an existing group ---------------------------------------------------------------------------
@@ -191,11 +192,11 @@ def _switch_home_cluster(
 ) -> str:
     if (current.home, current.store_id) == (home, store_id):
         # The step is a retry.
-        return ""
+        return _ACCEPTED
     if current.status is GroupStatus.REPLACED or current.home != former_home:
         return "another home cluster has claimed the group in the meantime"
     _update_membership(state, current._replace(home=home, store_id=store_id))
-    return ""
+    return _ACCEPTED
 
 
 def _reject_if_outdated(shards: GroupShardState, home: str, expected_revision: int) -> str:
@@ -203,12 +204,12 @@ def _reject_if_outdated(shards: GroupShardState, home: str, expected_revision: i
     current = shards.membership
     is_expected = home != "" and (current.home, current.changed_revision) == (home, expected_revision)
     if is_expected and current.status is not GroupStatus.REPLACED:
-        return ""
+        return _ACCEPTED
     return "the group's membership has changed in the meantime"
 
 
 def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequence[int], stages: bytes) -> str:
-    """Make the group a member, with the shard states that ``owners.plan_confirmation`` assigned.
+    """Make the group a member, with the shard states that ``owners.plan_shard_confirmation`` assigned.
 
     ``epochs`` and ``stages`` have one element per shard: the number of its last move, and its ``ShardStage``.
     """
@@ -230,9 +231,10 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
         shards.set_shard(shard, local)
     _update_membership(state, shards.membership._replace(status=GroupStatus.MEMBER))
     # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
-    for shard in (NO_SHARD, *compress(range(SHARDS), shards.serving)):
+    served_shards = compress(range(SHARDS), shards.serving)
+    for shard in (NO_SHARD, *served_shards):
         state.leases.resume(shard, state.time_ms)
-    return ""
+    return _ACCEPTED
 
 
 def _leave_store(state: MachineState, shards: GroupShardState) -> str:
@@ -244,7 +246,7 @@ def _leave_store(state: MachineState, shards: GroupShardState) -> str:
         state.timeline.start_history_at(state.store.revision)
         state.store.history.compact(state.store.revision)
     _update_membership(state, shards.membership._replace(status=GroupStatus.REMOVED))
-    return ""
+    return _ACCEPTED
 
 
 def _update_membership(state: MachineState, membership: GroupMembership) -> None:

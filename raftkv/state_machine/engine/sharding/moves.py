@@ -28,7 +28,13 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.commands.steps import ShardingStep
 from raftkv.state_machine.engine.sharding import group_membership
-from raftkv.state_machine.engine.shards import STATE_KEY, GroupShardState, ShardStage, apply_move_step
+from raftkv.state_machine.engine.shards import (
+    STATE_KEY,
+    GroupShardState,
+    LocalShard,
+    ShardStage,
+    apply_move_step,
+)
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.numbered_keys import ClientRow, unpack_client
 from raftkv.state_machine.idempotency.stored_result import StoredResult
@@ -88,32 +94,35 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
         return _sweep_leftovers(state, shards, step)
     shard = step.shard
     epoch = step.epoch
-    local = shards.local_shards[step.shard]
-    # ``pieces`` is the number of the last chunk that was sent. If it differs, this isn't the complete copy.
-    if isinstance(step, steps.Activate) and step.pieces != local.last_chunk:
+    shard_state = shards.local_shards[step.shard]
+    # Only a complete copy may be activated: the last chunk sent (``pieces``) must be the last one imported.
+    if isinstance(step, steps.Activate) and step.pieces != shard_state.last_chunk:
         return _reject_step(
-            state, f"the last imported chunk of shard {shard} is {local.last_chunk}, not {step.pieces}"
+            state, f"the last imported chunk of shard {shard} is {shard_state.last_chunk}, not {step.pieces}"
         )
-    updated = apply_move_step(local, type(step), epoch)
-    if updated is None:
+    new_shard_state = apply_move_step(shard_state, type(step), epoch)
+    if new_shard_state is None:
         return _reject_step(
             state,
             f"{step.op} of move {epoch} isn't allowed: "
-            f"shard {shard} is {local.stage.name} in move {local.epoch}",
+            f"shard {shard} is {shard_state.stage.name} in move {shard_state.epoch}",
         )
     match step:
         case steps.Activate():
             # ``frozen_at`` and ``frozen_ms`` are the source's revision and clock when it froze the shard.
             state.store.revision = max(state.store.revision, step.frozen_at)
             state.leases.next_id = max(state.leases.next_id, step.next_lease)
-            updated = updated._replace(
+            new_shard_state = new_shard_state._replace(
                 departure_revision=step.frozen_at, arrival_revision=state.store.revision
             )
-            # The leases' expiry times are still on the source's clock. Shift them by the difference between
-            # the clocks, so that each lease has as much time left as it had at the freeze.
+            # The leases' expiry times are still on the source's clock, so add the difference between the
+            # clocks. If the source froze at 900 and this group is at 5,000, a lease that was to expire at
+            # 1,000 now expires at 5,100.
             state.leases.resume(shard, state.time_ms - step.frozen_ms)
         case steps.Freeze():
-            updated = updated._replace(frozen_revision=state.store.revision, frozen_ms=state.time_ms)
+            new_shard_state = new_shard_state._replace(
+                frozen_revision=state.store.revision, frozen_ms=state.time_ms
+            )
             state.leases.pause(shard, state.time_ms)
         case steps.Thaw():
             state.leases.resume(shard, state.time_ms)
@@ -121,7 +130,7 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
             pass
         case _:
             assert_never(step)
-    shards.set_shard(shard, updated)
+    shards.set_shard(shard, new_shard_state)
     return EmptyResult(state.store.revision)
 
 
@@ -129,11 +138,8 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     """Store a chunk in the target group. All chunks must come from the same copy, and arrive in order."""
     shard = chunk.shard
     number = chunk.number
-    local = shards.local_shards[chunk.shard]
-    is_first = number % _CHUNKS_PER_COPY == 1
-    is_next = (number == local.last_chunk + 1) if local.last_chunk else is_first
-    # ``has_rows`` means that leftovers from before this copy haven't been swept yet.
-    if local.stage is not ShardStage.STAGING or local.epoch != chunk.epoch or local.has_rows or not is_next:
+    shard_state = shards.local_shards[chunk.shard]
+    if not _expects_chunk(shard_state, chunk):
         return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
     _check_chunk(shards, chunk)
     # Decode the client sessions and results that deduplicate retries. This can fail, so it comes first.
@@ -142,10 +148,10 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
         (scoped_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
         for scoped_key, age_ms, fingerprint, result in chunk.results
     ]
-    # ``rows`` is None in the first chunk after all rows have arrived. Drop the leases without keys, because
-    # they may have expired or been revoked in the source during the copy. Any that still exist are sent
-    # again.
-    if chunk.rows is None:
+    is_first_metadata_chunk = chunk.rows is None
+    if is_first_metadata_chunk:
+        # All rows have arrived. Drop the leases without keys, which may have expired or been revoked in the
+        # source during the copy. The metadata chunks bring back those that still exist.
         for lease in state.leases.list_without_keys(shard, state.store.leased_keys.counts):
             state.leases.remove(lease)
     state.store.revision = max(state.store.revision, chunk.revision)
@@ -157,8 +163,21 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
         state.idempotency_keys.import_result(scoped_key, result)
     for client in clients:
         state.numbered_keys.merge(client)
-    shards.set_shard(shard, local._replace(last_chunk=number))
+    shards.set_shard(shard, shard_state._replace(last_chunk=number))
     return EmptyResult(state.store.revision)
+
+
+def _expects_chunk(shard_state: LocalShard, chunk: steps.Import) -> bool:
+    """Return whether the target is ready for the chunk's move, and the chunk is the next in sequence."""
+    if shard_state.stage is not ShardStage.STAGING or shard_state.epoch != chunk.epoch:
+        return False
+    if shard_state.has_rows:
+        # Leftovers from before this copy haven't been swept yet.
+        return False
+    if shard_state.last_chunk:
+        return chunk.number == shard_state.last_chunk + 1
+    position_in_copy = chunk.number % _CHUNKS_PER_COPY
+    return position_in_copy == 1
 
 
 def _check_chunk(shards: GroupShardState, chunk: steps.Import) -> None:
@@ -178,12 +197,9 @@ def _check_chunk(shards: GroupShardState, chunk: steps.Import) -> None:
 def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.Sweep) -> Result:
     """Delete a batch of a shard's leftover rows, or of its leftover leases if the step lists no keys."""
     shard = step.shard
-    local = shards.local_shards[step.shard]
-    if (
-        local.stage in (ShardStage.SERVING, ShardStage.FROZEN)
-        or local.epoch != step.epoch
-        or not local.has_rows
-    ):
+    shard_state = shards.local_shards[step.shard]
+    is_in_use = shard_state.stage in (ShardStage.SERVING, ShardStage.FROZEN)
+    if is_in_use or shard_state.epoch != step.epoch or not shard_state.has_rows:
         return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_row(key) != shard for key in step.keys):
         raise ValueError("a key belongs to another shard")
@@ -194,12 +210,12 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
             if state.leases.shard_of_lease(lease) == shard:
                 state.leases.remove(lease)
         return EmptyResult(state.store.revision)
-    leases = state.leases.list_without_keys(shard, state.store.leased_keys.counts)
-    for lease in leases[: steps.MAX_SWEEP_ITEMS]:
+    leftover_leases = state.leases.list_without_keys(shard, state.store.leased_keys.counts)
+    for lease in leftover_leases[: steps.MAX_SWEEP_ITEMS]:
         state.leases.remove(lease)
     # If leases remain, ``has_rows`` stays set, so that this step is repeated.
-    if len(leases) <= steps.MAX_SWEEP_ITEMS:
-        shards.set_shard(shard, local._replace(has_rows=False, last_chunk=0))
+    if len(leftover_leases) <= steps.MAX_SWEEP_ITEMS:
+        shards.set_shard(shard, shard_state._replace(has_rows=False, last_chunk=0))
     return EmptyResult(state.store.revision)
 
 

@@ -8,10 +8,16 @@ A *mover* drives a shard from its source group to a target group. Movers are sta
 table and the shard's state in both groups, performs the ``next_action``, and repeats. It is safe to run two
 movers concurrently.
 
-Each move of a shard has a higher *epoch* than the last. Its steps are ``Prepare`` (the target accepts a
-copy), ``Freeze`` (the source stops serving), ``Activate`` (the target starts serving), ``Drop`` (the source
-releases the shard) and ``Sweep`` (leftover keys are deleted). To abort a move, the target applies ``Refuse``,
-and then the source applies ``Thaw``. See ``state_machine/engine/shards.py`` for details.
+Each move of a shard has a higher *epoch* than the last. A move from group A to group B takes these actions:
+
+1. ``Prepare`` in B, which is then STAGING: it accepts a copy of the shard.
+2. ``Freeze`` in A, which is then FROZEN: it stops serving the shard.
+3. ``Activate`` in B, which is then SERVING.
+4. The table records B as the owner, and A as the former group.
+5. ``Drop`` and ``Sweep`` in A, which release the shard and delete its leftover keys.
+
+To abort the move, B applies ``Refuse`` (REFUSED), and then A applies ``Thaw`` (SERVING again). See
+``state_machine/engine/shards.py`` for details.
 """
 
 from __future__ import annotations
@@ -30,6 +36,8 @@ TABLE_KEY = b"\x00shards/table"
 
 # The epoch of a shard that has never moved.
 FIRST_EPOCH = 1
+# The value of an optional group name that isn't set.
+_NO_GROUP = ""
 
 
 class ShardOwner(NamedTuple):
@@ -38,14 +46,13 @@ class ShardOwner(NamedTuple):
     group: str
     # The epoch of the shard's last move.
     epoch: int = FIRST_EPOCH
-    # The group that the shard is moving to, or "" if it isn't moving.
-    target: str = ""
-    # Whether the move is being aborted.
+    # The group that the shard is moving to.
+    target: str = _NO_GROUP
     is_aborting: bool = False
-    # A group that may still have leftover keys of the shard, or "" if there is none.
-    former_group: str = ""
-    # The group that the shard should move to next, or "" if it stays.
-    desired_group: str = ""
+    # A group that may still have leftover keys of the shard.
+    former_group: str = _NO_GROUP
+    # The group that the shard should move to next.
+    desired_group: str = _NO_GROUP
     # A short explanation for the operator of why the last move was rejected, or "" if it wasn't.
     rejection_reason: str = ""
 
@@ -109,13 +116,11 @@ class ShardOwnerTable(NamedTuple):
     version: int = 0
     # In another group's copy of the table: the version of the users, roles and tokens copied along with it.
     accounts_version: int = 0
-    # A group that leaves the store takes the change history of its keys with it. The last three fields record
-    # when that last happened, and aren't encoded if it never did.
-    # The wall time of the loss, only for display.
+    # A group that leaves the store takes the change history of its keys with it. These fields record when
+    # that last happened: as a wall time (only for display), as the home cluster's revision, and on the clock
+    # of the home cluster's ``Timeline``. They aren't encoded if it never happened.
     lost_ms: int = 0
-    # The home cluster's revision at that time.
     lost_revision: int = 0
-    # The same instant on the clock that timestamps the home cluster's history (``Timeline``).
     lost_history_ms: int = 0
 
     @property
@@ -134,7 +139,7 @@ class ShardOwnerTable(NamedTuple):
     def encode(self) -> bytes:
         """Serialize the table. Owners refer to groups by their index in the group list."""
         names = list(self.groups)
-        indexes = {name: index for index, name in enumerate(names)} | {"": None}
+        indexes = {name: index for index, name in enumerate(names)} | {_NO_GROUP: None}
         owners = [
             (indexes[group], epoch, indexes[target], is_aborting, indexes[former], indexes[desired], reason)
             for group, epoch, target, is_aborting, former, desired, reason in self.owners
@@ -147,22 +152,18 @@ class ShardOwnerTable(NamedTuple):
 
     @staticmethod
     def decode(data: bytes) -> ShardOwnerTable:
-        home, groups, owners, *other_fields = msgpack.unpackb(data, use_list=False)
-        names: dict[int | None, str] = {index: name for index, (name, *_) in enumerate(groups)} | {None: ""}
-        return ShardOwnerTable(
-            home,
-            {name: GroupEntry(*fields) for name, *fields in groups},
-            [
-                ShardOwner(
-                    names[group], epoch, names[target], is_aborting, names[former], names[desired], reason
-                )
-                for group, epoch, target, is_aborting, former, desired, reason in owners
-            ],
-            *other_fields,
-        )
+        home, encoded_groups, encoded_owners, *other_fields = msgpack.unpackb(data, use_list=False)
+        names: dict[int | None, str] = {index: name for index, (name, *_) in enumerate(encoded_groups)}
+        names[None] = _NO_GROUP
+        groups = {name: GroupEntry(*fields) for name, *fields in encoded_groups}
+        owners = [
+            ShardOwner(names[group], epoch, names[target], is_aborting, names[former], names[desired], reason)
+            for group, epoch, target, is_aborting, former, desired, reason in encoded_owners
+        ]
+        return ShardOwnerTable(home, groups, owners, *other_fields)
 
     def involved_groups(self) -> set[str]:
-        """Return the names of the groups that own a shard or take part in a move. May also contain ""."""
+        """Return the names of the groups that own a shard or take part in a move, and maybe ``_NO_GROUP``."""
         return {
             name
             for owner in self.owners
@@ -181,7 +182,7 @@ class ShardOwnerTable(NamedTuple):
 
 
 class SendStepAction(NamedTuple):
-    """An instruction for the mover to send ``step`` to ``group``, with the epoch from the ``ShardOwner``."""
+    """An instruction for the mover to send a step to ``group``, with the epoch from the ``ShardOwner``."""
 
     group: str
     step: type[steps.OfMove]
@@ -198,30 +199,31 @@ def next_action(
     source, epoch, target, is_aborting, former_group, *_ = owner
     if not target:
         return _next_cleanup_action(owner, get_local_shard(former_group)) if former_group else None
-    in_target = get_local_shard(target)
-    in_source = get_local_shard(source)
-    if in_target.epoch == epoch and in_target.stage is ShardStage.SERVING:
+    target_state = get_local_shard(target)
+    source_state = get_local_shard(source)
+    if target_state.epoch == epoch and target_state.stage is ShardStage.SERVING:
         # The move has succeeded.
         return ShardOwner(target, epoch, former_group=source, desired_group=owner.desired_group)
-    if in_target.epoch == epoch and in_target.stage is ShardStage.REFUSED:
+    if target_state.epoch == epoch and target_state.stage is ShardStage.REFUSED:
         # The move was aborted. Once the source serves the shard again, record that in the table.
-        has_thawed = in_source.stage is ShardStage.SERVING and in_source.epoch == epoch
-        reverted_owner = ShardOwner(
+        has_thawed = source_state.stage is ShardStage.SERVING and source_state.epoch == epoch
+        if not has_thawed:
+            return SendStepAction(source, steps.Thaw)
+        return ShardOwner(
             source,
             epoch,
             former_group=target,
             desired_group=owner.desired_group,
             rejection_reason=owner.rejection_reason,
         )
-        return reverted_owner if has_thawed else SendStepAction(source, steps.Thaw)
     if is_aborting:
         return SendStepAction(target, steps.Refuse)
-    if in_target.epoch != epoch:
+    if target_state.epoch != epoch:
         return SendStepAction(target, steps.Prepare)
-    if in_target.has_rows:
+    if target_state.has_rows:
         # Leftovers from an earlier move must be deleted before the copy starts.
         return SendStepAction(target, steps.Sweep)
-    is_frozen = in_source.stage is ShardStage.FROZEN and in_source.epoch == epoch
+    is_frozen = source_state.stage is ShardStage.FROZEN and source_state.epoch == epoch
     return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(source, steps.Freeze)
 
 
@@ -234,7 +236,7 @@ def _next_cleanup_action(owner: ShardOwner, leftover: LocalShard) -> SendStepAct
         return SendStepAction(owner.former_group, steps.Refuse)
     if leftover.has_rows and leftover.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
         return SendStepAction(owner.former_group, steps.Sweep)
-    return owner._replace(former_group="")
+    return owner._replace(former_group=_NO_GROUP)
 
 
 def has_leftover_data(owner: ShardOwner, local: LocalShard) -> bool:
@@ -264,6 +266,14 @@ def plan_confirmation(owner: ShardOwner, group: str, local: LocalShard) -> tuple
     return stage, owner
 
 
+class _CopyRank(NamedTuple):
+    """How current a group's copy of a shard is. The highest rank wins, and earlier fields matter more."""
+
+    is_live_and_serving: bool
+    epoch: int
+    is_serving: bool
+
+
 def recover_owner(
     owner: ShardOwner, home: str, state_by_group: Mapping[str, LocalShard], live_groups: Collection[str]
 ) -> ShardOwner:
@@ -275,33 +285,29 @@ def recover_owner(
     A live group that serves the shard keeps it. Failing that, the group that had it most recently becomes the
     owner, because restored groups may have a copy from before the shard moved.
     """
-    epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
-    # Rank the groups that have a complete copy by (live and serving, epoch, serving).
-    groups_by_rank = {
-        (
-            name in live_groups and local.stage is ShardStage.SERVING,
-            local.epoch,
-            local.stage is ShardStage.SERVING,
-        ): name
-        for name, local in state_by_group.items()
-        if local.is_complete
-    }
+    highest_epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
+    groups_by_rank: dict[_CopyRank, str] = {}
+    for name, local in state_by_group.items():
+        if local.is_complete:
+            is_serving = local.stage is ShardStage.SERVING
+            rank = _CopyRank(name in live_groups and is_serving, local.epoch, is_serving)
+            groups_by_rank[rank] = name
     if not groups_by_rank:
         # No group has the shard's data. Assign it to a restored group, which will serve it once confirmed.
         was_owner_restored = owner.group in state_by_group and owner.group not in live_groups
-        return ShardOwner(owner.group if was_owner_restored else home, epoch)
+        return ShardOwner(owner.group if was_owner_restored else home, highest_epoch)
     best_group = groups_by_rank[max(groups_by_rank)]
     # If the shard is frozen, record a fictitious move to the home cluster that is being aborted. The mover
     # then thaws the shard, as after any aborted move.
     if best_group in live_groups and state_by_group[best_group].stage is ShardStage.FROZEN:
         return ShardOwner(best_group, state_by_group[best_group].epoch, target=home, is_aborting=True)
     # Keep the highest epoch, because a group only accepts moves with a higher epoch than its last move.
-    return ShardOwner(best_group, epoch)
+    return ShardOwner(best_group, highest_epoch)
 
 
 def start_move(owner: ShardOwner) -> ShardOwner:
     """Return ``owner`` with a move to its desired group started, or unchanged if no move can start now."""
-    if owner.target or owner.former_group or owner.desired_group in ("", owner.group):
+    if owner.target or owner.former_group or owner.desired_group in (_NO_GROUP, owner.group):
         return owner
     return ShardOwner(
         owner.group, owner.epoch + 1, target=owner.desired_group, desired_group=owner.desired_group
