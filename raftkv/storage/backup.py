@@ -89,7 +89,9 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
             return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashing_file.digest)
     except CorruptSnapshotError as error:
         # One wrong byte in the magic number may be a bit flip; more than one indicates a different format.
-        if sum(actual != expected for actual, expected in zip(hashing_file.head, MAGIC, strict=False)) > 1:
+        magic_byte_pairs = zip(hashing_file.head, MAGIC, strict=False)
+        wrong_byte_count = sum(actual != expected for actual, expected in magic_byte_pairs)
+        if wrong_byte_count > 1:
             raise NotABackupError(path, hashing_file.head) from error
         raise CorruptBackupError(path, error.offset, error.problem) from error
 

@@ -68,6 +68,8 @@ SEED_DATA_NAME = "restored"
 _IGNORED_NAMES = frozenset({LOCK_NAME, "lost+found"})
 # The placeholder cluster id in the seed data's file header, which is written before the cluster exists.
 _NO_CLUSTER = "0" * 16
+# The incarnation number that creating the log uses. Only a higher number shows that a member has run.
+_LOG_CREATION_INCARNATION = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +121,7 @@ def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -
     if identity is not None and identity.cluster_id:
         return identity
     manifest, _ = try_read_manifest(files, directory, owner=None)
-    # Creating the log uses incarnation 1, so only a higher number shows that a member has run.
-    if manifest is not None and manifest.incarnation > 1:
+    if manifest is not None and manifest.incarnation > _LOG_CREATION_INCARNATION:
         raise FatalNodeError(
             f"{directory}: a member has used this directory, but its {IDENTITY_NAME} file is missing or an "
             f"older copy. Nothing was changed. {replace_member_advice(node_id)}",
@@ -168,8 +169,8 @@ def write_seed_data(
 ) -> NodeIdentity:
     """Durably write an initial member's seed data to ``directory``, and return the new identity.
 
-    The directory must be empty and locked. ``chunks`` is a snapshot that covers the log up to ``last``, and
-    ``cluster_ids`` identifies its source cluster and that cluster's predecessors.
+    The directory must be empty and locked. ``chunks`` is a snapshot that covers the log up to ``last_entry``,
+    and ``cluster_ids`` identifies its source cluster and that cluster's predecessors.
 
     Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails. Errors from ``chunks`` propagate.
     """
@@ -215,24 +216,24 @@ def initialize_log(
     )
     snapshots = SnapshotStore(files, directory, member_identity.owner)
 
-    # Remove any log that an interrupted attempt or ``leave_cluster`` left behind.
+    # Remove any log that an interrupted attempt or ``reset_identity`` left behind.
     names = _list_directory(files, directory)
     manifest_paths = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
     _remove_durably(files, [*manifest_paths, *segment_paths(directory, names), *snapshots.list_paths()])
 
     # Install the seed data as a snapshot. Without initial entries, the peers send all the data instead.
     seed_data = identity.starting_data if initial_state.entries else None
-    last = NO_SNAPSHOT if seed_data is None else seed_data.last
+    snapshot_meta = NO_SNAPSHOT if seed_data is None else seed_data.last
     if seed_data is not None:
-        restored = SnapshotStore(files, directory / SEED_DATA_NAME, owner=None)
-        with restored.open(last) as reader:
-            _write_snapshot(snapshots, last, convert(reader))
+        seed_snapshots = SnapshotStore(files, directory / SEED_DATA_NAME, owner=None)
+        with seed_snapshots.open(snapshot_meta) as reader:
+            _write_snapshot(snapshots, snapshot_meta, convert(reader))
 
     # Resuming from an empty recovery result creates a new log.
     wal = Wal.resume(files, directory, member_identity.owner, WalRecovery(), SEGMENT_BYTES)
     try:
         if initial_state.entries:
-            wal.commit([_build_initial_write(last, initial_state)])
+            wal.commit([_build_initial_write(snapshot_meta, initial_state)])
     finally:
         wal.close_cleanly()
 
@@ -248,7 +249,7 @@ def has_empty_log(
 ) -> bool:
     """Return whether the node, which must belong to a cluster, has never stored a log entry.
 
-    Unless ``any_term`` is true, the node must not have stored a term either. Raises ``FatalNodeError``.
+    Without ``allow_stored_term``, the node must not have stored a term either. Raises ``FatalNodeError``.
     """
     names = _list_directory(files, directory)
     if len(parse_segment_names(names)) != 1 or SnapshotStore(files, directory, identity.owner).list_paths():
@@ -280,19 +281,21 @@ def leave_cluster(files: FileSystem, directory: Path, identity: NodeIdentity) ->
     return new_identity
 
 
-def _build_initial_write(last: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:
-    """Return the write that stores the initial entries in a new term, after the position ``last``."""
-    term = Term(last.term + 1)
+def _build_initial_write(snapshot_meta: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:
+    """Return the write that stores the initial entries in a new term, directly after the snapshot."""
+    term = Term(snapshot_meta.term + 1)
     entries = tuple(
-        Entry(Index(last.index + number), term, kind, last.time_ms, data)
+        Entry(Index(snapshot_meta.index + number), term, kind, snapshot_meta.time_ms, data)
         for number, (kind, data) in enumerate(initial_state.entries, start=1)
     )
-    return StorageWrite(HardState(term, voted_for=None), entries, boundary=last if last.index else None)
+    return StorageWrite(
+        HardState(term, voted_for=None), entries, boundary=snapshot_meta if snapshot_meta.index else None
+    )
 
 
-def _write_snapshot(snapshots: SnapshotStore, last: SnapshotMeta, chunks: Iterable[bytes]) -> None:
+def _write_snapshot(snapshots: SnapshotStore, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
     # The snapshot's membership is empty, because the log entry after the snapshot defines the members.
-    writer = snapshots.create_writer(last, encode_membership(NO_MEMBERS))
+    writer = snapshots.create_writer(meta, encode_membership(NO_MEMBERS))
     try:
         for chunk in chunks:
             writer.append(chunk)

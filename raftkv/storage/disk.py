@@ -50,18 +50,18 @@ _ZERO_FILL_BYTES = 128 << 10
 _EVICTION_STEP_BYTES = 1 << 20
 _MAX_PID_BYTES = 32
 _Callback = Callable[[], None]
+# A write, or the log index through which to remove segments.
+_Operation = StorageWrite | Index
 
 
 @dataclass(slots=True)
 class DiskStatistics:
     """Statistics of the writer thread since startup. Durations are in seconds, and cover only fdatasync."""
 
-    # The number of completed writes.
     writes: int = 0
-    # The number of queued operations.
     waiting: int = 0
     fsyncs: int = 0
-    # Total bytes appended to the log by completed writes.
+    # Total bytes appended to the log by completed writes. Removing segments doesn't reduce it.
     bytes: int = 0
     last_fsync_s: float = 0.0
     # How long the fsync in progress has taken so far, or 0.
@@ -116,7 +116,7 @@ class WalWriterThread:
         self._removable_index = Index(0)
         # Segments up to this index are removed even though no snapshot covers them (``discard_through``).
         self._discarded_index = Index(0)
-        # The limit on ``DiskStatistics.bytes`` (``limit_size``).
+        # Set by ``limit_size``.
         self._max_bytes = float("inf")
         self._closing = threading.Event()
         wal.wait_for_space = self._wait_for_space
@@ -126,9 +126,8 @@ class WalWriterThread:
         self._on_fsync = on_fsync
         self._slow_fsync_ms = slow_fsync_ms
         self._on_slow_fsync = on_slow_fsync
-        # Each item is (write, callback), (index for ``finalize_and_remove_through``, callback), or None to
-        # stop the thread. SimpleQueue is implemented in C, and wakes a waiting thread in under a microsecond.
-        self._queue: SimpleQueue[tuple[StorageWrite | Index, _Callback] | None] = SimpleQueue()
+        # None stops the thread. SimpleQueue, which is written in C, wakes a thread in under a microsecond.
+        self._queue: SimpleQueue[tuple[_Operation, _Callback] | None] = SimpleQueue()
         self._closed = False
         self._statistics = DiskStatistics()
         # When the fsync in progress started; infinity if there is none.
@@ -165,14 +164,18 @@ class WalWriterThread:
         self._max_bytes = 0
         self._discarded_index = index
         self._removable_index = max(self._removable_index, index)
+        self._wake_for_removal()
 
-        # Queue a no-op to wake the thread in case it is idle.
+    def _wake_for_removal(self) -> None:
+        """Queue an empty removal. After each removal, the thread also deletes any discarded segments."""
         self.finalize_and_remove_through(Index(0), lambda: None)
 
     def limit_size(self, max_bytes: float) -> None:
-        """Hold back writes whose entry data would raise ``DiskStatistics.bytes`` above ``max_bytes``.
+        """Hold back writes whose entries would raise ``DiskStatistics.appended_bytes`` above ``max_bytes``.
 
-        A vote has no entry data, so it is delayed only by other blocked writes.
+        The limit is cumulative: after 70 MB of appends since startup, a limit of 100 MB allows 30 MB more,
+        however many segments were removed. A vote has no entry data, so it is delayed only by other blocked
+        writes.
         """
         self._max_bytes = max_bytes
 
@@ -202,15 +205,15 @@ class WalWriterThread:
     def _run(self) -> None:
         keep_running = True
         while keep_running:
-            writes, size_bytes, callbacks, drop_index, keep_running = self._dequeue_batch()
+            writes, entry_bytes, callbacks, removal_index, keep_running = self._dequeue_batch()
             if not callbacks:
                 continue
             try:
-                if not self._wait_until_within_limit(size_bytes):
+                if not self._wait_until_within_limit(entry_bytes):
                     break
                 self._append_and_sync(writes)
-                if drop_index is not None:
-                    self._wal.finalize_and_remove_through(drop_index)
+                if removal_index is not None:
+                    self._wal.finalize_and_remove_through(removal_index)
                     if self._discarded_index:
                         # Unlike the call above, this only deletes files. It doesn't mark the entries as
                         # covered by a snapshot.
@@ -225,7 +228,10 @@ class WalWriterThread:
         self._wal.close_cleanly()
 
     def _wait_until_within_limit(self, size_bytes: int) -> bool:
-        """Wait until the log may grow by ``size_bytes``. Return False if ``close`` is called first."""
+        """Wait until the log may grow by ``size_bytes``, and remove obsolete segments in the meantime.
+
+        Return False if ``close`` is called first.
+        """
         while size_bytes and self._statistics.bytes + size_bytes > self._max_bytes:
             self._statistics.is_full = True
             self._statistics.blocked_batch_bytes = size_bytes
@@ -245,29 +251,25 @@ class WalWriterThread:
         return freed_space or not self._closing.wait(_FULL_RETRY_S)
 
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
-        """Block until the queue has an item, then dequeue writes up to the size limit or the first removal.
-
-        Return ``(writes, size_bytes, callbacks, drop_index, keep_running)``. ``size_bytes`` is the total size
-        of the entry data, ``drop_index`` is the removal's index or None, and ``keep_running`` is False if the
-        thread must stop after this batch.
-        """
+        """Wait for an operation, then dequeue writes up to ``max_group_bytes`` or the first removal."""
         writes: list[StorageWrite] = []
+        entry_bytes = 0
         callbacks: list[_Callback] = []
-        size_bytes = 0
+        removal_index: Index | None = None
         queue = self._queue
-        item = queue.get()
-        while item is not None:
+        # Only the first ``get`` can block, because this thread is the queue's only consumer.
+        while (item := queue.get()) is not None:
             operation, callback = item
             callbacks.append(callback)
             if not isinstance(operation, StorageWrite):
-                return writes, size_bytes, callbacks, operation, True
+                removal_index = operation
+                break
             writes.append(operation)
-            size_bytes += sum([len(entry.data) for entry in operation.entries])
-            if size_bytes >= self._max_group_bytes or queue.empty():
-                return writes, size_bytes, callbacks, None, True
-            # This can't block, because the queue isn't empty and this thread is its only consumer.
-            item = queue.get()
-        return writes, size_bytes, callbacks, None, False
+            entry_bytes += sum([len(entry.data) for entry in operation.entries])
+            if entry_bytes >= self._max_group_bytes or queue.empty():
+                break
+        keep_running = item is not None
+        return writes, entry_bytes, callbacks, removal_index, keep_running
 
     def _append_and_sync(self, writes: list[StorageWrite]) -> None:
         size_bytes = self._wal.append(writes)
@@ -327,7 +329,10 @@ class OsAppendFile:
     block still changes metadata, so blocks are also zero-filled ahead of small appends.
 
     Synced data is evicted from the page cache, because it is rarely read and later appends can reuse the
-    memory.
+    memory. The offsets typically divide the file like this::
+
+        | evicted data | cached data | zero-filled | preallocated | sparse |
+        0         _evicted_end   _data_end    _zeroed_end  _allocated_end  _min_file_bytes
     """
 
     __slots__ = (
@@ -345,15 +350,11 @@ class OsAppendFile:
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
         # How far to preallocate beyond the data; 0 disables preallocation.
         self._ahead_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
-        # The size of the appended data.
         self._data_end = 0
-        # The end of the allocated space.
         self._allocated_end = 0
         # The minimum file size, as set by ``resize``; 0 if that was never called.
         self._min_file_bytes = 0
-        # The end of the zero-filled blocks.
         self._zeroed_end = 0
-        # Data before this offset has been evicted from the page cache.
         self._cached_from = 0
 
     def append(self, data: bytes) -> None:
@@ -385,12 +386,14 @@ class OsAppendFile:
     def sync(self) -> None:
         _fdatasync(self._fd)
         # Round down to keep the end of the data cached, because the next append rewrites its last block.
-        end = self._data_end - self._data_end % _EVICTION_STEP_BYTES
-        if end > self._cached_from and hasattr(os, "posix_fadvise"):
+        evictable_end = self._data_end - self._data_end % _EVICTION_STEP_BYTES
+        if evictable_end > self._cached_from and hasattr(os, "posix_fadvise"):
             # This is only advice to the kernel, so errors don't matter.
             with suppress(OSError):
-                os.posix_fadvise(self._fd, self._cached_from, end - self._cached_from, os.POSIX_FADV_DONTNEED)
-            self._cached_from = end
+                os.posix_fadvise(
+                    self._fd, self._cached_from, evictable_end - self._cached_from, os.POSIX_FADV_DONTNEED
+                )
+            self._cached_from = evictable_end
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -468,15 +471,15 @@ class OsFileLock:
             file_id = _file_id(fd)
             # If the file was only briefly missing, the old descriptor still holds its lock, and locking it
             # again would fail.
-            is_held = held is not None and held.file_id == file_id
-            if not is_held:
+            is_already_locked = held is not None and held.file_id == file_id
+            if not is_already_locked:
                 lock(fd)
         except OSError:
             os.close(fd)
             raise
         # Keep either the old descriptor or the new one, and close the other outside the mutex.
         with self._mutex:
-            if self._is_released or is_held:
+            if self._is_released or is_already_locked:
                 unused_fd: int | None = fd
             else:
                 unused_fd = None if held is None else held.fd

@@ -84,7 +84,7 @@ class FileLock(Protocol):
 
 
 class LockHeldError(Exception):
-    """Another process holds the lock. ``owner`` is the pid in the lock file, or "" if unknown."""
+    """Another process holds the lock. ``owner_pid`` is read from the lock file, and is "" if unknown."""
 
     def __init__(self, owner: str) -> None:
         super().__init__(owner)

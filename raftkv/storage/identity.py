@@ -100,8 +100,8 @@ def record_incarnation(
 ) -> NodeIdentity:
     """Record a new incarnation durably, and return the updated identity.
 
-    ``number`` is the new incarnation's number according to the write-ahead log (WAL). ``registered`` is the
-    latest number recorded in the cluster membership; earlier incarnations are dropped from the file.
+    ``number`` is the new incarnation's number according to the write-ahead log (WAL). ``registered_number``
+    is the latest number recorded in the cluster membership; earlier incarnations are dropped from the file.
 
     Raises ``FatalNodeError`` if the identity file has already reached ``number``, which means that the WAL is
     an outdated copy.
@@ -113,8 +113,8 @@ def record_incarnation(
             f"{last_number}. The node must not use it. {replace_member_advice(identity.node_id)}",
             EXIT_CORRUPT,
         )
-    runs = prune_incarnations({**identity.runs, number: random_id(files)}, registered)
-    identity = replace(identity, runs=runs)
+    incarnation_ids = prune_incarnations({**identity.runs, number: random_id(files)}, registered)
+    identity = replace(identity, runs=incarnation_ids)
     write_identity(files, directory, identity)
     return identity
 

@@ -74,18 +74,18 @@ class WalDumpRow:
 def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDumpRow]:
     """Yield the records of all complete batches in order. Raises ``FatalNodeError`` on corruption."""
     files = files or OsFileSystem()
-    # After the loop, this is the last segment's scan.
-    scan: SegmentScan | None = None
+    last_scan: SegmentScan | None = None
     incarnation = 0
     with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
         manifest, _ = try_read_manifest(files, directory, owner=None)
         for scan in scan_segments(files, directory, owner=None):
+            last_scan = scan
             for batch in scan.batches():
                 for record in (*batch.records, batch.commit):
                     yield _describe_record(scan.path, batch.number, record)
                     if record.type == RecordType.BOOT:
                         incarnation = decode_boot_record(record)
-        _check_live_log_end(files, directory, manifest, scan, incarnation)
+        _check_live_log_end(files, directory, manifest, last_scan, incarnation)
 
 
 def _check_live_log_end(
@@ -242,14 +242,14 @@ def _describe_snapshot(snapshots: SnapshotStore, path: Path, chosen: SnapshotMet
     ``chosen`` is the snapshot that startup would use.
     """
     meta: SnapshotMeta | None = None
-    chunks = size_bytes = 0
+    chunk_count = size_bytes = 0
     problem: str | None = None
     try:
         with snapshots.open_path(path) as reader:
             meta = reader.meta
             try:
                 for _ in reader:
-                    chunks += 1
+                    chunk_count += 1
             finally:
                 size_bytes = reader.offset
     except FatalNodeError as error:
@@ -259,7 +259,7 @@ def _describe_snapshot(snapshots: SnapshotStore, path: Path, chosen: SnapshotMet
     return {
         **position,
         "file": path.name,
-        "chunks": chunks,
+        "chunks": chunk_count,
         "size_bytes": size_bytes,
         "damage": problem,
         "used": chosen is not None and meta == chosen,

@@ -18,11 +18,12 @@ shutdown.
 from __future__ import annotations
 
 import struct
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.consensus.types import Index, LogEnd, Term
-from raftkv.storage.files import AppendFile, FileSystem
+from raftkv.storage.files import FileSystem
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     TEMPORARY_SUFFIX,
@@ -120,23 +121,16 @@ def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifes
     data = encode_file_header(_FIELDS, _MAGIC, owner, fields)
     path = directory / MANIFEST_NAME
     if MANIFEST_NAME in files.list_directory(directory):
-        # ``rewrite`` has already written the data when it returns the file.
-        _write_sync_and_close(files.rewrite(path, data))
+        with closing(files.rewrite(path, data)) as file:
+            file.sync()
         return
     # Create the first manifest under a temporary name, so that it appears atomically.
     temp_path = path.with_name(MANIFEST_NAME + TEMPORARY_SUFFIX)
-    _write_sync_and_close(files.create(temp_path), data)
+    with closing(files.create(temp_path)) as file:
+        file.append(data)
+        file.sync()
     files.rename(temp_path, path)
     files.sync_directory(directory)
-
-
-def _write_sync_and_close(file: AppendFile, data: bytes = b"") -> None:
-    try:
-        if data:
-            file.append(data)
-        file.sync()
-    finally:
-        file.close()
 
 
 def check_log_not_truncated(

@@ -22,6 +22,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.consensus.types import (
     NO_SNAPSHOT,
@@ -61,11 +62,22 @@ NO_HARD_STATE = HardState(Term(0), None)
 MAX_INCARNATION = (1 << 31) - 1
 
 
+class _TermRun(NamedTuple):
+    """Consecutive entries with the same term. The run ends where the next run starts."""
+
+    first_index: Index
+    term: Term
+
+
 class LogSummary:
     """A compact view of the log: its last entry, and the term of every entry.
 
     Both recovery and ``Wal`` use it to validate new entries. The log's *boundary* is the position just before
     its first entry.
+
+    For example, a boundary at index 10 in term 2, followed by entries 11-14 with the terms 2, 2, 5, 5, is
+    stored as the runs (10, 2) and (13, 5), with entry 14 as the ``tail``. A new entry 12 in term 6 replaces
+    entries 12-14, which leaves the runs (10, 2) and (12, 6).
     """
 
     __slots__ = ("_term_runs", "floor", "tail")
@@ -75,8 +87,7 @@ class LogSummary:
         self.floor = Index(0)
         # The last entry, or the boundary if the log is empty.
         self.tail: Entry | SnapshotMeta = boundary
-        # The (first index, term) of each run of consecutive entries with the same term, in order.
-        self._term_runs = [(boundary.index, boundary.term)]
+        self._term_runs = [_TermRun(boundary.index, boundary.term)]
 
     @property
     def last_position(self) -> SnapshotMeta:
@@ -86,11 +97,10 @@ class LogSummary:
 
     def term_at(self, index: Index) -> Term | None:
         """Return the term of the entry or boundary at ``index``, or None if ``index`` is out of range."""
-        run = self._find_term_run(index)
-        if run < 0 or index > self.tail.index:
+        run_offset = self._find_term_run(index)
+        if run_offset is None or index > self.tail.index:
             return None
-        _, term = self._term_runs[run]
-        return term
+        return self._term_runs[run_offset].term
 
     def append_or_replace(self, entry: Entry) -> bool:
         """Append ``entry``, first discarding any entries at or after its index.
@@ -99,12 +109,11 @@ class LogSummary:
         """
         if not self.floor < entry.index <= self.tail.index + 1:
             return False
-        # Drop the runs that start at or after the entry. Then start a new run, unless the last one has the
-        # same term.
-        while self._term_runs and self._term_runs[-1][0] >= entry.index:
-            self._term_runs.pop()
-        if not self._term_runs or self._term_runs[-1][1] != entry.term:
-            self._term_runs.append((entry.index, entry.term))
+        runs = self._term_runs
+        while runs and runs[-1].first_index >= entry.index:
+            runs.pop()
+        if not runs or runs[-1].term != entry.term:
+            runs.append(_TermRun(entry.index, entry.term))
         self.tail = entry
         return True
 
@@ -115,15 +124,17 @@ class LogSummary:
         if final entries would be lost.
         """
         has_boundary_entry = self.term_at(boundary.index) == boundary.term
-        # The boundary must be a real entry (index 1 or higher), and must neither precede nor contradict the
-        # last final entry.
-        if boundary.index < max(1, self.floor) or (boundary.index == self.floor and not has_boundary_entry):
+        precedes_final_entry = boundary.index < self.floor
+        contradicts_final_entry = boundary.index == self.floor and not has_boundary_entry
+        # Entries are numbered from 1.
+        if boundary.index < 1 or precedes_final_entry or contradicts_final_entry:
             return False
         if has_boundary_entry:
             self._drop_terms_before(boundary.index)
         else:
-            self._term_runs = [(boundary.index, boundary.term)]
-        if not has_boundary_entry or boundary.index == self.tail.index:
+            self._term_runs = [_TermRun(boundary.index, boundary.term)]
+        is_log_empty = not has_boundary_entry or boundary.index == self.tail.index
+        if is_log_empty:
             self.tail = boundary
         self.floor = boundary.index
         return True
@@ -133,15 +144,16 @@ class LogSummary:
         self.floor = max(self.floor, min(index, self.tail.index))
         self._drop_terms_before(self.floor)
 
-    def _find_term_run(self, index: Index) -> int:
-        """Return the list position of the last run that starts at or before ``index``, or -1."""
-        return bisect_right(self._term_runs, index, key=lambda run: run[0]) - 1
+    def _find_term_run(self, index: Index) -> int | None:
+        """Return the offset in ``_term_runs`` of the last run that starts at or before ``index``, if any."""
+        run_count = bisect_right(self._term_runs, index, key=lambda run: run.first_index)
+        return run_count - 1 if run_count else None
 
     def _drop_terms_before(self, index: Index) -> None:
-        run = self._find_term_run(index)
-        if run >= 0:
-            _, term = self._term_runs[run]
-            self._term_runs[: run + 1] = [(index, term)]
+        run_offset = self._find_term_run(index)
+        if run_offset is not None:
+            shortened_run = _TermRun(index, self._term_runs[run_offset].term)
+            self._term_runs[: run_offset + 1] = [shortened_run]
 
 
 @dataclass(slots=True)
@@ -169,13 +181,14 @@ class RecoveredLog:
         self.summary = LogSummary(position)
 
     def append_or_replace(self, entry: Entry) -> bool:
-        """Append ``entry``, replacing the log from its index on. See ``LogSummary.append_or_replace``."""
+        """Append ``entry``, replacing the log from its index on. Return False if ``summary`` rejects it."""
         if not self.summary.append_or_replace(entry):
             return False
         offset = entry.index - self.boundary.index - 1
         if offset < 0:
-            # This entry replaces an entry from before the first remaining segment. That index was in a
-            # removed segment, so a snapshot covers it, and the entry can become the new boundary.
+            # The replaced entry was in a removed segment. For example, the first remaining segment starts
+            # after entry 100, and then a new leader replaced entry 98. A snapshot covers the indexes of
+            # removed segments, so the new entry 98 can become the boundary.
             self.boundary = self.summary.last_position
             self.entries.clear()
             return True
@@ -184,7 +197,7 @@ class RecoveredLog:
         return True
 
     def set_boundary(self, boundary: SnapshotMeta) -> bool:
-        """Make the log begin after ``boundary``. See ``LogSummary.set_boundary``."""
+        """Make the log begin after ``boundary``. Return False if ``summary`` rejects it."""
         has_boundary_entry = self.summary.term_at(boundary.index) == boundary.term
         if not self.summary.set_boundary(boundary):
             return False
@@ -222,7 +235,8 @@ class WalRecovery:
     records: int = 0
     # The total size of all segments, excluding any torn tail.
     total_bytes: int = 0
-    # True while replaying the first batch of a log whose oldest segments were removed.
+    # True during the first batch of a log whose oldest segments were removed. That batch's POSITION record
+    # says where the remaining log starts.
     is_at_compacted_start: bool = False
 
     @property
@@ -240,12 +254,13 @@ class WalRecovery:
     def replay_segment(self, scan: SegmentScan) -> None:
         """Replay the batches of the next segment. After compaction, the first may start at any log index."""
         header = scan.header
-        # If the earlier segments were removed, the start position is unknown until the POSITION record in the
-        # first batch, so the first index is checked after that batch.
-        self.is_at_compacted_start = not self.segments and header.number > 1
+        is_first_after_compaction = not self.segments and header.number > 1
+        self.is_at_compacted_start = is_first_after_compaction
+        # Without a start position, this check has to wait until after the first batch.
         if not self.is_at_compacted_start:
             self._check_first_index(scan)
-        self.segments.append(SegmentInfo(scan.path, NO_SNAPSHOT if header.first_index == 1 else None))
+        preceding_position = NO_SNAPSHOT if header.first_index == 1 else None
+        self.segments.append(SegmentInfo(scan.path, preceding_position))
         self.last_scan = scan
         apply = self.apply_record
         try:
@@ -280,34 +295,38 @@ class WalRecovery:
             elif record.type == RecordType.LOST:
                 self.log.lost_end = decode_lost_log_end(record)
             elif record.type == RecordType.BOOT:
-                incarnation = decode_boot_record(record)
-                if incarnation < self.incarnation:
-                    problem = f"incarnation {incarnation} follows {self.incarnation}"
-                    raise corruption_error(path, record.offset, problem)
-                if incarnation >= MAX_INCARNATION:
-                    problem = f"incarnation {incarnation} exceeds the limit"
-                    raise corruption_error(path, record.offset, problem)
-                self.incarnation = incarnation
+                self._apply_boot(path, record, decode_boot_record(record))
             elif record.type == RecordType.POSITION:
                 self._apply_position(path, record, decode_position(record))
             elif record.type == RecordType.BOUNDARY:
-                boundary = decode_position(record)
-                floor = self.log.summary.floor
-                if not self.log.set_boundary(boundary):
-                    problem = (
-                        f"a boundary at {boundary.index}@{boundary.term} "
-                        f"follows a conflicting boundary at {floor}"
-                    )
-                    raise corruption_error(path, record.offset, problem)
+                self._apply_boundary(path, record, decode_position(record))
             else:
                 raise UnknownFormatError(f"a record of type {record.type}")
         except UnknownFormatError as error:
             raise newer_format_error(path, record.offset, str(error)) from None
 
+    def _apply_boot(self, path: Path, record: WalRecord, incarnation: int) -> None:
+        if incarnation < self.incarnation:
+            problem = f"incarnation {incarnation} follows {self.incarnation}"
+            raise corruption_error(path, record.offset, problem)
+        if incarnation >= MAX_INCARNATION:
+            problem = f"incarnation {incarnation} exceeds the limit"
+            raise corruption_error(path, record.offset, problem)
+        self.incarnation = incarnation
+
+    def _apply_boundary(self, path: Path, record: WalRecord, boundary: SnapshotMeta) -> None:
+        finalized_index = self.log.summary.floor
+        if not self.log.set_boundary(boundary):
+            problem = (
+                f"a boundary at {boundary.index}@{boundary.term} "
+                f"follows a conflicting boundary at {finalized_index}"
+            )
+            raise corruption_error(path, record.offset, problem)
+
     def _apply_entry(self, path: Path, record: WalRecord, entry: Entry) -> None:
-        last = self.log.summary.tail
+        previous_tail = self.log.summary.tail
         if not self.log.append_or_replace(entry):
-            problem = f"entry {entry.index} comes after entry {last.index}"
+            problem = f"entry {entry.index} comes after entry {previous_tail.index}"
             raise corruption_error(path, record.offset, problem)
         entries = self.log.entries
         previous_term = entries[-2].term if len(entries) > 1 else self.log.boundary.term
@@ -317,13 +336,13 @@ class WalRecovery:
 
     def _apply_position(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:
         """Replay a POSITION record, which says where the log ended before the current segment."""
-        last = self.log.summary.last_position
+        last_position = self.log.summary.last_position
         if self.is_at_compacted_start:
             self.log.set_start_position(position)
-        elif last != position:
+        elif last_position != position:
             problem = (
                 f"the log is at {position.index}@{position.term} here, but the previous segment ends at "
-                f"{last.index}@{last.term}"
+                f"{last_position.index}@{last_position.term}"
             )
             raise corruption_error(path, record.offset, problem)
         self.segments[-1].position = position

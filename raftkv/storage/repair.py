@@ -11,9 +11,12 @@ lagging follower. Until the node has caught up, it votes as if it still had thos
   its earlier acknowledgements. This requires knowing the node's last term, either from an intact record after
   all the corruption or from the manifest's upper bound. Without either, the log can't be repaired.
 - **The newest intact snapshot**, and the most up-to-date entries that are known to continue it.
-- **The lost end**: the term and index of the old log's last entry. If no record after the corruption
-  identifies that entry, the highest possible index in the last term is used. If the log was truncated, the
-  manifest's upper bound is used.
+- **The old log's end**: the term and index of its last entry. If no record after the corruption identifies
+  that entry, the highest possible index in the last term is used. If the log was truncated, the manifest's
+  upper bound is used.
+
+For example, a node in term 7 has a snapshot through entry 100, and entries 101-200 of that term. The batch
+with entries 150-155 is corrupt. The new log has term 8 and entries 101-149, and records the old end (7, 200).
 
 The repair is crash-safe, because the new log skips a segment number and the old segments are renamed last.
 After a crash at any step, startup finds either the new log, or corruption that it repairs in the same way.
@@ -24,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.base.text import format_size
 from raftkv.consensus.membership import decode_membership
@@ -91,6 +95,13 @@ class RepairPlan:
         return self.retained_log_end < self.lost_end
 
 
+class _OldLogBounds(NamedTuple):
+    # The latest term in which the node may have voted.
+    max_term: Term
+    # The last entry that the node may have acknowledged.
+    max_log_end: LogEnd
+
+
 def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> RepairPlan:
     """Decide what the new log will contain, without modifying any files.
 
@@ -100,10 +111,9 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
     with translate_disk_errors(directory, "reading the log"):
         fragments = read_log_fragments(files, directory, identity.owner)
     manifest, _ = try_read_manifest(files, directory, identity.owner)
-    last_term, lost_end = _max_promised_term_and_entry(directory, identity, manifest, fragments[-1])
-    snapshot, encoded_membership = _find_newest_intact_snapshot(
-        SnapshotStore(files, directory, identity.owner)
-    )
+    bounds = _max_promised_term_and_entry(directory, identity, manifest, fragments[-1])
+    snapshots = SnapshotStore(files, directory, identity.owner)
+    snapshot, encoded_membership = _find_newest_intact_snapshot(snapshots)
     incarnations = [manifest.incarnation if manifest else 0]
     incarnations += [fragment.incarnation or 0 for fragment in fragments]
     continuations = [entries for fragment in fragments if (entries := fragment.entries_after(snapshot))]
@@ -111,10 +121,10 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
     newest_entries = max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=())
     plan = RepairPlan(
         incarnation=max(identity.incarnation.number, *incarnations),
-        term=Term(max(last_term, snapshot.term) + 1),
+        term=Term(max(bounds.max_term, snapshot.term) + 1),
         snapshot=snapshot,
         entries=newest_entries,
-        lost_end=lost_end,
+        lost_end=bounds.max_log_end,
     )
     if plan.needs_peers and not _has_other_voters(identity, fragments, snapshot, encoded_membership):
         raise NotRepairable("there is no other voter from which this node could get the lost entries")
@@ -122,35 +132,37 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
 
 
 def _max_promised_term_and_entry(
-    directory: Path, identity: NodeIdentity, manifest: Manifest | None, last: LogFragment
-) -> tuple[Term, LogEnd]:
-    """Return the latest term in which the node may have voted, and the last entry it may have acknowledged.
+    directory: Path, identity: NodeIdentity, manifest: Manifest | None, last_fragment: LogFragment
+) -> _OldLogBounds:
+    """Return upper bounds on the node's votes and acknowledgements, or raise ``NotRepairable``.
 
-    ``last`` is the final fragment of its log. Raises ``NotRepairable`` if no safe bounds are known. A log or
-    manifest with a lower incarnation number than ``identity`` is an outdated copy, so its bounds aren't safe.
+    A log or manifest with a lower incarnation number than ``identity`` is an outdated copy, so its bounds
+    aren't safe.
     """
-    term = Term(0) if last.hard_state is None else last.hard_state.current_term
-    # ``tail`` is the fragment's last entry, if known. ``lost_end`` comes from an earlier, unfinished repair.
-    end = max(LogEnd.from_entry(last.tail or NO_SNAPSHOT), last.lost_end)
-    if last.hard_state is not None and not _is_log_truncated(directory, manifest, last):
+    hard_state = last_fragment.hard_state
+    term = Term(0) if hard_state is None else hard_state.current_term
+    fragment_end = LogEnd.from_entry(last_fragment.tail or NO_SNAPSHOT)
+    # An earlier repair may still be unfinished.
+    log_end = max(fragment_end, last_fragment.lost_end)
+    if hard_state is not None and not _is_log_truncated(directory, manifest, last_fragment):
         # The end of the log survived, and includes the term and vote (the hard state).
-        if last.incarnation is not None and last.incarnation < identity.incarnation.number:
+        if last_fragment.incarnation is not None and last_fragment.incarnation < identity.incarnation.number:
             raise NotRepairable("the log is an older copy")
-        if last.tail is None:
+        if last_fragment.tail is None:
             # The last entry is unknown, so assume the highest possible index in this term.
-            return term, max(end, LogEnd(term, Index(MAX_NUMBER)))
-        return term, end
+            log_end = max(log_end, LogEnd(term, Index(MAX_NUMBER)))
+        return _OldLogBounds(term, log_end)
     # The log's final term is unknown, so fall back on the manifest's upper bounds.
     if manifest is None:
         raise NotRepairable("no intact record after the corruption shows in which terms this node has voted")
     if manifest.incarnation < identity.incarnation.number:
         raise NotRepairable("the manifest is an older copy")
-    return max(term, manifest.max_term), max(end, manifest.max_end)
+    return _OldLogBounds(max(term, manifest.max_term), max(log_end, manifest.max_end))
 
 
-def _is_log_truncated(directory: Path, manifest: Manifest | None, last: LogFragment) -> bool:
+def _is_log_truncated(directory: Path, manifest: Manifest | None, last_fragment: LogFragment) -> bool:
     try:
-        check_log_not_truncated(directory, manifest, last.scan, last.incarnation or 0)
+        check_log_not_truncated(directory, manifest, last_fragment.scan, last_fragment.incarnation or 0)
     except TruncatedLogError:
         return True
     return False
@@ -208,15 +220,12 @@ def execute_repair(
     with translate_disk_errors(directory, "repairing the log"):
         _check_space(files, directory, max_batch_bytes(writes) + _SPARE_BYTES)
         old_segments = parse_segment_names(files.list_directory(directory))
-        # Describe an empty log that starts after the snapshot, for ``Wal.resume`` to create. It adds 1 to the
-        # incarnation, so subtract 1 here: a repair doesn't count as a node start.
-        recovery = WalRecovery(incarnation=plan.incarnation - 1)
-        log = recovery.log
-        log.hard_state = HardState(plan.term, voted_for=None)
-        log.lost_end = plan.lost_end
-        log.set_start_position(plan.snapshot)
+        recovery = _build_empty_log_state(plan)
         manifest, _ = try_read_manifest(files, directory, owner)
-        last_old_segment = max([manifest.segment if manifest else 0, *(number for number, _ in old_segments)])
+        old_numbers = [number for number, _ in old_segments]
+        if manifest is not None:
+            old_numbers.append(manifest.segment)
+        last_old_segment = max(old_numbers, default=0)
         # Skip one segment number, so that the log counts as corrupt for as long as an old segment remains.
         skipped_segment = last_old_segment + 1
         first_segment = skipped_segment + 1
@@ -243,14 +252,25 @@ def execute_repair(
         files.sync_directory(directory)
 
 
+def _build_empty_log_state(plan: RepairPlan) -> WalRecovery:
+    """Return the state from which ``Wal.resume`` creates an empty log after the plan's snapshot."""
+    # ``Wal.resume`` adds 1 to the incarnation, but a repair doesn't count as a node start.
+    recovery = WalRecovery(incarnation=plan.incarnation - 1)
+    log = recovery.log
+    log.hard_state = HardState(plan.term, voted_for=None)
+    log.lost_end = plan.lost_end
+    log.set_start_position(plan.snapshot)
+    return recovery
+
+
 def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
     """Raise ``FatalNodeError`` (exit code 73) unless the whole new log fits on the disk.
 
     A partial log would only use up the remaining space, and every retry would add another partial log.
     """
-    available_bytes = files.disk_usage(directory).free_bytes + sum(
-        DiskSpaceReserve(files, directory).file_sizes()
-    )
+    free_bytes = files.disk_usage(directory).free_bytes
+    reserved_bytes = sum(DiskSpaceReserve(files, directory).file_sizes())
+    available_bytes = free_bytes + reserved_bytes
     if available_bytes < needed_bytes:
         raise FatalNodeError(
             f"{directory}: repairing the log needs {format_size(needed_bytes - available_bytes)} more disk "

@@ -5,7 +5,8 @@ COMMIT record.
 
 Corruption splits the log into *fragments*: runs of consecutive intact records. Each fragment shows part of
 the log as it was when the fragment's last record was written. The end of the last fragment is determined by
-the same rules as in normal recovery.
+the same rules as in normal recovery. For example, if batch 5 of 9 is corrupt, one fragment has batches 1-4.
+The next has the records of batch 5 that follow the corruption, if they can be located, and batches 6-9.
 
 After corruption, reading resumes only at a known record boundary: after a record whose header is intact, or
 else after the next COMMIT record. Resuming at any valid-looking record would be unsafe, because it might be
@@ -14,7 +15,7 @@ part of a client's value.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -69,20 +70,17 @@ class LogFragment:
         if not self.entries:
             return ()
         first = self.entries[0]
-        # Where the snapshot's last entry is, or would be, in ``entries``.
-        snapshot_offset = snapshot.index - first.index
         if first.index == snapshot.index + 1:
-            # The fragment starts right after the snapshot. It continues the snapshot if its boundary says so,
-            # if it starts at index 1 (``NO_SNAPSHOT``), or if the terms are equal, because entries of the
-            # same term come from the same leader's log.
-            follows = snapshot in (self.boundary, NO_SNAPSHOT) or first.term == snapshot.term
-        else:
-            # Otherwise, the fragment must contain the snapshot's last entry.
-            follows = (
-                0 <= snapshot_offset < len(self.entries)
-                and self.entries[snapshot_offset].term == snapshot.term
+            continues_snapshot = (
+                snapshot in (self.boundary, NO_SNAPSHOT)
+                # Entries of the same term come from the same leader's log.
+                or first.term == snapshot.term
             )
-        return self.entries[snapshot_offset + 1 :] if follows else ()
+            return self.entries[:] if continues_snapshot else ()
+        # A fragment that doesn't start right after the snapshot must contain the snapshot's last entry.
+        offset = snapshot.index - first.index
+        has_snapshot_entry = 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term
+        return self.entries[offset + 1 :] if has_snapshot_entry else ()
 
     def apply_record(self, record: WalRecord) -> None:
         """Replay the next record.
@@ -132,75 +130,68 @@ def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> 
     Raises ``NotRepairable``, ``OSError``, or ``FatalNodeError`` (exit code 78) for files written by another
     node or a newer version.
     """
-    fragments = [LogFragment()]
     try:
-        for item in _salvage_batches(files, directory, owner):
-            if isinstance(item, LogFragment):
-                fragments.append(item)
-            elif isinstance(item, SegmentScan):
-                fragments[-1].scan = item
-            else:
-                for record in item:
-                    fragments[-1].apply_record(record)
+        return _salvage_all_segments(files, directory, owner)
     except UnknownFormatError as error:
         raise NotRepairable(f"this version can't read {error}") from None
-    return fragments
 
 
-def _salvage_batches(
-    files: FileSystem, directory: Path, owner: FileOwner
-) -> Iterator[Sequence[WalRecord] | LogFragment | SegmentScan]:
-    """Read all segments in order, yielding three types of item.
-
-    - The intact records of each complete batch.
-    - A new ``LogFragment`` wherever records may be missing.
-    - Each segment's ``SegmentScan``, after that segment's records.
-    """
+def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
+    """Replay the segments in order, starting a new fragment wherever records may be missing."""
+    fragments = [LogFragment()]
     segments = parse_segment_names(files.list_directory(directory))
     if len({number for number, _ in segments}) < len(segments):
         raise NotRepairable("two segments have the same number")
-    # The (segment number, first batch number) of the next segment, if nothing is missing.
-    expected: tuple[int, int] | None = None
+    expected_segment_number: int | None = None
+    expected_batch_number: int | None = None
     for number, name in segments:
         path = directory / name
         data = files.read(path)
         try:
             header = decode_header(data, path)
         except CorruptionError:
-            yield LogFragment()
+            fragments.append(LogFragment())
             continue
         check_owner(path, header.owner, owner)
-        if (number, header.first_batch) != expected:
+        if number != expected_segment_number or header.first_batch != expected_batch_number:
             # The new fragment's starting position is known only if it is the very beginning of the log.
-            yield LogFragment(boundary=NO_SNAPSHOT if header.first_index == 1 else None)
+            fragments.append(LogFragment(boundary=NO_SNAPSHOT if header.first_index == 1 else None))
         _, last_name = segments[-1]
         scan = SegmentScan(path, data, header, is_last=name == last_name)
-        yield from _salvage_segment(scan)
-        yield scan
-        expected = number + 1, scan.next_batch
+        _salvage_segment(scan, fragments)
+        fragments[-1].scan = scan
+        expected_segment_number = number + 1
+        expected_batch_number = scan.next_batch
+    return fragments
 
 
-def _salvage_segment(scan: SegmentScan) -> Iterator[Sequence[WalRecord] | LogFragment]:
-    """Yield a segment's intact records by batch, and a new ``LogFragment`` at each corruption."""
+def _salvage_segment(scan: SegmentScan, fragments: list[LogFragment]) -> None:
+    """Replay a segment's intact records into the last fragment, and add a fragment at each corruption."""
     while True:
         try:
             for batch in scan.batches():
-                yield batch.records
+                for record in batch.records:
+                    fragments[-1].apply_record(record)
             return
         except CorruptionError:
-            yield LogFragment()
-        # Search past the last complete batch, which ends at ``valid_bytes``, for a place to resume.
-        commits = find_commits(scan.data, scan.valid_bytes, scan.header.salt)
-        for record, commit in commits:
-            if commit.batch >= scan.next_batch:
-                yield _records_after_corruption(scan, record.offset)
-                # Resume the scan after this COMMIT record.
-                scan.valid_bytes = record.end
-                scan.next_batch = commit.batch + 1
-                break
-        else:
-            # No usable COMMIT record follows, so the rest of the segment is lost.
+            fragments.append(LogFragment())
+        if not _try_resume_after_corruption(scan, fragments[-1]):
             return
+
+
+def _try_resume_after_corruption(scan: SegmentScan, fragment: LogFragment) -> bool:
+    """Advance ``scan`` past the next COMMIT record, replaying the intact end of its batch into ``fragment``.
+
+    Return False if no usable COMMIT record follows, in which case the rest of the segment is lost.
+    """
+    for commit_record, commit in find_commits(scan.data, scan.valid_bytes, scan.header.salt):
+        if commit.batch >= scan.next_batch:
+            for record in _records_after_corruption(scan, commit_record.offset):
+                fragment.apply_record(record)
+            scan.valid_bytes = commit_record.end
+            scan.next_batch = commit.batch + 1
+            return True
+    return False
 
 
 def _records_after_corruption(scan: SegmentScan, commit_offset: int) -> Sequence[WalRecord]:
@@ -208,8 +199,8 @@ def _records_after_corruption(scan: SegmentScan, commit_offset: int) -> Sequence
 
     The result is empty if the record boundaries up to that offset can't be established.
     """
-    # None until the first corrupt record has been passed.
-    records: list[WalRecord] | None = None
+    records: list[WalRecord] = []
+    is_past_corruption = False
     offset = scan.valid_bytes
     while offset < commit_offset:
         try:
@@ -218,13 +209,14 @@ def _records_after_corruption(scan: SegmentScan, commit_offset: int) -> Sequence
             # A record can be skipped only if its header, which holds its length, is intact.
             if error.problem is not RecordDefect.PAYLOAD_CORRUPT:
                 return ()
+            is_past_corruption = True
             records = []
             offset = error.end
             continue
         # A COMMIT record of an earlier batch means that these bytes aren't the data originally written here.
         if record.type == RecordType.COMMIT:
             return ()
-        if records is not None:
+        if is_past_corruption:
             records.append(record)
         offset = record.end
     return records if records and offset == commit_offset else ()

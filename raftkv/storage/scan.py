@@ -21,6 +21,10 @@ Only the last batch of the last segment can be torn. Such a batch is classified 
    the *sparse* sectors (at most one nonzero byte) that the batch was written with. If that record is intact,
    the batch is torn only if it now has more all-zero sectors than that count.
 
+For example, the last batch has a record at bytes 1024-2559 whose payload fails its checksum. If the sector at
+1536-2047 is all zeros, that sector never reached the disk, and the batch is torn. If all three sectors hold
+data, the record changed after it was written, and the batch is corrupt.
+
 Space is preallocated (``files.py``), so a segment may end in zeros. This module is read-only and sees a
 single file. Truncation of the log is detected afterwards, by ``manifest.py``.
 """
@@ -60,7 +64,7 @@ class RecordBatch(NamedTuple):
 
 
 class SegmentScan:
-    """A single pass over a segment. Iterating ``batches`` sets ``valid_bytes`` and ``torn_write_error``."""
+    """A single pass over a segment. ``read_batches`` advances it, and records where and why it stopped."""
 
     def __init__(self, path: Path, data: bytes, header: SegmentHeader, *, is_last: bool) -> None:
         self.path = path
@@ -130,11 +134,12 @@ class SegmentScan:
 
     def _is_clean_end(self, error: BadRecordError) -> bool:
         """Return whether only zeros follow the last complete batch."""
-        return (
-            error.offset == self.valid_bytes
-            and self.next_batch != self.header.first_batch
-            and self.data.count(b"\0", error.offset) == len(self.data) - error.offset
-        )
+        is_at_batch_start = error.offset == self.valid_bytes
+        has_complete_batch = self.next_batch != self.header.first_batch
+        if not (is_at_batch_start and has_complete_batch):
+            return False
+        remaining_bytes = len(self.data) - error.offset
+        return self.data.count(b"\0", error.offset) == remaining_bytes
 
     def _is_torn_write(self, error: BadRecordError) -> bool:
         """Return whether ``error`` is due to a torn write, by the rules in the module docstring.
@@ -142,17 +147,18 @@ class SegmentScan:
         Raises ``FatalNodeError`` if a later batch proves corruption (rule 1).
         """
         batch_start = self.valid_bytes
-        batch = self.next_batch
+        batch_number = self.next_batch
         # A segment's first batch can't be torn, because it is synced before the file gets its final name.
-        if not self.is_last or batch == self.header.first_batch:
+        if not self.is_last or batch_number == self.header.first_batch:
             return False
         # This batch's COMMIT record and its decoded payload, if that record is intact.
         batch_commit: tuple[WalRecord, CommitPayload] | None = None
+        # Rule 1: a later batch was committed.
         for record, commit in find_commits(self.data, error.offset, self.header.salt):
-            if commit.batch > batch:
+            if commit.batch > batch_number:
                 evidence = f"batch {commit.batch} was committed later, at byte {record.offset}"
                 raise corruption_error(self.path, error.offset, f"{error.problem.value}, but {evidence}")
-            if commit.batch == batch:
+            if commit.batch == batch_number:
                 batch_commit = record, commit
             # Ignore the COMMIT record of an earlier batch: it is part of a client value that contains a copy
             # of this segment.
@@ -165,13 +171,14 @@ class SegmentScan:
             return self._is_sector_zeroed(error.offset, batch_start)
         # Rule 4: invalid payload. Take an offset in each of the record's sectors. Stepping from the record's
         # start can miss its last sector, so add its last byte.
-        offsets = [*range(error.offset, error.end, SECTOR_BYTES), error.end - 1]
-        if not any(self._is_sector_zeroed(offset, batch_start) for offset in offsets):
+        probe_offsets = [*range(error.offset, error.end, SECTOR_BYTES), error.end - 1]
+        if not any(self._is_sector_zeroed(offset, batch_start) for offset in probe_offsets):
             return False
         if batch_commit is None:
             return True
         record, commit = batch_commit
-        return count_zero_sectors(self.data, batch_start, record.end) > commit.sparse_sectors
+        zero_sector_count = count_zero_sectors(self.data, batch_start, record.end)
+        return zero_sector_count > commit.sparse_sectors
 
     def _is_sector_zeroed(self, offset: int, batch_start: int) -> bool:
         """Return whether the sector containing ``offset`` is all zeros, ignoring bytes before the batch."""

@@ -108,12 +108,11 @@ class SnapshotStore:
         exist. Return the number of files removed.
         """
         retained = [path.name for path in self.list_paths()[:number]]
-        # Names sort from oldest to newest, so compare with the oldest retained name.
-        obsolete = [
-            name
-            for name in self._list_directory()
-            if _is_snapshot(name) and len(retained) == number and name < retained[-1]
-        ]
+        names = self._list_directory()
+        obsolete: list[str] = []
+        if len(retained) == number:
+            # Names sort from oldest to newest, so compare with the oldest retained name.
+            obsolete = [name for name in names if _is_snapshot(name) and name < retained[-1]]
         return self._remove_files(obsolete)
 
     def remove_all(self) -> int:
@@ -129,9 +128,9 @@ class SnapshotStore:
         """
         names = self._list_directory()
         segments = [name for _, name in parse_segment_names(names)]
-        replaceable = [*filter(_is_snapshot_or_quarantined, names), *segments[:-1]]
+        discardable = [*filter(_is_snapshot_or_quarantined, names), *segments[:-1]]
         with translate_disk_errors(self._directory, "reading the size of a file"):
-            return sum(self._files.size_bytes(self._directory / name) for name in replaceable)
+            return sum(self._files.size_bytes(self._directory / name) for name in discardable)
 
     def remove_temporary(self) -> int:
         """Remove the temporary files left by a crash, and return how many were removed.

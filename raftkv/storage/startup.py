@@ -101,8 +101,10 @@ def open_storage(
         snapshots.quarantine(corruption.path)
     # The marker means that the log may have been discarded on a full disk, but the log has no gap now.
     snapshots.discard_marker.remove()
-    quarantined = tuple(f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corrupt)
-    return OpenedStorage(wal, recovery, snapshots, choice.snapshot, quarantined, manifest_problem)
+    quarantine_reasons = tuple(
+        f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corrupt
+    )
+    return OpenedStorage(wal, recovery, snapshots, choice.snapshot, quarantine_reasons, manifest_problem)
 
 
 def recover_complete_log(files: FileSystem, directory: Path, owner: FileOwner) -> tuple[WalRecovery, str]:
@@ -144,28 +146,31 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> Snapshot
         raise corruption_error(
             paths[0], 0, "the log of this snapshot is missing, and with it the node's votes"
         )
-    corrupt: list[CorruptSnapshotError] = []
+    corruption_errors: list[CorruptSnapshotError] = []
     for path in paths:
         try:
             meta = snapshots.verify_path(path)
         except CorruptSnapshotError as error:
-            corrupt.append(error)
+            corruption_errors.append(error)
             continue
-        # If the log was restarted after installing a snapshot, ``floor`` is that snapshot's index, and
-        # otherwise 0. Up to ``floor``, only that very snapshot fits: ``term_at`` is None for earlier indexes.
-        # A later snapshot fits if it reaches the log's boundary.
-        if meta.index <= log.summary.floor:
-            continues = log.summary.term_at(meta.index) == meta.term
-        else:
-            continues = log.boundary.index <= meta.index
-        if continues:
-            return SnapshotChoice(meta, tuple(corrupt))
+        if _log_continues_snapshot(recovery, meta):
+            return SnapshotChoice(meta, tuple(corruption_errors))
         raise _log_gap_error(
-            snapshots, corrupt, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}"
+            snapshots, corruption_errors, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}"
         )
     if log.boundary.index > 0:
-        raise _log_gap_error(snapshots, corrupt, recovery, "there is no snapshot before it")
-    return SnapshotChoice(None, tuple(corrupt))
+        raise _log_gap_error(snapshots, corruption_errors, recovery, "there is no snapshot before it")
+    return SnapshotChoice(None, tuple(corruption_errors))
+
+
+def _log_continues_snapshot(recovery: WalRecovery, snapshot: SnapshotMeta) -> bool:
+    log = recovery.log
+    # Nonzero only if the log was restarted after installing a snapshot.
+    installed_snapshot_index = log.summary.floor
+    if snapshot.index <= installed_snapshot_index:
+        # Only the installed snapshot itself matches, because ``term_at`` is None for earlier indexes.
+        return log.summary.term_at(snapshot.index) == snapshot.term
+    return log.boundary.index <= snapshot.index
 
 
 def _log_gap_error(

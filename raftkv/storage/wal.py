@@ -6,6 +6,10 @@ are *sealed*. ``Wal.append`` writes one *batch* (a group of records followed by 
 Raft's commit index. This module is the write path. See ``recovery.py`` for the read path, and
 ``docs/internals/wal.md`` for the file format.
 
+For example, the active segment after two appends, with each batch in brackets::
+
+    header [BOOT HARD_STATE POSITION COMMIT] [ENTRY ENTRY COMMIT] [HARD_STATE ENTRY COMMIT] zeros...
+
 Disk errors:
 
 - The first failure closes the log until the node restarts. In particular, a failed fsync is never retried,
@@ -124,7 +128,7 @@ class Wal:
         # All segments before the active segment, oldest first.
         self._sealed_segments = recovery.segments.copy()
         self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
-        # The number of the next batch. Batches are numbered consecutively across segments.
+        # Batches are numbered consecutively across segments.
         self._next_batch = recovery.last_scan.next_batch if recovery.last_scan else 1
         # The active segment's path and header. Both are placeholders until ``resume`` sets them.
         self._path = directory
@@ -133,13 +137,12 @@ class Wal:
         self._file: AppendFile | None = None
         # The number of bytes written to the active segment, and thus the offset of the next batch.
         self._written_bytes = 0
-        # The active segment's (path, file id). Safe to read from any thread.
+        # One tuple, so that any thread can read both values consistently.
         self._open_file_identity = directory, self._directory_id
-        # Whether data has been appended since the last sync.
         self._is_dirty = False
-        # A segment that must receive no more appends (``retire_segment``).
+        # A segment that must receive no more appends (``request_rotation``).
         self._retired_path: Path | None = None
-        # The active segment's (path, number of synced bytes). Safe to read from any thread.
+        # The end of the active segment's durable data. Safe to read from any thread.
         self.durable_position = directory, 0
         # Hook that is called when the disk is full. It may block, and returns whether to retry the write.
         self.wait_for_space: Callable[[], bool] = lambda: False
@@ -200,13 +203,13 @@ class Wal:
         Safe to call from any thread. Raises ``FatalNodeError`` (exit code 65) if either is gone, or
         ``OSError`` if the check itself fails.
         """
-        file_identity = self._open_file_identity
-        path, file_id = file_identity
+        path_and_file_id = self._open_file_identity
+        path, file_id = path_and_file_id
         if self._files.file_id(self._directory) != self._directory_id:
             raise self._file_lost_error(self._directory, "the data directory")
         # Ignore a mismatch if the active segment changed during the check: the writer thread may have started
         # a new segment and removed the old one.
-        if self._files.file_id(path) != file_id and self._open_file_identity is file_identity:
+        if self._files.file_id(path) != file_id and self._open_file_identity is path_and_file_id:
             raise self._file_lost_error(path, "the current log file")
 
     def _file_lost_error(self, path: Path, description: str) -> FatalNodeError:
@@ -290,7 +293,7 @@ class Wal:
 
         This neither syncs the log nor makes entries final, so it can be called from ``wait_for_space``, in
         the middle of an append. The pending batch may still replace entries up to ``index``, which recovery
-        handles in ``RecoveredLog.append_or_replace``.
+        handles in ``RecoveredLog.try_append_or_replace``.
         """
         removed_count = 0
         while self._sealed_segments and self._can_remove_oldest_segment(index):
@@ -311,9 +314,8 @@ class Wal:
         """Return whether the oldest segment is known to end at or before ``index``."""
         next_segment = self._sealed_segments[1] if len(self._sealed_segments) > 1 else self._active_segment
         assert next_segment is not None
-        # Each segment records the position at which the previous segment ended.
-        position = next_segment.position
-        return position is not None and position.index <= index
+        oldest_segment_end = next_segment.position
+        return oldest_segment_end is not None and oldest_segment_end.index <= index
 
     def close_cleanly(self) -> bool:
         """Close the log and record its exact end in the manifest, so that startup detects any change to it.
@@ -356,9 +358,9 @@ class Wal:
         Every entry must either follow an existing entry, or replace an entry that isn't final.
 
         A write's ``boundary`` is the last entry covered by an installed snapshot. If the log already contains
-        that entry, the boundary discards nothing, and is stripped from the write. Writing it would be unsafe:
-        after the segment with that entry is removed, recovery would mistake the boundary for one that
-        discards the whole log.
+        that entry, the boundary is stripped from the write, because writing it would be unsafe. For example,
+        take a log with entries 1-120 and a boundary at 100. Once the segment with entries 1-110 is removed,
+        recovery wouldn't find entry 100, and would therefore discard entries 111-120.
         """
         validated: list[StorageWrite] = []
         summary = self._summary
@@ -404,11 +406,12 @@ class Wal:
         """Encode the hard state (term and vote), followed by a LOST record if a repair is in progress.
 
         Recovery takes a HARD_STATE record without a LOST record to mean that no entries are missing. The LOST
-        record must therefore be repeated until the log has caught up with ``_lost_end``.
+        record is therefore repeated until the log reaches ``_log_end_before_repair``, which is then cleared.
         """
         records = [encode_hard_state(self._salt, self._hard_state)]
         if self._lost_end is not NOTHING_LOST:
-            if LogEnd.from_entry(self._summary.tail) < self._lost_end:
+            is_still_repairing = LogEnd.from_entry(self._summary.tail) < self._lost_end
+            if is_still_repairing:
                 records.append(encode_lost_log_end(self._salt, self._lost_end))
             else:
                 self._lost_end = NOTHING_LOST
@@ -416,11 +419,9 @@ class Wal:
 
     def _encode_repeated_state(self) -> list[bytes]:
         """Encode the copy of the hard state that ends each batch if ``repeats_state`` is set."""
-        return (
-            self._encode_hard_state_records()
-            if self._repeats_state and self._hard_state is not NO_HARD_STATE
-            else []
-        )
+        if self._repeats_state and self._hard_state is not NO_HARD_STATE:
+            return self._encode_hard_state_records()
+        return []
 
     @property
     def _salt(self) -> int:
@@ -431,10 +432,12 @@ class Wal:
     def _encode_batch(self, records: Sequence[bytes | tuple[bytes, ...]], offset: int) -> bytes:
         """Join ``records`` and a COMMIT record into a batch, consuming the next batch number.
 
-        Each record is either bytes or a tuple of parts (``encode_entry``). ``offset`` is the file offset at
-        which the batch will be written.
+        Each record is either bytes or a tuple of parts (``encode_entry_parts``). ``offset`` is the file
+        offset at which the batch will be written.
         """
-        parts = [part for record in records for part in ((record,) if isinstance(record, bytes) else record)]
+        parts: list[bytes] = []
+        for record in records:
+            parts += (record,) if isinstance(record, bytes) else record
         commit = CommitPayload(self._next_batch, len(records), sparse_sectors=0)
         self._next_batch += 1
         batch = b"".join([*parts, encode_commit(self._salt, commit)])
@@ -537,9 +540,8 @@ class Wal:
             records += self._encode_hard_state_records()
         if last_position.index:
             records.append(encode_position(salt, last_position))
-        self._write_segment_atomically(
-            encode_header(self._header) + self._encode_batch(records, HEADER_BYTES), needed_bytes
-        )
+        content = encode_header(self._header) + self._encode_batch(records, offset=HEADER_BYTES)
+        self._write_segment_atomically(content, needed_bytes)
         self._write_manifest()
         # Seal the previous segment last: it must not become removable before the new segment exists.
         if self._active_segment is not None:
@@ -551,10 +553,8 @@ class Wal:
         self._header = scan.header
         self._path = scan.path
         valid_data = scan.data[: scan.valid_bytes]
-        boot_batch = self._encode_batch(
-            [encode_boot_record(self._salt, self.incarnation), *self._encode_repeated_state()],
-            len(valid_data),
-        )
+        boot_records = [encode_boot_record(self._salt, self.incarnation), *self._encode_repeated_state()]
+        boot_batch = self._encode_batch(boot_records, offset=len(valid_data))
         try:
             self._write_segment_atomically(valid_data + boot_batch)
         except FatalNodeError as error:
