@@ -122,7 +122,7 @@ class IoThread(Protocol):
 
 
 class FrontEnd(Protocol):
-    """A server for client requests. To stop it, call ``close``, ``drain`` and ``shutdown`` in that order."""
+    """A server for client requests. To stop it, call ``stop_accepting``, ``drain``, then ``shutdown``."""
 
     async def open(self) -> None:
         """Start accepting connections. Raises ``FatalNodeError``."""

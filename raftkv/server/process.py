@@ -167,13 +167,13 @@ async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
     # Each stored key accounts for two bytes objects: the key and its row (the encoded value and metadata). Up
     # to Python 3.13, the collector skips them, because it doesn't track a dictionary that contains only
     # bytes.
-    skipped_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
+    unscanned_objects_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
     while True:
         await asyncio.sleep(_COLLECT_EVERY_S)
 
         # Estimate one object per memory block. With another allocator, as under PYTHONMALLOC=malloc, Python
         # reports no blocks at all, so the cost is unknown and the collection is skipped.
-        object_count = sys.getallocatedblocks() - skipped_per_key * count_keys()
+        object_count = sys.getallocatedblocks() - unscanned_objects_per_key * count_keys()
         if 0 < object_count < _MAX_GC_OBJECTS:
             gc.collect()
 
@@ -198,13 +198,13 @@ def _reload_on_sighup(secrets: NodeSecrets) -> None:
 
 
 class StopSignalHandler:
-    """Handles SIGTERM and SIGINT by calling ``stop`` with the signal's name.
+    """Handles SIGTERM and SIGINT by calling ``on_stop`` with the signal's name.
 
-    ``stop`` is reassigned as the node moves from startup to serving.
+    ``on_stop`` is reassigned as the node moves from startup to serving.
     """
 
-    def __init__(self, stop: Callable[[str], object]) -> None:
-        self.stop = stop
+    def __init__(self, on_stop: Callable[[str], object]) -> None:
+        self.stop = on_stop
         self.received = False
         self._loop = asyncio.get_running_loop()
         self._first_signal_at_s = 0.0

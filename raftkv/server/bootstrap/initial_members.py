@@ -1,7 +1,14 @@
 """The bootstrap protocol, as run by each initial member (a node listed in ``--cluster``).
 
-Each initial member polls the others and responds to their polls. Once all are empty, or have restored the
-same backup, the *creator* (the member with the lowest id) creates the cluster and announces it to the others.
+For example, with the members n1, n2 and n3:
+
+- Each member polls the other two. A poll and its response both carry the sender's *description*
+  (``InitialMember``).
+- n1 has the lowest id, so it is the *creator*. It waits until the descriptions show that all three are empty,
+  or have restored the same backup.
+- n1 writes the first log entries, and then *announces* them (``InitialClusterState``) to n2 and n3.
+- If n3 misses the announcement, it gets the cluster in response to a later poll.
+
 See ``rules.py`` for the decision logic and the safety argument.
 
 A restore at startup is identified by its *fingerprint*, a hash of the restore options. The fingerprint is
@@ -106,9 +113,9 @@ class ClusterBootstrap:
         ``create_log`` durably initializes this node's log, and returns its identity in the new cluster.
         ``new_id`` returns a random id.
 
-        ``restore_point`` is set if the node restored a backup at startup. ``replaces`` lists the clusters
-        that the node belonged to before that restore, newest first. Only the creator's list is used, because
-        0.3.0 nodes reject new fields in bootstrap messages.
+        ``restore_point`` is set if the node restored a backup at startup. ``replaced_cluster_ids`` lists the
+        clusters that the node belonged to before that restore, newest first. Only the creator's list is used,
+        because 0.3.0 nodes reject new fields in bootstrap messages.
         """
         self._local_member = build_local_member(config, identity, restore_point)
         self._restore_point = restore_point
@@ -129,7 +136,7 @@ class ClusterBootstrap:
         self._create_log = create_log
         self._new_id = new_id
 
-        # The latest poll received from each initial member. A poll consists of its sender's description.
+        # Each peer's description, from the latest poll that it sent to this node.
         self._last_requests: dict[NodeId, InitialMember] = {}
 
         # The initial members that responded to the latest poll.
@@ -180,7 +187,6 @@ class ClusterBootstrap:
         Raises ValueError for an invalid request.
         """
         message = decode_bootstrap_message(request)
-        last_requests = self._last_requests
         if self._announced_cluster is not None:
             return None
         if isinstance(message, InitialClusterState) and self._can_accept_cluster(message):
@@ -188,27 +194,25 @@ class ClusterBootstrap:
             self._wakeup.set()
             if self._pending_poll is not None:
                 self._pending_poll.cancel()
-        elif (
-            isinstance(message, InitialMember)
-            and message.node in self._addresses
-            and last_requests.get(message.node) != message
-        ):
-            # The sender has started or changed, so poll again without waiting for the backoff.
-            last_requests[message.node] = message
-            self._wakeup.set()
+        elif isinstance(message, InitialMember) and message.node in self._addresses:
+            is_new_description = self._last_requests.get(message.node) != message
+            if is_new_description:
+                # The sender has started or changed, so poll again without waiting for the backoff.
+                self._last_requests[message.node] = message
+                self._wakeup.set()
         return encode_bootstrap_message(self._local_member)
 
     def _can_accept_cluster(self, new_cluster: InitialClusterState) -> bool:
         """Return whether ``new_cluster`` lists both this node's and the creator's current data directory.
 
-        The creator's directory is taken from its latest request, if any. A mismatch means that the message is
-        a delayed one from before the creator lost its disk. The creator has since been told that this node is
-        empty, and may create another cluster.
+        This rejects outdated announcements. Suppose that the creator announces a cluster from directory A,
+        loses its disk, and polls from directory B. This node responds that it is empty, so the creator may
+        create another cluster. If the announcement from A arrives only now, it must not be accepted.
         """
         creator = self._last_requests.get(cluster_creator_id(self._local_member))
-        return is_listed_in_cluster(new_cluster, self._local_member) and (
-            creator is None or is_listed_in_cluster(new_cluster, creator)
-        )
+        if not is_listed_in_cluster(new_cluster, self._local_member):
+            return False
+        return creator is None or is_listed_in_cluster(new_cluster, creator)
 
     async def _poll_for_new_cluster(self) -> InitialClusterState | None:
         """Poll the other initial members once, and return the new cluster, or None if none is reported.
@@ -227,23 +231,28 @@ class ClusterBootstrap:
         return self._announced_cluster if self._pending_poll.cancelled() else self._pending_poll.result()
 
     async def _query_all_members(self) -> InitialClusterState | None:
-        """Return the new cluster if a member reports it. Otherwise, update ``waiting_for``."""
+        """Return the new cluster if a member reports it. Otherwise, update ``waiting_for`` and ``is_ready``.
+
+        Raises ``ClusterExistsError`` or ``RestorePointMismatch``.
+        """
         request = encode_bootstrap_message(self._local_member)
         responses = await asyncio.gather(*(self._query_member(node, request) for node in self._addresses))
         # Each member's description of itself, or the reason why it is unavailable.
         member_states: dict[NodeId, InitialMember | str] = {}
         for node, response in zip(self._addresses, responses, strict=True):
             if isinstance(response, BootstrapRejected):
-                # During a restore, only a cluster whose id starts with that restore's fingerprint counts.
-                # Without a restore, the fingerprint is "" and every cluster matches.
-                if response.cluster_id.startswith(self._local_member.restore):
+                # During a restore, the peer may still be running in the cluster that is being replaced.
+                fingerprint = self._local_member.restore
+                is_in_old_cluster = fingerprint != "" and not response.cluster_id.startswith(fingerprint)
+                if not is_in_old_cluster:
                     raise ClusterExistsError(response, self._local_member, self._former_ids)
                 member_states[node] = (
                     f"it is still in cluster {response.cluster_id}: restart it with the same options"
                 )
             elif isinstance(response, InitialClusterState):
                 # The creator's response may be a delayed one from before it lost its disk, so check it.
-                if node != cluster_creator_id(self._local_member) or self._can_accept_cluster(response):
+                is_from_creator = node == cluster_creator_id(self._local_member)
+                if not is_from_creator or self._can_accept_cluster(response):
                     self._announced_cluster = response
                     return response
                 member_states[node] = "it has another data directory now"
@@ -251,6 +260,21 @@ class ClusterBootstrap:
                 member_states[node] = f"{self._addresses[node]} is another node"
             else:
                 member_states[node] = response
+        self._record_poll_results(member_states)
+        if self._restore_point is not None:
+            restored_peers = [
+                member for member in self._responding_members if member.restore == self._local_member.restore
+            ]
+            have_all_restored = len(restored_peers) >= len(self._addresses)
+
+            # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
+            self.is_ready = not have_all_restored
+            if have_all_restored:
+                self._compare_restore_points(self._restore_point, restored_peers)
+        return None
+
+    def _record_poll_results(self, member_states: Mapping[NodeId, InitialMember | str]) -> None:
+        """Record which members have responded, and which are blocking the bootstrap."""
         self._responding_members = [
             state for state in member_states.values() if isinstance(state, InitialMember)
         ]
@@ -258,21 +282,11 @@ class ClusterBootstrap:
         if waiting_for != self.waiting_for and waiting_for:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
-        if self._restore_point is not None:
-            self._compare_restore_points(self._restore_point)
-        return None
 
-    def _compare_restore_points(self, restore_point: RestorePoint) -> None:
-        """Update ``is_ready``. Raises ``RestorePointMismatch`` if this node must restore a different time."""
-        restored_peers = [
-            member for member in self._responding_members if member.restore == self._local_member.restore
-        ]
-        awaits_peer_restores = len(restored_peers) < len(self._addresses)
-
-        # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
-        self.is_ready = awaits_peer_restores
-        if awaits_peer_restores:
-            return
+    def _compare_restore_points(
+        self, restore_point: RestorePoint, restored_peers: Sequence[InitialMember]
+    ) -> None:
+        """Raise ``RestorePointMismatch`` if this node must restore again to match its peers' data."""
         restore_time = choose_common_restore_time(
             [self._local_member, *restored_peers], restore_point, latest=self._restores_latest
         )
@@ -292,10 +306,11 @@ class ClusterBootstrap:
         """Create the cluster, persist it locally, and only then announce it. Runs on the creator only."""
         min_revision = self._min_revision
 
-        # Another restored cluster may have run, and used revisions, since this directory was restored. None
-        # of them is known (hence 0), so derive an unused revision from the clock.
+        # Another restored cluster may have run since this directory was restored. Its revisions are unknown,
+        # so derive a higher one from the clock.
         if min_revision:
-            min_revision = max(min_revision, choose_unused_revision(0, time.time()))
+            highest_known_revision = 0
+            min_revision = max(min_revision, choose_unused_revision(highest_known_revision, time.time()))
         initial_members = [self._local_member, *self._responding_members]
         # After a restore at startup, the restore's fingerprint replaces the start of the random id.
         fingerprint = self._local_member.restore

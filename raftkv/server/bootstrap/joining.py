@@ -68,13 +68,7 @@ async def join_or_bootstrap(
         has_restored_data = bool(config.cluster and identity.starting_data)
         may_join = bool(config.join) and not has_restored_data
 
-        # If joining is allowed, it is the only choice for a node that already has a cluster id, and for a
-        # sole initial member, which has no peer to report that the cluster already exists. Any other node
-        # joins if the cluster responds now, and bootstraps otherwise.
-        cannot_bootstrap = len(config.cluster) <= 1 or bool(identity.cluster_id)
-        if may_join and (
-            cannot_bootstrap or await _discover_cluster(config.join, network, logged_errors=None)
-        ):
+        if may_join and await _should_join_instead_of_bootstrap(config, identity, network):
             return await _join_via_urls(config, files, identity, network)
         try:
             return await bootstrap_cluster(
@@ -84,6 +78,17 @@ async def join_or_bootstrap(
             if not may_join:
                 raise
             return join_existing_cluster(config, files, identity, error.cluster_id, config.data_dir)
+
+
+async def _should_join_instead_of_bootstrap(
+    config: Config, identity: NodeIdentity, discovery: ClusterDiscovery
+) -> bool:
+    """Return whether a node with ``--join`` can't bootstrap safely, or finds its cluster running."""
+    # A bootstrap relies on the other initial members to report that the cluster already exists.
+    has_initial_peers = len(config.cluster) > 1
+    if not has_initial_peers or identity.cluster_id:
+        return True
+    return await _discover_cluster(config.join, discovery, logged_errors=None) is not None
 
 
 def _may_change_cluster(config: Config, files: FileSystem, identity: NodeIdentity) -> bool:
@@ -143,7 +148,7 @@ async def bootstrap_cluster(
 ) -> NodeIdentity:
     """Bootstrap a cluster with the other initial members, and initialize the local log in ``directory``.
 
-    See ``ClusterBootstrap`` for ``restore_point``, ``replaces`` and the exceptions.
+    See ``ClusterBootstrap`` for ``restore_point``, ``replaced_cluster_ids`` and the exceptions.
     """
 
     async def create_log(new_cluster: InitialClusterState) -> NodeIdentity:
@@ -214,8 +219,7 @@ def parse_cluster_response(raw: bytes) -> tuple[str, dict[NodeId, str]]:
         addresses: Mapping[NodeId, str] = {
             NodeId(member["node"]): member["peer_address"] for member in members
         }
-        # Constructed only to validate the cluster id.
-        FileOwner(cluster_id, NodeId("any"))
+        _validate_cluster_id(cluster_id)
         for node, address in addresses.items():
             Address.parse(address, f"the address of {node}")
     except (KeyError, TypeError, AttributeError, RecursionError, FatalNodeError) as error:
@@ -223,3 +227,8 @@ def parse_cluster_response(raw: bytes) -> tuple[str, dict[NodeId, str]]:
     if not addresses:
         raise ValueError("it knows no members; it may be waiting to be added itself")
     return cluster_id, dict(addresses)
+
+
+def _validate_cluster_id(cluster_id: str) -> None:
+    """Raise ValueError unless ``cluster_id`` is valid as the owner of this node's files."""
+    FileOwner(cluster_id, NodeId("any"))

@@ -63,6 +63,9 @@ EXIT_NO_BACKUP = 66  # sysexits EX_NOINPUT
 _MARKER_NAME = "RESTORE"
 _RECEIPT_TIMEOUT_S = 20.0
 
+# The restore time that selects everything in the backup.
+_END_OF_BACKUP = ""
+
 
 class _RestoreMarker(msgspec.Struct, frozen=True):
     """The file that shows that the staged data is complete. It is written after the data."""
@@ -104,7 +107,7 @@ async def restore_or_join(
     # Finish an installation of staged data that a crash has interrupted.
     maybe_install_staged(files, config.data_dir)
     identity = read_identity(files, config.data_dir)
-    if not config.restore_from or (identity and identity.cluster_id.startswith(config.restore_mark)):
+    if not config.restore_from or (identity and _is_restored_cluster(config, identity.cluster_id)):
         discard_staged(config.data_dir)
         return await joining.join_or_bootstrap(config, files, discovery, on_waiting)
     async with discovery as network:
@@ -113,8 +116,13 @@ async def restore_or_join(
     return identity
 
 
+def _is_restored_cluster(config: Config, cluster_id: str) -> bool:
+    """Return whether the cluster was created by the restore that ``config`` requests."""
+    return cluster_id.startswith(config.restore_mark)
+
+
 async def restore_in_subprocess(config: Config, directory: Path, restore_time: str) -> str:
-    """Restore the backup into ``directory`` as of ``restore_time``, where "" means the end of the backup.
+    """Restore the backup into ``directory`` as of ``restore_time``, which may be ``_END_OF_BACKUP``.
 
     Return the time that was restored, or "" if the backup covers only a single point in time. This runs
     ``raftkv restore`` as a subprocess, which can be killed at any time and releases all its memory on exit.
@@ -211,40 +219,50 @@ class _StartupRestore:
 
     async def run(self) -> NodeIdentity:
         """Create or join the restored cluster, and return the identity stored in the staging directory."""
-        config = self._config
-        files = self._files
-        # The clusters that ran on this node so far, which the restored cluster replaces.
-        replaces = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
         try:
-            restore_point = self._read_staged_restore_point()
-            if restore_point is None:
-                restore_point = await self._restore_to_staging(await self._choose_restore_time())
-            # Restore again until all initial members agree on the point in time.
-            while True:
-                identity = load_or_create_identity(files, self._staging_dir, config.node_id)
-                try:
-                    identity = await joining.bootstrap_cluster(
-                        config,
-                        files,
-                        identity,
-                        self._discovery,
-                        self._on_waiting,
-                        directory=self._staging_dir,
-                        restore_point=restore_point,
-                        replaces=replaces,
-                    )
-                except RestorePointMismatch as mismatch:
-                    restore_point = await self._restore_to_staging(mismatch.restore_time)
-                else:
-                    await write_restore_receipt(config)
-                    return identity
+            return await self._restore_and_bootstrap()
         except ClusterExistsError as error:
             logger.info("The restore was done earlier, so this node joins its cluster")
-            discard_staged(config.data_dir)
-            with translate_disk_errors(self._staging_dir, "creating the directory"):
-                files.make_directory(self._staging_dir)
+            return self._prepare_to_join(error.cluster_id)
+
+    async def _restore_and_bootstrap(self) -> NodeIdentity:
+        """Stage the backup's data, and create a cluster from it. Raises ``ClusterExistsError``."""
+        config = self._config
+        files = self._files
+        old_cluster_ids = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
+        restore_point = self._read_staged_restore_point()
+        if restore_point is None:
+            restore_point = await self._restore_to_staging(await self._choose_restore_time())
+
+        # Restore again until all initial members agree on the point in time.
+        while True:
             identity = load_or_create_identity(files, self._staging_dir, config.node_id)
-            return joining.join_existing_cluster(config, files, identity, error.cluster_id, self._staging_dir)
+            try:
+                identity = await joining.bootstrap_cluster(
+                    config,
+                    files,
+                    identity,
+                    self._discovery,
+                    self._on_waiting,
+                    directory=self._staging_dir,
+                    restore_point=restore_point,
+                    replaces=old_cluster_ids,
+                )
+            except RestorePointMismatch as mismatch:
+                restore_point = await self._restore_to_staging(mismatch.restore_time)
+            else:
+                await write_restore_receipt(config)
+                return identity
+
+    def _prepare_to_join(self, cluster_id: str) -> NodeIdentity:
+        """Replace the staged data with an empty log, for a node that waits to be added to the cluster."""
+        config = self._config
+        files = self._files
+        discard_staged(config.data_dir)
+        with translate_disk_errors(self._staging_dir, "creating the directory"):
+            files.make_directory(self._staging_dir)
+        identity = load_or_create_identity(files, self._staging_dir, config.node_id)
+        return joining.join_existing_cluster(config, files, identity, cluster_id, self._staging_dir)
 
     def _read_staged_restore_point(self) -> RestorePoint | None:
         """Return the restore point of data that an earlier startup staged for this restore, or None."""
@@ -257,7 +275,7 @@ class _StartupRestore:
         return None
 
     async def _choose_restore_time(self) -> str:
-        """Return the point in time to restore, or "" for the end of the backup.
+        """Return the point in time to restore, or ``_END_OF_BACKUP``.
 
         Unless the end is requested, prefer the earliest time that another initial member has already
         restored. Raises ``ClusterExistsError`` if the restored cluster already exists.
@@ -269,22 +287,19 @@ class _StartupRestore:
 
         async def query_member(address: str) -> BootstrapMessage | None:
             try:
-                return decode_bootstrap_message(
-                    await self._discovery.query_initial_member(
-                        address, encode_bootstrap_message(local_member)
-                    )
-                )
+                request = encode_bootstrap_message(local_member)
+                return decode_bootstrap_message(await self._discovery.query_initial_member(address, request))
             except (OSError, ValueError):
                 return None
 
         peer_times = []
         addresses = [str(address) for node, address in config.cluster.items() if node != local_member.node]
         for response in await asyncio.gather(*map(query_member, addresses)):
-            if isinstance(response, BootstrapRejected) and response.cluster_id.startswith(fingerprint):
+            if isinstance(response, BootstrapRejected) and _is_restored_cluster(config, response.cluster_id):
                 raise ClusterExistsError(response, local_member)
             if isinstance(response, InitialMember) and response.restore == fingerprint and response.moment:
                 peer_times.append(response.moment)
-        return "" if config.restores_latest else min(peer_times, default=config.restore_at)
+        return _END_OF_BACKUP if config.restores_latest else min(peer_times, default=config.restore_at)
 
     async def _restore_to_staging(self, restore_time: str) -> RestorePoint:
         """Replace the staged data with the backup as of ``restore_time``, and then write the marker file."""
@@ -292,7 +307,7 @@ class _StartupRestore:
         phase = RestoreInProgress()
         # The clusters whose data earlier restores have moved aside.
         moved_aside_ids = replaced_cluster_ids(self._files, config.data_dir)
-        if any(cluster_id.startswith(config.restore_mark) for cluster_id in moved_aside_ids):
+        if any(_is_restored_cluster(config, cluster_id) for cluster_id in moved_aside_ids):
             raise _restore_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
@@ -302,17 +317,20 @@ class _StartupRestore:
         discard_staged(config.data_dir)
         async with self._discovery.serve_while_waiting(phase):
             self._on_waiting(phase)
-            restore_point = RestorePoint(
-                await restore_in_subprocess(config, self._staging_dir, restore_time), is_end=not restore_time
-            )
+            reached_time = await restore_in_subprocess(config, self._staging_dir, restore_time)
+            restore_point = RestorePoint(reached_time, is_end=restore_time == _END_OF_BACKUP)
+        self._write_marker_file(restore_point)
+        logger.info("Restored the backup", moment=restore_point.time or "the backup's only point in time")
+        return restore_point
+
+    def _write_marker_file(self, restore_point: RestorePoint) -> None:
+        """Durably record that the staged data is complete."""
         path = self._staging_dir / _MARKER_NAME
         with translate_disk_errors(path, "writing the file"):
             file = self._files.create(path)
             try:
-                file.append(msgspec.json.encode(_RestoreMarker(config.restore_mark, restore_point)))
+                file.append(msgspec.json.encode(_RestoreMarker(self._config.restore_mark, restore_point)))
                 file.sync()
             finally:
                 file.close()
             self._files.sync_directory(self._staging_dir)
-        logger.info("Restored the backup", moment=restore_point.time or "the backup's only point in time")
-        return restore_point

@@ -24,7 +24,7 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -162,9 +162,12 @@ def choose_common_restore_time(
 ) -> str | None:
     """Return the time that this node must restore instead of ``local_point``, or None to keep its data.
 
-    ``initial_members`` must contain all initial members, and they must have run the same restore. If the
-    restore targets the end of the backup (``latest``), the latest time wins. Otherwise the earliest time
-    wins, because a relative time is measured from when the first member started restoring.
+    ``initial_members`` must contain all initial members, and they must have run the same restore. Suppose
+    that two members have different data, from 10:00:00 and from 10:00:05:
+
+    - If the target is the end of the backup (``latest``), the later time wins: 10:00:05.
+    - If it is a relative time, such as an hour ago, the earlier time wins: 10:00:00. The hour is thus
+      measured from when the first member started restoring.
     """
     times = [member.moment for member in initial_members]
     common_time = max(times) if latest else min(times)
@@ -187,19 +190,18 @@ def build_new_cluster(
 ) -> InitialClusterState:
     """Build the initial state of a cluster of ``initial_members``, including its first log entries.
 
-    ``former_ids`` lists the clusters that the members' restored data descends from. ``replaces`` lists the
-    clusters that previously ran on these nodes, newest first.
+    ``former_ids`` lists the clusters that the members' restored data descends from. ``replaced_cluster_ids``
+    lists the clusters that previously ran on these nodes, newest first.
     """
     addresses = {str(member.node): member.address for member in initial_members}
     base_membership = Membership.from_voters(*addresses, addresses=addresses)
+    incarnations = sorted(
+        (member.node, Incarnation(member.directory, number=0, id="")) for member in initial_members
+    )
     membership = Membership(
         base_membership.voters,
         addresses=base_membership.addresses,
-        incarnations=tuple(
-            sorted(
-                (member.node, Incarnation(member.directory, number=0, id="")) for member in initial_members
-            )
-        ),
+        incarnations=tuple(incarnations),
         cluster_ids=new_lineage(cluster_id, former_ids, replaces),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
@@ -228,6 +230,16 @@ def is_listed_in_cluster(new_cluster: InitialClusterState, initial_member: Initi
 # -- admitting a late initial member -----------------------------------------------------------------------
 
 
+class _Rejection(NamedTuple):
+    """Why an initial member may not join."""
+
+    # Completes the sentence "Cluster X exists already, and ...".
+    reason: str
+
+    # Whether a node with this id has already joined the cluster.
+    is_member: bool
+
+
 def decide_admission(
     initial_member: InitialMember,
     memberships: Sequence[Membership],
@@ -248,18 +260,20 @@ def decide_admission(
     membership = memberships[-1]
     rejection = _find_rejection_reason(initial_member, membership, has_started=has_started)
     if rejection is not None:
-        if any(
+        may_still_be_admitted = any(
             _find_rejection_reason(initial_member, possible, has_started=has_started) is None
             for possible in memberships
-        ):
+        )
+        if may_still_be_admitted:
             return None
-        reason, is_member = rejection
-        return BootstrapRejected(cluster_id, reason, client_url, is_member=is_member)
+        return BootstrapRejected(cluster_id, rejection.reason, client_url, is_member=rejection.is_member)
 
-    # Include the creator's entries (those of the first term) if the log still starts at index 1 and the
-    # requester has no restored data. Otherwise, the requester gets them through replication.
+    # Include the creator's entries (those of the first term) if possible. Otherwise, the requester gets them
+    # through replication.
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
-    if log.boundary.index == 0 and not initial_member.checksum:
+    is_log_compacted = log.boundary.index > 0
+    has_restored_data = bool(initial_member.checksum)
+    if not is_log_compacted and not has_restored_data:
         first_entries = log.slice(Index(1), _MAX_FIRST_ENTRIES_BYTES)
         entries = tuple(
             (entry.kind, entry.data) for entry in first_entries if entry.term == first_entries[0].term
@@ -269,25 +283,23 @@ def decide_admission(
 
 def _find_rejection_reason(
     initial_member: InitialMember, membership: Membership, *, has_started: bool
-) -> tuple[str, bool] | None:
-    """Return ``(reason, is_member)`` for a ``BootstrapRejected``, or None if the initial member may join.
-
-    The reason completes the sentence "Cluster X exists already, and ...". ``is_member`` is whether a node
-    with this id has already joined the cluster.
-    """
+) -> _Rejection | None:
+    """Return why ``membership`` rejects the initial member, or None if it may join."""
     node = initial_member.node
-    incarnation = membership.get_incarnation(initial_member.node)
+    incarnation = membership.get_incarnation(node)
     if node not in membership.members:
-        return f"{node} is not a member of it", False
+        return _Rejection(f"{node} is not a member of it", is_member=False)
 
     # A node that was added later can't use --cluster: it would wait for initial members that no longer
     # respond.
     if incarnation is None:
-        return f"{node} was added to it later", False
+        return _Rejection(f"{node} was added to it later", is_member=False)
     if incarnation.directory != initial_member.directory:
-        return f"another data directory is registered for {node}", True
-    if incarnation.number or has_started:
-        return f"{node} has started in it before, and its data directory is empty or an older copy now", True
+        return _Rejection(f"another data directory is registered for {node}", is_member=True)
+    has_registered_startup = incarnation.number != 0
+    if has_registered_startup or has_started:
+        reason = f"{node} has started in it before, and its data directory is empty or an older copy now"
+        return _Rejection(reason, is_member=True)
     return None
 
 

@@ -77,7 +77,7 @@ class StartupState:
     # The last entry that ``machine`` has applied, or NO_SNAPSHOT if the machine is empty.
     applied: SnapshotMeta
 
-    # The membership in force at ``applied``.
+    # The membership in force at ``last_applied``.
     membership: Membership
 
     # The size of the loaded snapshot's file, or 0 without a snapshot.
@@ -101,18 +101,9 @@ def load_startup_state(
     Raises ``FatalNodeError`` or ``CustomMachineError``.
     """
     directory = config.data_dir
-    owner = identity.owner
     _check_log_exists(files, config, identity)
     storage, repaired_finding = _open_or_repair_storage(config, files, identity)
-    for finding in storage.quarantined:
-        logger.error("Snapshot is damaged: renamed it, using an older one", where=finding)
-    # Collect the descriptions of all corruption, for the node's status.
-    findings = (repaired_finding,) if repaired_finding else storage.quarantined
-    if storage.manifest_corruption:
-        logger.error(
-            "The manifest is damaged: replaced it. Check the disk", where=storage.manifest_corruption
-        )
-        findings += (storage.manifest_corruption,)
+    findings = _report_corruption(storage, repaired_finding)
 
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
@@ -140,13 +131,8 @@ def load_startup_state(
             raise
     _log_recovery_summary(config, storage, applied, entry_count)
 
-    # Record this startup. That needs the incarnation number that the cluster has registered for this node, or
-    # 0 if there is none.
     latest_membership = MembershipHistory(membership, applied.index, recovered_log.entries).current
-    registered = latest_membership.get_incarnation(owner.node_id)
-    # Compare directories, because until a new member has caught up, its log may list a former member with the
-    # same node id.
-    registered_number = registered.number if registered and registered.directory == identity.directory else 0
+    registered_number = _registered_incarnation_number(latest_membership, identity)
     try:
         identity = record_incarnation(files, directory, identity, storage.wal.incarnation, registered_number)
     except FatalNodeError:
@@ -168,6 +154,29 @@ def load_startup_state(
         lost_end=recovered_log.lost_end,
         corruption_findings=findings,
     )
+
+
+def _report_corruption(storage: OpenedStorage, repaired_finding: str) -> tuple[str, ...]:
+    """Log corrupt snapshots and a corrupt manifest. Return the findings for the node's status."""
+    for finding in storage.quarantined:
+        logger.error("Snapshot is damaged: renamed it, using an older one", where=finding)
+    findings = (repaired_finding,) if repaired_finding else storage.quarantined
+    if storage.manifest_corruption:
+        logger.error(
+            "The manifest is damaged: replaced it. Check the disk", where=storage.manifest_corruption
+        )
+        findings += (storage.manifest_corruption,)
+    return findings
+
+
+def _registered_incarnation_number(membership: Membership, identity: NodeIdentity) -> int:
+    """Return the number of this node's latest startup that the cluster has registered, or 0 if none."""
+    registered = membership.get_incarnation(identity.owner.node_id)
+
+    # Until a new member has caught up, its log may list a former member with the same node id.
+    if registered is None or registered.directory != identity.directory:
+        return 0
+    return registered.number
 
 
 def _check_log_exists(files: FileSystem, config: Config, identity: NodeIdentity) -> None:

@@ -29,7 +29,6 @@ from raftkv.storage.segment import translate_disk_errors
 
 logger = get_logger(__name__)
 
-# The read rate limit for scrubbing.
 BYTES_PER_S = 4 << 20
 _POLL_S = 0.25
 
@@ -66,7 +65,6 @@ class CorruptionMonitor:
         )
         self._scrub_count = 0
 
-        # Whether the log from before a repair may still be on the disk.
         self._old_log_may_exist = True
 
         self._checked_bytes = 0
@@ -124,17 +122,17 @@ class CorruptionMonitor:
 
     async def _scrub(self) -> None:
         """Check all files once, at a limited rate, and update the set of corrupt files."""
-        # Each step yields either a ``CorruptFile`` or the number of bytes that it checked.
-        steps = scrub(self._files, self._snapshots.files, self._wal.durable_position)
-        bucket = TokenBucket(BYTES_PER_S)
+        results = scrub(self._files, self._snapshots.files, self._wal.durable_position)
+        rate_limiter = TokenBucket(BYTES_PER_S)
         corrupt_paths = set()
-        while (step := await self._worker.run(lambda: next(steps, None))) is not None:
-            if isinstance(step, CorruptFile):
-                corrupt_paths.add(step.path)
-                self._record_corruption(step)
-            else:
-                self._checked_bytes += step
-                await bucket.acquire(step)
+        while (result := await self._worker.run(lambda: next(results, None))) is not None:
+            match result:
+                case CorruptFile():
+                    corrupt_paths.add(result.path)
+                    self._record_corruption(result)
+                case checked_bytes:
+                    self._checked_bytes += checked_bytes
+                    await rate_limiter.acquire(checked_bytes)
         self._corrupt_paths = corrupt_paths
         self._scrub_count += 1
 
@@ -150,7 +148,7 @@ class CorruptionMonitor:
         files = self._files
         directory = self._directory
         paths = sorted(self._corrupt_paths)
-        segments = [path for path in paths if path.suffix == ".log"]
+        corrupt_segments = [path for path in paths if path.suffix == ".log"]
         for path in paths:
             if path.name == IDENTITY_NAME:
                 await self._worker.run(lambda: write_identity(files, directory, self._context.identity))
@@ -159,16 +157,16 @@ class CorruptionMonitor:
                 active_segment, _ = self._wal.durable_position
                 self._wal.retire_segment(active_segment)
                 await self._wait_for_disk()
-            elif path not in segments:
+            elif path not in corrupt_segments:
                 # Any other file that isn't a log segment is a snapshot. Rename it, so that it isn't used.
                 await self._snapshots.quarantine(path)
-        if segments:
-            await self._discard_log_through(segments[-1])
+        if corrupt_segments:
+            await self._discard_log_through(corrupt_segments[-1])
         elif any(path.suffix == ".snap" for path in paths):
             await self._snapshots.take_snapshot()
         # Only log segments can remain, if the snapshot hasn't allowed their removal yet.
         remaining_names = await self._worker.run(self._list_data_dir)
-        self._corrupt_paths = {path for path in segments if path.name in remaining_names}
+        self._corrupt_paths = {path for path in corrupt_segments if path.name in remaining_names}
         if not self._corrupt_paths:
             logger.info("Damaged files replaced", files=[path.name for path in paths])
 

@@ -87,7 +87,6 @@ class DivergenceMonitor:
         # The differing members named in ``alarm``.
         self._alarm_members: tuple[NodeId, ...] = ()
 
-        # Whether an earlier check has already found a majority against this node.
         self._is_divergence_confirmed = False
 
         self.alarm: str | None = None

@@ -3,6 +3,9 @@
 A node's *archive* is its on-disk history of changes. A new member fetches the older history from its peers in
 the background. Each node's status report includes its *coverage*: how far back its archive reaches. Before
 the leader removes a member, it compares the members' coverage with ``find_removal_blocker``.
+
+For example, n1 has the changes after revision 100, and the other members have only those after revision 900.
+The removal of n1 waits until one of them has fetched back to revision 100, or all have stopped fetching.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.state_machine.store.row import MAX_REVISION
 
-# Status report fields. ``_BLOCKED_FIELD`` is present only while the node's archive is *blocked*: unusable
-# because of a hang or an error.
+# Status report fields. ``_BLOCKED_FIELD`` is present only while a hang or an error makes the archive
+# unusable.
 _COVERAGE_FIELD = "history"
 _BLOCKED_FIELD = "history_blocked"
 
@@ -46,7 +49,7 @@ class ArchiveCoverage(NamedTuple):
     limit_bytes: int = 0
 
     def as_worst_case(self) -> ArchiveCoverage:
-        """Return the coverage to assume for a blocked archive: no history yet, and still fetching.
+        """Return the coverage to assume for an unusable archive: no history yet, and still fetching.
 
         Such an archive may have dropped changes.
         """
@@ -74,7 +77,8 @@ def find_removal_blocker(
         coverage is not None and coverage.after_revision <= leaving_coverage.after_revision
         for coverage in large_enough.values()
     )
-    if not needed_bytes or is_covered:
+    has_nothing_to_hand_over = needed_bytes == 0
+    if has_nothing_to_hand_over or is_covered:
         return None
     if not large_enough:
         return RemovalBlocker(
@@ -133,26 +137,29 @@ class ArchiveHandoverGuard:
             return None
         successors = {learner.node for learner in current.learners if learner.replaces in leaving}
         local_id = self._node.node_id
-        # Collect the coverage of the members that leave and of those that stay. Dead members are ignored,
-        # except for the successor of a leaving member. The local node's entry in the first mapping is only
-        # used if it leaves.
-        leaving_coverages: dict[NodeId, ArchiveCoverage | None] = {local_id: self._local_coverage()}
-        staying = (
-            {local_id: _parse_guaranteed_coverage(self.status_fields())} if local_id in target.members else {}
-        )
+
+        leaving_coverages: dict[NodeId, ArchiveCoverage | None] = {}
+        staying_coverages: dict[NodeId, ArchiveCoverage | None] = {}
+        local_coverage = self._local_coverage()
+        if local_id in target.members:
+            staying_coverages[local_id] = _parse_guaranteed_coverage(self.status_fields())
+        else:
+            leaving_coverages[local_id] = local_coverage
+
+        # Dead peers are ignored, except for the successor of a leaving member.
         for peer in self._context.network.get_peer_views():
+            report = peer.status or {}
             if peer.node in leaving and _is_alive(peer):
-                leaving_coverages[peer.node] = _parse_coverage(peer.status or {})
+                leaving_coverages[peer.node] = _parse_coverage(report)
             elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
-                staying[peer.node] = (
-                    _parse_guaranteed_coverage(peer.status or {}) if self._is_peer_caught_up(peer) else None
-                )
+                is_reliable = self._is_peer_caught_up(peer)
+                staying_coverages[peer.node] = _parse_guaranteed_coverage(report) if is_reliable else None
         for node in leaving:
             coverage = leaving_coverages.get(node)
             if coverage is None:
                 # The member is dead or reports no coverage, so there is nothing to wait for.
                 continue
-            blocker = find_removal_blocker(node, coverage, staying)
+            blocker = find_removal_blocker(node, coverage, staying_coverages)
             if blocker is not None:
                 return blocker
         return None
@@ -171,8 +178,8 @@ class ArchiveHandoverGuard:
         A peer that was behind the start of the local log may since have installed a snapshot, and lack all
         history before that snapshot.
         """
-        applied = (peer.status or {}).get("last_applied")
-        return type(applied) is int and applied >= self._node.log.boundary.index
+        applied_index = (peer.status or {}).get("last_applied")
+        return type(applied_index) is int and applied_index >= self._node.log.boundary.index
 
 
 def _is_alive(peer: PeerView) -> bool:
@@ -188,6 +195,6 @@ def _parse_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
 
 
 def _parse_guaranteed_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
-    """Parse the reported coverage, assuming the worst case if the archive is blocked."""
+    """Parse the reported coverage, assuming the worst case if the archive is unusable."""
     coverage = _parse_coverage(report)
     return coverage.as_worst_case() if coverage is not None and report.get(_BLOCKED_FIELD) else coverage

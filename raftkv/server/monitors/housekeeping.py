@@ -29,7 +29,7 @@ logger = get_logger(__name__)
 
 _PROPOSE_TIMEOUT_S = 5.0
 
-# The longest interval between ticks while leases exist. See ``_tick_due_ms``.
+# The longest interval between ticks while leases exist. See ``_next_tick_at_ms``.
 _MAX_TICK_INTERVAL_MS = 10_000
 
 # Members that are down for less than this time count as restarting.
@@ -79,9 +79,12 @@ class LeaderHousekeeper:
         has_disconnected_voter = any(
             not view.connected for view in self._context.network.get_peer_views() if view.node in voters
         )
-        self._drops_history = since_s is not None and (
-            not has_disconnected_voter or now_s - since_s >= _RESTART_GRACE_S
-        )
+        if since_s is None:
+            self._drops_history = False
+        elif has_disconnected_voter:
+            self._drops_history = now_s - since_s >= _RESTART_GRACE_S
+        else:
+            self._drops_history = True
 
     async def run(self, interval_s: float) -> None:
         """Every ``interval_s``, propose the commands that are due. Runs until cancelled."""
@@ -96,9 +99,9 @@ class LeaderHousekeeper:
                 while (command := self._next_command()) is not None:
                     await self._context.driver.propose(encode(command), loop.time() + _PROPOSE_TIMEOUT_S)
 
-                    # One command expires only a limited number of leases. Continue only if overdue ones
-                    # remain.
-                    if machine.next_expiry_ms > machine.time_ms:
+                    # One command expires only a limited number of leases, so more may be needed.
+                    has_overdue_leases = machine.next_expiry_ms <= machine.time_ms
+                    if not has_overdue_leases:
                         break
             except RaftkvError as error:
                 logger.debug("Periodic command not committed, retrying", reason=str(error))
@@ -118,7 +121,7 @@ class LeaderHousekeeper:
                 return Level(level)
         if _tick_due_ms(machine) <= now_ms:
             return Tick()
-        # Any command gives the history a timestamp, so a ``Trim`` makes this ``Tick`` unnecessary.
+        # If the history needs a timestamp, any command provides one. A ``Tick`` is only the fallback.
         needs_timestamp = machine.timeline.needs_timestamp(machine.wall_clock(), now_ms)
         trim = self._next_trim_command(now_ms)
         if trim is not None:

@@ -44,14 +44,13 @@ class IdleMonitor:
         # Whether this node last reported itself as idle, and has had no client activity since.
         self._is_idle = False
 
-        # Whether there was client activity since the last report.
         self._had_client = False
         self._busy_until_s = -inf
 
         # The last log index at each of the two most recent reports.
         self._last_indexes = deque([self._node.log.last_index], maxlen=2)
 
-        # Stale reads wait for this barrier, until ``_catch_up_until_s``.
+        # Stale reads wait for this barrier, until the deadline.
         self._catch_up_barrier: asyncio.Future[None] | None = None
         self._catch_up_until_s = -inf
 
@@ -69,13 +68,12 @@ class IdleMonitor:
     def update_idle_peers(self) -> None:
         """Tell the consensus node which peers report being idle, and when those reports arrived."""
         now_ms = self._context.clock() * 1000
-        self._node.set_idle_followers(
-            {
-                view.node: now_ms - (view.status_age_ms or 0.0)
-                for view in self._context.network.get_peer_views()
-                if (view.status or {}).get(_IDLE_FIELD) is True
-            }
-        )
+        reported_idle_at_ms = {
+            peer.node: now_ms - (peer.status_age_ms or 0.0)
+            for peer in self._context.network.get_peer_views()
+            if (peer.status or {}).get(_IDLE_FIELD) is True
+        }
+        self._node.set_idle_followers(reported_idle_at_ms)
 
     def on_client_activity(self) -> None:
         """Record that a client needs up-to-date data. If this node was idle, notify the leader."""
@@ -90,10 +88,11 @@ class IdleMonitor:
             barrier = self._context.driver.barrier(now_s + _BARRIER_TIMEOUT_S)
             barrier.add_done_callback(self._on_caught_up)
 
-            # The leader defers entries only for a short time after sending some. If none has arrived since
-            # the second-to-last report, none is deferred, and stale reads needn't wait.
-            earlier_last_index = self._last_indexes[0]
-            if self._node.log.last_index != earlier_last_index:
+            # The leader defers entries only for a short time after sending some. Stale reads therefore need
+            # to wait only if entries have arrived recently.
+            last_index_two_reports_ago = self._last_indexes[0]
+            has_recent_entries = self._node.log.last_index != last_index_two_reports_ago
+            if has_recent_entries:
                 self._catch_up_barrier = barrier
                 self._catch_up_until_s = now_s + _CATCH_UP_PACES * self._node.timing.pace_ms / 1000
 

@@ -67,22 +67,22 @@ class StuckLogMonitor:
         The intervals are summed instead of reading a clock, so that a process pause doesn't count as waiting.
         """
         node = self._node
-        applied = self._replica.last_applied
+        applied_index = self._replica.last_applied
         was_stuck = self._waited_s >= self._limit_s
         is_leader = node.leader == node.node_id
-        has_pending_entries = applied < node.log.last_index
+        has_pending_entries = applied_index < node.log.last_index
 
         # A large entry is applied in several slices, so being in the middle of one counts as progress.
-        has_progressed = applied != self._applied or self._replica.is_mid_entry
+        has_progressed = applied_index != self._applied or self._replica.is_mid_entry
         is_waiting = is_leader and has_pending_entries and not has_progressed
-        self._applied = applied
+        self._applied = applied_index
         self._waited_s = self._waited_s + interval_s if is_waiting else 0.0
         if self._waited_s >= self._limit_s and not was_stuck:
             logger.error(
                 "The log is stuck, so all writes time out: check the disks of the members, and their links",
-                applied_index=applied,
+                applied_index=applied_index,
                 commit_index=node.commit_index,
                 last_index=node.log.last_index,
             )
         elif was_stuck and not is_waiting:
-            logger.info("The log is no longer stuck", applied_index=applied)
+            logger.info("The log is no longer stuck", applied_index=applied_index)

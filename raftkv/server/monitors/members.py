@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -46,25 +46,31 @@ _MAX_REPORT_AGE_MS = 2_000.0
 _UNLIMITED_BYTES = 1 << 62
 
 
+class _PendingRemoval(NamedTuple):
+    """The start of a removed node's grace period: its last applied index, and the event loop time."""
+
+    applied_index: Index
+    started_at_s: float
+
+
 class MemberTracker:
     """Reacts to membership changes on behalf of this node, and builds the member list for clients."""
 
-    def __init__(self, core: NodeContext, on_removed: Callable[[], None]) -> None:
+    def __init__(self, context: NodeContext, on_removed: Callable[[], None]) -> None:
         """``on_removed`` is called once, when this node was removed and must stop."""
-        self._core = core
-        self._node = core.replica.node
-        self._driver = core.driver
-        self._network = core.network
+        self._core = context
+        self._node = context.replica.node
+        self._driver = context.driver
+        self._network = context.network
 
         # The address at which peers reach this node, or "" if unknown.
-        self._peer_address = core.config.peer_address
+        self._peer_address = context.config.peer_address
 
         self._on_removed = on_removed
         self._was_member = _was_ever_member(self._node)
 
-        # Set while this node appears to be removed: its last applied index, and the event loop time at which
-        # that index was first seen.
-        self._pending_removal: tuple[Index, float] | None = None
+        # Set while this node appears to be removed.
+        self._pending_removal: _PendingRemoval | None = None
 
         # Members whose data directory has changed in a later membership. See ``find_replaced_members``.
         self._replaced: dict[NodeId, Incarnation] = {}
@@ -76,7 +82,6 @@ class MemberTracker:
         # Stored to avoid logging the same error on every retry.
         self._last_register_error = ""
 
-        # Whether ``_warn_if_id_in_use`` has logged its error.
         self._has_warned = False
 
     @property
@@ -155,25 +160,24 @@ class MemberTracker:
         The grace period restarts whenever an entry is applied. A node that is added back in time accepts
         requests again.
         """
+        if self._has_triggered_stop:
+            return
         node = self._node
-        applied = self._core.replica.last_applied
-        is_removed = self._was_member and not self.is_member and applied >= node.membership_index
+        applied_index = self._core.replica.last_applied
+        is_removed = self._was_member and not self.is_member and applied_index >= node.membership_index
 
         # A node that is repairing its log doesn't stop, because the corrupt log may end between the node's
         # removal and the entry that adds it back.
-        if not is_removed or node.is_repairing or self._has_triggered_stop:
-            if self._pending_removal is not None and not self._has_triggered_stop:
-                self._pending_removal = None
-                # None means that requests are accepted again.
-                self._driver.reject_new_requests(None)
+        if not is_removed or node.is_repairing:
+            self._cancel_pending_removal()
             return
         now_s = asyncio.get_running_loop().time()
-        seen_index, seen_at_s = self._pending_removal or (None, now_s)
-        if seen_index != applied:
+        pending = self._pending_removal
+        if pending is None or pending.applied_index != applied_index:
             # Requests can't succeed, because the leader ignores a removed node's messages.
             self._driver.reject_new_requests("this node was removed from the cluster; use another one")
-            self._pending_removal = (applied, now_s)
-        elif now_s - seen_at_s >= _REMOVAL_GRACE_S:
+            self._pending_removal = _PendingRemoval(applied_index, now_s)
+        elif now_s - pending.started_at_s >= _REMOVAL_GRACE_S:
             self._has_triggered_stop = True
             logger.warning(
                 "This node was removed from the cluster, stopping",
@@ -183,6 +187,12 @@ class MemberTracker:
             )
             self._on_removed()
 
+    def _cancel_pending_removal(self) -> None:
+        """Cancel the grace period, if any, and accept requests again."""
+        if self._pending_removal is not None:
+            self._pending_removal = None
+            self._driver.reject_new_requests(None)
+
     def _maybe_register_incarnation(self) -> None:
         """Register this node's address, incarnation and memory size, unless the log already has them."""
         node = self._node
@@ -190,13 +200,13 @@ class MemberTracker:
         membership = node.membership
         registered_address = membership.get_address(node.node_id)
         address = self._peer_address or registered_address
-        if (
-            registered_address is None
-            or address is None
-            or (registered_address, membership.get_incarnation(node.node_id)) == (address, incarnation)
-        ):
+        if registered_address is None or address is None:
             return
-        if node.leader is not None and (self._register_task is None or self._register_task.done()):
+        registered_incarnation = membership.get_incarnation(node.node_id)
+        if registered_address == address and registered_incarnation == incarnation:
+            return
+        is_registering = self._register_task is not None and not self._register_task.done()
+        if node.leader is not None and not is_registering:
             self._register_task = asyncio.create_task(
                 self._register_incarnation(RegisterIncarnation(node.node_id, address, incarnation))
             )
@@ -217,7 +227,7 @@ class MemberTracker:
             )
 
     async def _register_incarnation(self, change: RegisterIncarnation) -> None:
-        """Try once to commit the registration. After a failure, a later ``check`` retries it."""
+        """Try once to commit the registration. After a failure, a later ``reconcile`` retries it."""
         deadline = asyncio.get_running_loop().time() + _REGISTER_TIMEOUT_S
         try:
             await self._driver.change_members(change, force=False, deadline=deadline)
@@ -240,11 +250,12 @@ class MemberTracker:
         node = self._node
         membership = node.membership
         peers_by_id = {peer.node: peer for peer in peers}
-        progress = node.role.progress if isinstance(node.role, Leader) else {}
+        progress_by_id = node.role.progress if isinstance(node.role, Leader) else {}
         now_ms = asyncio.get_running_loop().time() * 1000
         rows = []
         for member in membership.members:
             peer = peers_by_id.get(member)
+            progress = progress_by_id.get(member)
             is_self = member == node.node_id
             if is_self:
                 report = local_report
@@ -256,23 +267,20 @@ class MemberTracker:
             # A new leader's match_index is 0 until the member has replied, so fall back on the member's
             # report.
             match_index: int | None
-            if member in progress and progress[member].match_index:
-                match_index = progress[member].match_index
+            if progress is not None and progress.match_index:
+                match_index = progress.match_index
             else:
                 match_index = report.get("last_index")
             if type(match_index) is not int:
                 match_index = None
-            is_responsive = (
-                peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
-            )
 
-            # A leader relies on replication responses instead of status reports, as it does when it validates
-            # a membership change.
-            if member in progress:
-                silent_ms = now_ms - progress[member].last_contact_ms
-                is_responsive = (
-                    progress[member].has_responded and silent_ms <= node.timing.election_timeout_min_ms
-                )
+            if progress is None:
+                is_responsive = peer is not None and _is_reporting_status(peer)
+            else:
+                # A leader relies on replication responses instead of status reports, as it does when it
+                # validates a membership change.
+                silent_ms = now_ms - progress.last_contact_ms
+                is_responsive = progress.has_responded and silent_ms <= node.timing.election_timeout_min_ms
             version = report.get("version")
             row: dict[str, Any] = {
                 "id": member,
@@ -305,6 +313,10 @@ def _was_ever_member(node: ConsensusNode) -> bool:
     entries = log.slice(Index(log.boundary.index + 1), max_bytes=_UNLIMITED_BYTES)
     changes = (entry for entry in entries if entry.kind is EntryKind.CONFIG)
     return any(local_id in decode_membership(entry.data).members for entry in changes)
+
+
+def _is_reporting_status(peer: PeerView) -> bool:
+    return peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
 
 
 def _member_role(membership: Membership, member: NodeId, leader: NodeId | None) -> str:

@@ -1,18 +1,20 @@
 """Memory limits and write backpressure (decision 65).
 
 The store, its history and the log must fit on the member with the least memory. Each of the three gets a
-share of that memory (``MemoryBudget``).
+share of that memory (``MemoryBudget``). Without ``--quota-bytes``, the quota is the store's share. Members
+register their memory sizes in the membership at startup (``members.py``), so a size is known even while its
+member is down.
 
-- Each member registers its memory size in the membership at startup (``members.py``), so all nodes know the
-  size even while that member is down.
-- Without ``--quota-bytes``, the quota is the store's share.
-- Log entries can be freed only after a snapshot. If the log uses up its share before the snapshot finishes,
-  the log is *full*, which the node announces in its status report.
-- Writes that add data wait while the leader's log is full, or while no majority has log capacity. A member
-  that is catching up counts as having no capacity. Such writes also wait on a node whose local log is full.
-  Other writes, such as deletes and lease renewals, continue.
-- A follower whose full log keeps growing pauses replication until its snapshot finishes. The snapshot depends
-  only on the follower's own disk, so members never wait for each other.
+Log entries can be freed only after a snapshot. A log that uses up its share before the snapshot finishes is
+*at its limit*, which the node announces in its status report. Writes that add data then wait, while other
+writes, such as deletes and lease renewals, continue. Where they wait depends on whose log it is:
+
+- The leader's: on all nodes.
+- A follower's: only on that follower, as long as a majority still has log capacity, and otherwise on all
+  nodes. A member that is catching up counts as having no capacity.
+
+If a follower's log grows on past a higher *hard limit*, the follower pauses replication until its snapshot
+finishes. The snapshot depends only on the follower's own disk, so members never wait for each other.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import joint_majority_value
@@ -36,51 +38,55 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 logger = get_logger(__name__)
 
 
-# The status report field that is set while the node's log is full (``MemoryReport``). The report's other
-# field, "log_full", is set only if this full log also blocks writes on all nodes.
+# The wire names of the status report fields (``MemoryReport``).
 _AT_LIMIT_FIELD: Final = "log_at_limit"
+_BLOCKS_CLUSTER_WRITES_FIELD: Final = "log_full"
 
 # A member whose last report is older than this is considered hung.
 _MAX_REPORT_AGE_MS = 2_000.0
 
-# A member is catching up if it lacks entries that were committed this many calls to ``check`` (two seconds)
-# ago.
+# The commit index is sampled four times a second. A member is catching up if it lags by more than this many
+# samples (two seconds).
 _BEHIND_CHECKS = 8
 
 
+class _MemberMemory(NamedTuple):
+    """A member's memory size. Sorts by size."""
+
+    size_bytes: int
+    member: NodeId
+
+
 class MemoryMonitor:
-    """Derives the memory limits from the membership, and applies backpressure when logs are full."""
+    """Derives the memory limits from the membership, and applies backpressure when logs reach theirs."""
 
     def __init__(
-        self, core: NodeContext, snapshots: SnapshotCoordinator, housekeeping: LeaderHousekeeper
+        self, context: NodeContext, snapshots: SnapshotCoordinator, housekeeper: LeaderHousekeeper
     ) -> None:
-        self.quota = Quota(core.config.quota_bytes or inf)
-        self._core = core
+        self.quota = Quota(context.config.quota_bytes or inf)
+        self._core = context
         self._snapshots = snapshots
-        self._housekeeping = housekeeping
+        self._housekeeping = housekeeper
 
-        # (memory size in bytes, id) of the member with the least memory, or None until a size is known.
-        self._smallest_member: tuple[int, NodeId] | None = None
+        # None until a memory size is known.
+        self._smallest_member: _MemberMemory | None = None
 
-        # Whether the local log was full at the last call to ``_update_backpressure``.
+        # The state of the local log, as of the last call to ``_update_backpressure``.
         self._is_log_full = False
-
-        # Whether this node's full log is blocking writes on all nodes.
         self._blocks_writes = False
 
-        # The commit index at each recent check, oldest first.
+        # One sample per call to ``update_limits``, oldest first.
         self._commit_indexes = deque([Index(0)], maxlen=_BEHIND_CHECKS + 1)
 
     def check(self) -> None:
         """Update the limits from the members' memory and reports. Called several times a second."""
-        core = self._core
-        smallest = member_with_least_memory(
-            core.replica.node.membership, core.config.node_id, core.memory_bytes
-        )
+        context = self._core
+        node = context.replica.node
+        smallest = member_with_least_memory(node.membership, context.config.node_id, context.memory_bytes)
         if smallest != self._smallest_member and smallest is not None:
             self._smallest_member = smallest
-            self._apply_budget(*smallest)
-        self._commit_indexes.append(core.replica.node.commit_index)
+            self._apply_budget(smallest.size_bytes, smallest.member)
+        self._commit_indexes.append(node.commit_index)
         self._update_backpressure()
         self.after_turn()
 
@@ -119,21 +125,22 @@ class MemoryMonitor:
         required_index = self._commit_indexes[0]
         blocking = members_blocking_writes(node.membership, node.leader, reports, required_index)
         self._blocks_writes = local_id in blocking
-        # Writes that add data wait as long as ``full_log_members`` isn't empty.
-        if blocking:
-            self.quota.full_log_members = " and ".join(
-                f"{member} ({reason})" for member, reason in blocking.items()
-            )
-        else:
-            self.quota.full_log_members = f"this node ({local_id})" if self._is_log_full else ""
+        self._set_write_blockers(blocking)
 
-        # Under heavy load, every log is full at times, so a leader steps down only if its snapshot is
-        # stalled.
+        # Under heavy load, every log reaches its limit at times, so a leader steps down only if its snapshot
+        # is stalled.
         is_leader = node.leader == local_id
         is_unhealthy = self._is_log_full and (snapshots.is_stalled or not is_leader)
         node.avoid_leadership("memory", "its log is full" if is_unhealthy else None)
-        # An overfull log has grown past its share, and past the hard limit above that share.
         self._set_replication_paused(snapshots.is_log_overfull and not is_leader)
+
+    def _set_write_blockers(self, cluster_blockers: Mapping[NodeId, str]) -> None:
+        """Tell the quota which members, if any, the writes on this node must wait for."""
+        local_id = self._core.replica.node.node_id
+        descriptions = [f"{member} ({reason})" for member, reason in cluster_blockers.items()]
+        if not descriptions and self._is_log_full:
+            descriptions = [f"this node ({local_id})"]
+        self.quota.full_log_members = " and ".join(descriptions)
 
     def _set_replication_paused(self, is_paused: bool) -> None:
         if is_paused == self._core.replica.node.is_paused:
@@ -145,12 +152,12 @@ class MemoryMonitor:
             logger.info("Replication resumed")
 
     def status_fields(self) -> MemoryReport:
-        """Return the status report fields: whether the local log is full, and whether it blocks writes."""
+        """Return the fields about the local log for the status report sent to peers."""
         report: MemoryReport = {}
         if self._is_log_full:
             report[_AT_LIMIT_FIELD] = True
         if self._blocks_writes:
-            report["log_full"] = True
+            report[_BLOCKS_CLUSTER_WRITES_FIELD] = True
         return report
 
     def status(self) -> MemoryStatus:
@@ -172,24 +179,27 @@ def members_blocking_writes(
     reports: Mapping[NodeId, Mapping[str, Any]],
     required_index: Index,
 ) -> dict[NodeId, str]:
-    """Return the members whose full logs block writes on all nodes, each mapped to the reason.
+    """Return the members whose logs block writes on all nodes, each mapped to the reason.
 
     ``reports`` has the status report of each responsive member. A member whose log ends before
     ``required_index`` counts as catching up.
+
+    For example, n1 leads three voters, and the log of n2 is at its limit. Normally nothing is blocked,
+    because n1 and n3 are a majority. If n3 is down or catching up, n2 blocks writes.
     """
-    full = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT_FIELD)]
+    at_limit = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT_FIELD)]
     blocking: dict[NodeId, str] = {}
 
-    # A member that is catching up can't substitute for a member with a full log: if the latter paused
-    # replication, nothing could be committed.
+    # A member that is catching up can't substitute for one at its limit: if the latter paused replication,
+    # nothing could be committed.
     is_caught_up = {
         node: report.get("last_index", required_index) >= required_index for node, report in reports.items()
     }
-    with_capacity = [node for node in reports if node not in full and is_caught_up[node]]
+    with_capacity = [node for node in reports if node not in at_limit and is_caught_up[node]]
 
     # If no majority responds at all, the logs aren't the problem.
-    if full and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_capacity):
-        blocking |= {node: "needed for a majority" for node in full if node in membership.all_voters}
+    if at_limit and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_capacity):
+        blocking |= {node: "needed for a majority" for node in at_limit if node in membership.all_voters}
     if leader is not None and reports.get(leader, {}).get(_AT_LIMIT_FIELD):
         blocking[leader] = "the leader"
     return blocking
@@ -212,8 +222,9 @@ def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]
 
 def member_with_least_memory(
     membership: Membership, local_id: NodeId, local_bytes: int
-) -> tuple[int, NodeId] | None:
-    """Return ``(memory size, id)`` of the member with the least memory, or None if none has a known limit."""
+) -> _MemberMemory | None:
+    """Return the member with the least memory, or None if no member has a known limit."""
     sizes = {node: incarnation.memory_bytes for node, incarnation in membership.incarnations}
     sizes[local_id] = local_bytes
-    return min(((size_bytes, node) for node, size_bytes in sizes.items() if size_bytes), default=None)
+    known_sizes = (_MemberMemory(size_bytes, node) for node, size_bytes in sizes.items() if size_bytes)
+    return min(known_sizes, default=None)

@@ -31,23 +31,27 @@ logger = get_logger(__name__)
 # it had been added back, the leader would have contacted it by then.
 _REMOVAL_GRACE_S = 3.0
 
+# The index for a report without a membership. It is lower than every real index.
+_NO_MEMBERSHIP_INDEX = -1
+
 
 def build_members_report(node: ConsensusNode) -> MembershipReport:
     """Return the status report fields that describe the committed membership.
 
     Members that were down use these fields to learn of removals and replacements.
 
-    Only the data directories of *voters* are reported. A voter has the entry that added it, so it won't vote
-    for a node that lacks that entry. A lagging learner might, and its vote would be counted as that of the
-    previous voter with the same id.
+    Only the data directory ids of *voters* are reported. Suppose that n3 is replaced, under the same id,
+    while n1 is down. Once n1 accepts the new directory, it counts a vote from the new n3 as one from the old
+    n3. As a lagging learner, the new n3 might grant that vote. As a voter it won't, because it has the entry
+    that added it, which n1 lacks.
     """
     index, membership = node.committed_membership
-    directories = {
+    directory_ids = {
         member: incarnation.directory
         for member, incarnation in membership.incarnations
         if member in membership.all_voters
     }
-    return {"members_index": index, "members": list(membership.members), "directories": directories}
+    return {"members_index": index, "members": list(membership.members), "directories": directory_ids}
 
 
 def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Incarnation]:
@@ -57,14 +61,14 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     them may be the leader.
     """
     latest = _latest_membership_report(peers)
-    directories = latest.get("directories")
-    if _members_index(latest) <= node.membership_index or not isinstance(directories, dict):
+    directory_ids = latest.get("directories")
+    if _members_index(latest) <= node.membership_index or not isinstance(directory_ids, dict):
         return {}
     return {
         # Reports contain only the directory, so the other fields have their "not registered yet" values.
-        member: Incarnation(directory=directories[member], number=0, id="")
+        member: Incarnation(directory=directory_ids[member], number=0, id="")
         for member, incarnation in node.membership.incarnations
-        if type(directories.get(member)) is str and directories[member] != incarnation.directory
+        if type(directory_ids.get(member)) is str and directory_ids[member] != incarnation.directory
     }
 
 
@@ -76,7 +80,10 @@ class RejectionMonitor:
     """
 
     def __init__(
-        self, core: NodeContext, on_rejected: Callable[[FatalNodeError], None], on_removed: Callable[[], None]
+        self,
+        context: NodeContext,
+        on_rejected: Callable[[FatalNodeError], None],
+        on_removed: Callable[[], None],
     ) -> None:
         """At most one of the callbacks is called, and only once.
 
@@ -84,9 +91,9 @@ class RejectionMonitor:
             on_rejected: Called if a majority of the voters rejects this node.
             on_removed: Called if this node was removed while it was down or partitioned.
         """
-        self._replica = core.replica
-        self._node = core.replica.node
-        self._network = core.network
+        self._replica = context.replica
+        self._node = context.replica.node
+        self._network = context.network
         self._on_rejected = on_rejected
         self._on_removed = on_removed
 
@@ -125,9 +132,9 @@ class RejectionMonitor:
         incarnations = dict(node.membership.incarnations)
         for peer, progress in node.role.progress.items():
             if peer in incarnations:
-                directory = incarnations[peer].directory
+                directory_id = incarnations[peer].directory
                 index = min(progress.match_index, node.commit_index)
-                self._acknowledged[directory] = max(self._acknowledged.get(directory, 0), index)
+                self._acknowledged[directory_id] = max(self._acknowledged.get(directory_id, 0), index)
 
     def _stop_if_rejected(self) -> bool:
         """Stop this node if a majority of the voters rejects its data. Return whether it is stopping."""
@@ -176,13 +183,13 @@ def _latest_membership_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
 
 
 def _members_index(status: Mapping[str, Any]) -> int:
-    """Return the log index of the membership in a status report, or -1 if the report has none."""
+    """Return the log index of the membership in a status report."""
     index = status.get("members_index")
-    return index if type(index) is int else -1
+    return index if type(index) is int else _NO_MEMBERSHIP_INDEX
 
 
 def _report_shows_removal(status: Mapping[str, Any], node: ConsensusNode) -> bool:
-    """Return whether a peer reports a committed membership that omits this node and postdates its addition.
+    """Return whether the reported membership omits this node, and is newer than the entry that added it.
 
     The end of the local log is deliberately ignored. The log may contain the removal without this node
     knowing that it is committed, or contain membership changes that will never be committed.

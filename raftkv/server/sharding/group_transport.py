@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -77,7 +77,7 @@ _DEADLINE_GRACE_S = 0.1
 # No other node is tried if less than this fraction of the timeout remains.
 _MIN_SHARE_FOR_RETRY = 0.1
 
-# The limit on concurrent health checks. It is never reached, because each node has at most one check running.
+# This limit is never reached, because each node has at most one check running.
 _MAX_CHECKS = 1024
 
 # By default, nodes reject a longer timeout.
@@ -101,7 +101,6 @@ class _RemoteNode:
     # When the node last failed, returned a node-specific error, or was slower than another node. Nodes are
     # tried in ascending order of this time.
     failed_at_s: float = -inf
-    # The reason for the last failure, for error messages.
     failure: str = "no response in time"
     health_check: asyncio.Task[None] | None = None
 
@@ -135,9 +134,10 @@ class HttpGroupTransport:
         # caller enforces it.
         self.max_waiting = max_connections // 2
 
-        # The RPCs that move shards have a separate pool, with a quarter of the connections.
-        self._rpc_pool = GroupConnectionPool(tls, max(1, max_connections // 4))
-        self._forwarding_pool = GroupConnectionPool(tls, max_connections - max_connections // 4)
+        # The RPCs that move shards have a separate pool.
+        rpc_connections = max_connections // 4
+        self._rpc_pool = GroupConnectionPool(tls, max(1, rpc_connections))
+        self._forwarding_pool = GroupConnectionPool(tls, max_connections - rpc_connections)
         self._health_check_pool = GroupConnectionPool(tls, _MAX_CHECKS)
         self._nodes: dict[tuple[str, GroupIdentity | None], _RemoteNode] = {}
 
@@ -153,17 +153,23 @@ class HttpGroupTransport:
         """Send ``request`` to one of the nodes at ``urls``, with failover (see the module docstring).
 
         ``identity`` is the group that must respond, or None for any cluster. An error response is normally
-        returned, not raised. However, if an attempt at a write may have been applied, and no later response
-        settles its outcome, that attempt's error is raised. Otherwise, raises ``NoQuorum`` if no node
-        responds, or ``Overloaded`` if no connection becomes free.
+        returned, not raised.
+
+        Raises:
+            NoQuorum: No node responded.
+            Overloaded: No connection became free.
+            RaftkvError: A write may have been applied, and no later response settled its outcome. This takes
+                precedence over later errors. For example, if the first node times out and the second returns
+                429, the timeout is raised, because the 429 would claim that nothing was written.
         """
         is_rpc = FORWARDED_HEADER not in request.headers
         if not is_rpc and (auth_headers := self._credentials.get_headers()):
             # Send all root tokens, without duplicates or the "Bearer" prefix, because the other node may know
             # only one of them.
             all_auth_headers = (auth_headers, *self._credentials.iter_fallback_headers())
-            tokens = dict.fromkeys(headers[AUTHORIZATION].partition(" ")[2] for headers in all_auth_headers)
-            request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: " ".join(tokens)})
+            tokens = [headers[AUTHORIZATION].partition(" ")[2] for headers in all_auth_headers]
+            unique_tokens = " ".join(dict.fromkeys(tokens))
+            request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: unique_tokens})
         pool = self._rpc_pool if is_rpc else self._forwarding_pool
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried = sorted(nodes, key=lambda node: node.failed_at_s)
@@ -176,7 +182,8 @@ class HttpGroupTransport:
         # Set once an attempt at a write may have been applied. Later failures must not hide that.
         unknown_outcome_error: RaftkvError | None = None
         # The latest node-specific error response, which is returned if no other node succeeds.
-        rejection: GroupResponse | None = None
+        last_rejection: GroupResponse | None = None
+        # The search for a live node must not use up the time that a long poll may wait.
         while node := await self._find_live_node(
             untried, deadline - request.remaining_wait_s(_now()), _HEALTH_CHECK_STAGGER_S
         ):
@@ -194,7 +201,7 @@ class HttpGroupTransport:
                     untried.insert(0, node)
                 else:
                     node.record_failure(error)
-                failure: RaftkvError = TimedOut(
+                attempt_error: RaftkvError = TimedOut(
                     f"{node.url}: {error}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN
                 )
             else:
@@ -206,25 +213,26 @@ class HttpGroupTransport:
                         raise unknown_outcome_error
                     return response
                 node.failed_at_s = _now()
-                rejection = response
-                failure = response.error
+                last_rejection = response
+                attempt_error = response.error
 
             # This attempt has failed. Decide whether another node may be tried.
-            if failure.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD"):
-                unknown_outcome_error = failure
+            is_write = request.method not in ("GET", "HEAD")
+            if is_write and attempt_error.outcome is Outcome.UNKNOWN:
+                unknown_outcome_error = attempt_error
                 if not request.is_idempotent:
                     break
             if _now() >= retry_deadline:
                 break
         if unknown_outcome_error is not None:
             raise unknown_outcome_error
-        if rejection is not None:
-            return rejection
+        if last_rejection is not None:
+            return last_rejection
         reasons = "; ".join(f"{node.url}: {node.failure}" for node in nodes) or "it has no nodes"
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
 
     async def close(self) -> None:
-        checks = [node.health_check for node in self._nodes.values() if node.health_check is not None]
+        checks = _running_health_checks(self._nodes.values())
         for check in checks:
             check.cancel()
         await asyncio.gather(*checks, return_exceptions=True)
@@ -247,38 +255,21 @@ class HttpGroupTransport:
         ``RequestNotSent``, ``NoResponse`` or ``Overloaded``.
         """
         remaining_s = deadline - _now()
-        wait_s = request.remaining_wait_s(_now())
-        query = f"timeout={_format_duration(remaining_s - wait_s)}"
-        if request.wait_until is not None:
-            query += f"&wait={_format_duration(wait_s)}"
-        path = f"{request.path}{'&' if '?' in request.path else '?'}{query}"
-        timed_request = request._replace(path=path)
+        timed_request = _with_time_limits(request, remaining_s)
         headers_timeout_s = max(0.0, remaining_s) + _DEADLINE_GRACE_S
         watchdog = None
         try:
             # This timeout has no deadline of its own. The watchdog expires it to abort the attempt.
-            async with asyncio.timeout(None) as attempt:
+            async with asyncio.timeout(None) as cancel_scope:
                 if request.is_idempotent and fallback_nodes:
-                    watchdog = asyncio.create_task(self._abort_if_hung(node, fallback_nodes, attempt))
+                    watchdog = asyncio.create_task(self._abort_if_hung(node, fallback_nodes, cancel_scope))
                 response = await self._send_and_verify_responder(node, pool, timed_request, headers_timeout_s)
         except TimeoutError:
             raise NoResponse("the node doesn't respond to health checks") from None
         finally:
             if watchdog is not None:
                 watchdog.cancel()
-        status = response.status
-        headers = response.headers
-        # Only raftkv's error responses are read and parsed here. Any other body is streamed to the caller.
-        if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
-            return GroupResponse(status, headers, _stream_body(node, request, response), response.close)
-        with closing(response):
-            body = await response.read()
-        error = parse_error(BufferedResponse(node.url, status, headers, body))
-
-        # A HEAD response has no body, so a moved shard can be recognized only by the header.
-        if not body and MOVED_HEADER in headers:
-            error = ShardMoved("another group serves the shard")
-        return GroupResponse(status, headers, _single_chunk_stream(body), close=lambda: None, error=error)
+        return await _to_group_response(node, request, response)
 
     async def _send_and_verify_responder(
         self,
@@ -316,7 +307,9 @@ class HttpGroupTransport:
     ) -> _RemoteNode | None:
         """Return the first of ``nodes`` that is responsive, or None if none is.
 
-        Health checks are staggered: each node gets up to ``stagger_s`` before the next node's check starts.
+        Health checks are staggered, as in Happy Eyeballs. For example, with a ``stagger_s`` of 0.1, the first
+        node is checked immediately, the second after 0.1 s, and the third after 0.2 s, until one responds.
+        Earlier checks keep running, and a failed check starts the next one early.
         """
         # Compute the cutoff once, so that a response still counts if the event loop is too busy to handle it
         # promptly.
@@ -325,26 +318,28 @@ class HttpGroupTransport:
         def is_alive(node: _RemoteNode) -> bool:
             return node.responded_at_s > cutoff_s
 
-        for candidate_count in count(1):
-            # Each round adds one candidate. The slice is empty once all nodes are candidates.
-            for node in nodes[candidate_count - 1 : candidate_count]:
-                if not is_alive(node) and node.health_check is None:
-                    node.health_check = asyncio.create_task(self._check_health(node))
-            checks = [node.health_check for node in nodes[:candidate_count] if node.health_check is not None]
-            if checks and not any(map(is_alive, nodes[:candidate_count])):
+        # Each round adds one candidate. Once all nodes are candidates, further rounds only wait for checks.
+        for round_number in count(1):
+            candidates = nodes[:round_number]
+            has_more_nodes = round_number < len(nodes)
+            if round_number <= len(nodes):
+                new_candidate = candidates[-1]
+                if not is_alive(new_candidate) and new_candidate.health_check is None:
+                    new_candidate.health_check = asyncio.create_task(self._check_health(new_candidate))
+
+            checks = _running_health_checks(candidates)
+            if checks and not any(map(is_alive, candidates)):
                 remaining_s = deadline - _now()
-                # While more nodes remain to be checked, leave at least half of the time for them.
-                wait_s = min(remaining_s / 2, stagger_s) if candidate_count < len(nodes) else remaining_s
+                # Leave at least half of the time for the nodes that remain to be checked.
+                wait_s = min(remaining_s / 2, stagger_s) if has_more_nodes else remaining_s
                 await asyncio.wait(checks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-            for position, node in enumerate(nodes[:candidate_count]):
+
+            for position, node in enumerate(candidates):
                 if is_alive(node):
-                    # Later requests try the slower nodes last.
-                    for slower in nodes[:position]:
-                        slower.failed_at_s = _now()
+                    for slower_node in candidates[:position]:
+                        slower_node.failed_at_s = _now()
                     return node
-            if candidate_count >= len(nodes) and (
-                _now() >= deadline or not any(node.health_check for node in nodes)
-            ):
+            if not has_more_nodes and (_now() >= deadline or not _running_health_checks(nodes)):
                 break
         return None
 
@@ -365,13 +360,16 @@ class HttpGroupTransport:
             node.health_check = None
 
     async def _abort_if_hung(
-        self, node: _RemoteNode, fallback_nodes: Sequence[_RemoteNode], attempt: asyncio.Timeout
+        self, node: _RemoteNode, fallback_nodes: Sequence[_RemoteNode], cancel_scope: asyncio.Timeout
     ) -> None:
-        """Expire ``attempt`` once ``node`` stops responding to health checks while another node responds."""
+        """Expire ``cancel_scope`` once ``node`` stops responding to health checks while another responds."""
         while True:
             await asyncio.sleep(_HEALTH_TTL_S)
-            if await self._find_live_node([node, *fallback_nodes], inf, _HEALTH_TTL_S) not in (node, None):
-                attempt.reschedule(_now())
+            live_node = await self._find_live_node(
+                [node, *fallback_nodes], deadline=inf, stagger_s=_HEALTH_TTL_S
+            )
+            if live_node is not None and live_node is not node:
+                cancel_scope.reschedule(_now())
                 return
 
 
@@ -391,10 +389,10 @@ class _HttpGroupRpcChannel:
         body = bytes(msgpack.packb((method, *arguments)))
         deadline = min(deadline, _now() + _MAX_RPC_TIMEOUT_S)
         # Try each root token until the other group accepts one.
-        for credentials in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
+        for auth_headers in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
             # The RPC is idempotent, because every step of a shard move can safely run twice.
             request = ForwardedRequest(
-                "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **credentials}, body, is_idempotent=True
+                "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **auth_headers}, body, is_idempotent=True
             )
             response = await self.transport.send(self.urls, self.identity, request, deadline)
             if not isinstance(response.error, Unauthenticated):
@@ -402,6 +400,41 @@ class _HttpGroupRpcChannel:
         if response.error is not None:
             raise response.error
         return msgpack.unpackb(await response.read(deadline), strict_map_key=False)
+
+
+def _running_health_checks(nodes: Iterable[_RemoteNode]) -> list[asyncio.Task[None]]:
+    return [node.health_check for node in nodes if node.health_check is not None]
+
+
+def _with_time_limits(request: ForwardedRequest, remaining_s: float) -> ForwardedRequest:
+    """Return ``request`` with ``remaining_s`` divided between the ``timeout`` and ``wait`` query parameters.
+
+    For example, with 35 s remaining, a long poll that may block for 30 s gets a timeout of 5 s.
+    """
+    wait_s = request.remaining_wait_s(_now())
+    query = f"timeout={_format_duration(remaining_s - wait_s)}"
+    if request.wait_until is not None:
+        query += f"&wait={_format_duration(wait_s)}"
+    separator = "&" if "?" in request.path else "?"
+    return request._replace(path=f"{request.path}{separator}{query}")
+
+
+async def _to_group_response(
+    node: _RemoteNode, request: ForwardedRequest, response: StreamingResponse
+) -> GroupResponse:
+    """Wrap ``response``. A raftkv error is read and parsed, and any other body is streamed to the caller."""
+    status = response.status
+    headers = response.headers
+    if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
+        return GroupResponse(status, headers, _stream_body(node, request, response), response.close)
+    with closing(response):
+        body = await response.read()
+    error = parse_error(BufferedResponse(node.url, status, headers, body))
+
+    # A HEAD response has no body, so a moved shard can be recognized only by the header.
+    if not body and MOVED_HEADER in headers:
+        error = ShardMoved("another group serves the shard")
+    return GroupResponse(status, headers, _single_chunk_stream(body), close=lambda: None, error=error)
 
 
 def _is_definitive_response(response: GroupResponse) -> bool:

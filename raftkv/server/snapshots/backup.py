@@ -25,6 +25,7 @@ EXCERPT_BYTES = 4 << 20
 EXCERPT_ENTRIES = 10_000
 
 _RETRY_AFTER_MS = 1000
+_UNKNOWN_TIME_MS = 0
 
 # Each backup may use this share of the event loop's time.
 _LOOP_SHARE = 0.2
@@ -75,12 +76,12 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
             "no backup was made: the cluster has a custom state machine, but this node runs without it. "
             "Back up a member that has it"
         )
-    applied = replica.last_applied
-    if not applied:
+    applied_index = replica.last_applied
+    if not applied_index:
         raise NoQuorum(
             "this node has no data yet: it has not heard from a leader", retry_after_ms=_RETRY_AFTER_MS
         )
-    meta = replica.node.log.meta_at(applied)
+    meta = replica.node.log.meta_at(applied_index)
     try:
         export = machine.export()
     except CustomMachineError as error:
@@ -90,7 +91,9 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
     except RuntimeError as error:
         # Too many exports are open.
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
-    return StateMachineBackup(owner, meta, export, encode_membership(replica.node.membership_at(applied)))
+    return StateMachineBackup(
+        owner, meta, export, encode_membership(replica.node.membership_at(applied_index))
+    )
 
 
 def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> LogExcerpt:
@@ -102,25 +105,27 @@ def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirm
     if isinstance(machine, CompositeMachine) or machine.has_skipped_custom_command:
         raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
     log = replica.node.log
-    applied = replica.last_applied
-    if after > applied:
-        raise BadRequest(f"entry {after} doesn't exist: the log of this cluster ends at {applied}")
+    applied_index = replica.last_applied
+    if after > applied_index:
+        raise BadRequest(f"entry {after} doesn't exist: the log of this cluster ends at {applied_index}")
     if after < log.boundary.index:
         raise RevisionCompacted(
             f"the entries after {after} are compacted: this node's log begins after {log.boundary.index}. "
             "Download a snapshot, and continue from there",
             extra={"oldest": log.boundary.index},
         )
-    entries = log.slice(Index(after + 1), EXCERPT_BYTES, Index(min(applied, after + EXCERPT_ENTRIES)))
-    has_more = after + len(entries) < applied
+    stop_index = Index(min(applied_index, after + EXCERPT_ENTRIES))
+    entries = log.slice(Index(after + 1), EXCERPT_BYTES, stop_index)
+    has_more = after + len(entries) < applied_index
 
-    # The excerpt's ``until_ms`` promises that no write acknowledged before that time is missing. If the
-    # excerpt is truncated, that holds only until just before its last timestamp, because the next entry may
-    # have the same timestamp. A timestamp of 0 means unknown.
+    # The excerpt promises that no write acknowledged before ``until_ms`` is missing.
+    until_ms = confirmed_ms
     if has_more:
-        timestamps = map(entry_wall_ms, reversed(entries))
-        confirmed_ms = next((wall_ms - 1 for wall_ms in timestamps if wall_ms), 0)
-    return LogExcerpt(log.meta_at(after), entries, machine.feature_level, confirmed_ms, has_more)
+        # The first omitted entry may share the last timestamp, so the promise ends 1 ms before that.
+        newest_first = map(entry_wall_ms, reversed(entries))
+        last_wall_ms = next((wall_ms for wall_ms in newest_first if wall_ms), None)
+        until_ms = _UNKNOWN_TIME_MS if last_wall_ms is None else last_wall_ms - 1
+    return LogExcerpt(log.meta_at(after), entries, machine.feature_level, until_ms, has_more)
 
 
 def _encode_snapshot(

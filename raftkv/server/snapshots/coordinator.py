@@ -48,16 +48,16 @@ class SnapshotCoordinator:
     which is one iteration of the node's driver loop.
     """
 
-    def __init__(self, core: NodeContext, startup: StartupState, worker: IoThread) -> None:
-        """``worker`` runs all calls that write snapshot files."""
-        self._core = core
-        self._replica = core.replica
-        self._worker = worker
+    def __init__(self, context: NodeContext, startup: StartupState, io_thread: IoThread) -> None:
+        """``io_thread`` runs all calls that write snapshot files."""
+        self._core = context
+        self._replica = context.replica
+        self._worker = io_thread
         self.files = startup.snapshots
-        self.policy = SnapshotPolicy(core.config, core.machine.store, startup.snapshot_bytes)
+        self.policy = SnapshotPolicy(context.config, context.machine.store, startup.snapshot_bytes)
         self.retention = LogRetention(asyncio.get_running_loop().time)
-        self.exporter = SnapshotExporter(core, self.files, worker, is_urgent=lambda: self.is_log_full)
-        self._compactor = LogCompactor(core, self.policy, self.retention)
+        self.exporter = SnapshotExporter(context, self.files, io_thread, is_urgent=lambda: self.is_log_full)
+        self._compactor = LogCompactor(context, self.policy, self.retention)
 
         self._task: asyncio.Task[DurableSnapshot | SnapshotFailed] | None = None
         self._stopped = False
@@ -146,15 +146,15 @@ class SnapshotCoordinator:
 
     async def _run(self) -> DurableSnapshot | SnapshotFailed:
         """Take a snapshot. Errors are returned instead of raised, because the task may never be awaited."""
-        grown_bytes = self.policy.grown_bytes
-        grown_entries = self.policy.grown_entries
+        covered_bytes = self.policy.grown_bytes
+        covered_entries = self.policy.grown_entries
         try:
             if self.policy.is_space_tight:
                 # An error means that the newest snapshot is corrupt, so a new one is needed anyway.
                 with suppress(FatalNodeError):
                     await self._verify_newest_and_prune()
             snapshot = await self.exporter.export()
-            self.policy.subtract_growth(grown_bytes, grown_entries)
+            self.policy.subtract_growth(covered_bytes, covered_entries)
             await self.record_and_prune(snapshot)
             return snapshot
         except asyncio.CancelledError:
@@ -170,18 +170,18 @@ class SnapshotCoordinator:
 
     # -- snapshots from the leader -------------------------------------------------------------------------
 
-    def create_file(self, meta: SnapshotMeta, extra: bytes) -> AsyncSnapshotWriter:
-        """Return a writer for a new snapshot file. ``extra`` is the encoded membership for its header."""
-        return AsyncSnapshotWriter(self._worker, self.files, meta, extra)
+    def create_file(self, meta: SnapshotMeta, encoded_membership: bytes) -> AsyncSnapshotWriter:
+        """Return a writer for a new snapshot file."""
+        return AsyncSnapshotWriter(self._worker, self.files, meta, encoded_membership)
 
     def record_disk_full_rejection(self) -> None:
         """Record that the leader's snapshot didn't fit on the disk."""
         self._rejected_at_s = asyncio.get_running_loop().time()
 
     def is_rejecting_snapshots(self) -> bool:
-        """Return whether the leader keeps sending a snapshot that doesn't fit on the disk.
+        """Expire an old rejection, and return whether the leader's snapshot still doesn't fit on the disk.
 
-        Call this regularly, because it also expires an old rejection.
+        Call this regularly.
         """
         now_s = asyncio.get_running_loop().time()
         has_expired = self._rejected_at_s is not None and now_s > self._rejected_at_s + _RESEND_TIMEOUT_S
@@ -193,6 +193,7 @@ class SnapshotCoordinator:
 
     def record_snapshot(self, snapshot: DurableSnapshot) -> None:
         """Make ``snapshot`` the newest, unless it is outdated. Idempotent."""
+        # After ``discard_log``, only a snapshot that covers the discarded entries is usable.
         min_index = self.discarded_index or self.newest.meta.index
         if snapshot is not self.newest and snapshot.meta.index >= min_index:
             self.older_bytes = self.newest.size_bytes
@@ -206,8 +207,8 @@ class SnapshotCoordinator:
         Raises ``FatalNodeError`` if the disk fails. No data is lost in that case.
         """
         self.record_snapshot(snapshot)
-        compactable = await self._compactor.compact(snapshot.meta.index)
-        await self._prune_files(compactable, retain=self.policy.retained_snapshots)
+        compactable_index = await self._compactor.compact(snapshot.meta.index)
+        await self._prune_files(compactable_index, retain=self.policy.retained_snapshots)
 
     async def reclaim_disk_space(self) -> None:
         """Delete the files that the newest snapshot replaces, unless a snapshot is being taken.
@@ -223,21 +224,20 @@ class SnapshotCoordinator:
         if newest.index <= self._verified_index:
             return
         await self._worker.run(lambda: self.files.verify(newest))
-        compactable = await self._compactor.compact(newest.index)
-        await self._prune_files(compactable, retain=1)
+        compactable_index = await self._compactor.compact(newest.index)
+        await self._prune_files(compactable_index, retain=1)
         self._verified_index = newest.index
 
-    async def _prune_files(self, compactable: Index, *, retain: int) -> None:
-        """Delete all but the newest ``retain`` snapshots, and the obsolete WAL up to ``compactable``."""
+    async def _prune_files(self, compactable_index: Index, *, retain: int) -> None:
+        """Delete all but the newest ``retain`` snapshots, and obsolete WAL up to ``compactable_index``."""
         await self._worker.run(lambda: self.files.retain_newest(retain))
         if retain == 1:
             self.older_bytes = 0
         retained = await self._worker.run(self.files.list_metadata)
         # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
         if len(retained) >= retain:
-            self._core.disk.finalize_and_remove_through(
-                self.policy.wal_prune_index(retained, compactable), lambda: None
-            )
+            prune_index = self.policy.wal_prune_index(retained, compactable_index)
+            self._core.disk.finalize_and_remove_through(prune_index, lambda: None)
 
     # -- recovery from corruption and full disks -----------------------------------------------------------
 
@@ -295,7 +295,7 @@ class SnapshotCoordinator:
 
     @property
     def is_log_overfull(self) -> bool:
-        """Whether the log is full, and also exceeds its hard limit."""
+        """Whether the log also exceeds the headroom above its budget, while a snapshot is in progress."""
         return self._task is not None and self._compactor.memory_bytes > self.policy.hard_max_log_bytes
 
     @property

@@ -15,14 +15,14 @@ from raftkv.server.snapshots.sending import SnapshotSender
 class SnapshotJobs:
     """Owns the snapshot coordinator, sender and receiver, and their I/O threads."""
 
-    def __init__(self, core: NodeContext, startup: StartupState, environment: NodeEnvironment) -> None:
-        writer = environment.create_io_thread("raftkv-snapshots")
-        reader = environment.create_io_thread("raftkv-snapshot-reader")
-        self._workers = writer, reader
+    def __init__(self, context: NodeContext, startup: StartupState, environment: NodeEnvironment) -> None:
+        write_thread = environment.create_io_thread("raftkv-snapshots")
+        read_thread = environment.create_io_thread("raftkv-snapshot-reader")
+        self._workers = write_thread, read_thread
         # Takes this node's own snapshots.
-        self.local = SnapshotCoordinator(core, startup, writer)
-        self._sender = SnapshotSender(core, self.local, reader)
-        self.receiver = SnapshotReceiver(core, self.local)
+        self.local = SnapshotCoordinator(context, startup, write_thread)
+        self._sender = SnapshotSender(context, self.local, read_thread)
+        self.receiver = SnapshotReceiver(context, self.local)
 
     def after_turn(self, ready: Ready) -> None:
         """Start the snapshots and transfers that are due. Called after each driver iteration."""
@@ -43,5 +43,5 @@ class SnapshotJobs:
 
     def close(self) -> None:
         """Shut down the I/O threads once they have finished their queued calls."""
-        for worker in self._workers:
-            worker.close()
+        for io_thread in self._workers:
+            io_thread.close()

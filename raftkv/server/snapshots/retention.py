@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from raftkv.consensus.roles import Leader, Role
 from raftkv.consensus.types import Index, NodeId
@@ -35,6 +36,16 @@ class _InflightSnapshot:
     expires_at_s: float = float("inf")
 
 
+class _LastProgress(NamedTuple):
+    """The index that a member or the backup has acknowledged, and when that index last changed."""
+
+    acked_index: Index
+    changed_at_s: float
+
+    def is_recent(self, now_s: float) -> bool:
+        return now_s - self.changed_at_s < STALL_TIMEOUT_S
+
+
 class LogRetention:
     """Tracks the progress of members and the continuous backup, to find the entries they still need."""
 
@@ -42,15 +53,13 @@ class LogRetention:
         """``clock`` returns the time in seconds."""
         self._clock = clock
         self._inflight: list[_InflightSnapshot] = []
-
-        # The index that each member has acknowledged, and when that index last changed.
-        self._last_progress: dict[NodeId, tuple[Index, float]] = {}
+        self._last_progress: dict[NodeId, _LastProgress] = {}
 
     def record_backup_progress(self, index: Index) -> None:
         """Record that a continuous backup has requested the entries after ``index``."""
-        last_index, _ = self._last_progress.get(BACKUP_PEER_ID, (None, None))
-        if last_index != index:
-            self._last_progress[BACKUP_PEER_ID] = index, self._clock()
+        previous = self._last_progress.get(BACKUP_PEER_ID)
+        if previous is None or previous.acked_index != index:
+            self._last_progress[BACKUP_PEER_ID] = _LastProgress(index, self._clock())
 
     @contextmanager
     def retain_while_sending(self, peer: NodeId, index: Index) -> Iterator[None]:
@@ -75,29 +84,26 @@ class LogRetention:
         because they need a snapshot anyway.
         """
         now_s = self._clock()
-        needed = self._member_retention_indexes(role, now_s) if isinstance(role, Leader) else {}
-        if BACKUP_PEER_ID in self._last_progress:
-            backup_index, since_s = self._last_progress[BACKUP_PEER_ID]
-            if now_s - since_s < STALL_TIMEOUT_S:
-                needed[BACKUP_PEER_ID] = backup_index
-        return {peer: index for peer, index in needed.items() if index >= log_boundary}
+        needed_after = self._member_retention_indexes(role, now_s) if isinstance(role, Leader) else {}
+        backup_progress = self._last_progress.get(BACKUP_PEER_ID)
+        if backup_progress is not None and backup_progress.is_recent(now_s):
+            needed_after[BACKUP_PEER_ID] = backup_progress.acked_index
+        return {peer: index for peer, index in needed_after.items() if index >= log_boundary}
 
     def _member_retention_indexes(self, role: Leader, now_s: float) -> dict[NodeId, Index]:
         """Record the followers' progress, and return the index after which each active one needs the log."""
-        needed: dict[NodeId, Index] = {}
-        for peer, progress in role.progress.items():
-            index, since_s = self._last_progress.get(peer, (None, now_s))
-            if index != progress.match_index:
-                since_s = now_s
-            self._last_progress[peer] = progress.match_index, since_s
-            if progress.has_responded and now_s - since_s < STALL_TIMEOUT_S:
-                needed[peer] = progress.match_index
+        needed_after: dict[NodeId, Index] = {}
+        for peer, follower in role.progress.items():
+            previous = self._last_progress.get(peer)
+            if previous is None or previous.acked_index != follower.match_index:
+                self._last_progress[peer] = _LastProgress(follower.match_index, now_s)
+            if follower.has_responded and self._last_progress[peer].is_recent(now_s):
+                needed_after[peer] = follower.match_index
         self._inflight = [snapshot for snapshot in self._inflight if now_s < snapshot.expires_at_s]
         # Until a peer has installed its snapshot, it needs the entries after that snapshot.
         for snapshot in self._inflight:
-            if (
-                snapshot.peer not in role.progress
-                or role.progress[snapshot.peer].match_index < snapshot.index
-            ):
-                needed[snapshot.peer] = snapshot.index
-        return needed
+            recipient = role.progress.get(snapshot.peer)
+            is_installed = recipient is not None and recipient.match_index >= snapshot.index
+            if not is_installed:
+                needed_after[snapshot.peer] = snapshot.index
+        return needed_after

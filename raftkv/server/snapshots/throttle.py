@@ -23,7 +23,6 @@ class EventLoopThrottle:
         self._pause_ratio = 1 / share - 1
         self._worked_s = 0.0
 
-        # The duration of the longest step.
         self.longest_s = 0.0
 
     @contextmanager
