@@ -49,7 +49,7 @@ class TcpAcceptor:
         *,
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
-        # Not a socket: a protocol factory that runs the TLS handshake before it calls ``protocol_factory``.
+        # Runs the TLS handshake before it calls ``protocol_factory``.
         self._tls_listener = None if tls is None else TlsListener(protocol_factory, tls)
         self._protocol_factory: ProtocolFactory = self._tls_listener or protocol_factory
         self._on_exhaustion = on_exhaustion

@@ -67,9 +67,9 @@ class PeerCallbacks:
     - ``on_link_change`` receives the node, the direction ("in" or "out"), and whether the link is up.
     - ``on_foreign_hello`` receives each hello from another cluster that is addressed to this node's id,
       before the hello is rejected. With TLS, the sender has a verified node certificate.
-    - ``acknowledged_index`` returns the highest committed log index that a node has acknowledged to this
+    - ``get_acknowledged_index`` returns the highest committed log index that a node has acknowledged to this
       process. A node whose log ends before that index is rejected.
-    - ``last_index`` returns the last index of the local log or, during a repair, of the log that was lost.
+    - ``get_last_index`` returns the last index of the local log or, during a repair, of the lost log.
     """
 
     on_envelopes: Callable[[Sequence[Envelope]], None]

@@ -8,9 +8,10 @@ rejected. A hello therefore names the sender's *incarnation*: one start of the n
 its data directory, a number that increases with each start, and a random id. An incarnation is *registered*
 once the Raft log records it.
 
-A hello describes its sender at the time it was sent, and newer messages on other connections can overtake it.
-To distinguish a delayed hello from a sender that has lost data, a node saves its knowledge of the peer
-(``KnownPeer``) before the peer can send the hello. Only that knowledge is guaranteed to predate the hello.
+A hello can be overtaken by newer messages on other connections. For example, a peer sends a hello with last
+index 100, and then acknowledges entry 105 on another connection. If the hello arrives second, the peer seems
+to have lost five entries. A node therefore saves what it knows about the peer (``KnownPeer``) before the peer
+can send its hello. Only this ``known_before`` is guaranteed to predate the hello.
 """
 
 from __future__ import annotations
@@ -73,12 +74,12 @@ class KnownPeer:
     # been started from a copy of the data directory.
     cloned_incarnation: Incarnation | None = None
 
-    def last_incarnation_number(self, directory: str) -> int:
+    def last_incarnation_number(self, directory_id: str) -> int:
         """Return the highest known incarnation number for the data directory with this id, or 0 if none."""
         numbers = [
             incarnation.number
             for incarnation in (self.registered_incarnation, self.last_incarnation)
-            if incarnation is not None and incarnation.directory == directory
+            if incarnation is not None and incarnation.directory == directory_id
         ]
         return max(numbers, default=0)
 
@@ -93,7 +94,8 @@ class CloseReason:
     @property
     def message(self) -> bytes:
         """``reason`` as UTF-8, truncated at a character boundary to fit in a close frame."""
-        return self.reason.encode("utf-8", "replace")[:_MAX_REASON_BYTES].decode("utf-8", "ignore").encode()
+        truncated = self.reason.encode("utf-8", "replace")[:_MAX_REASON_BYTES]
+        return truncated.decode("utf-8", "ignore").encode()
 
 
 STOPPING = CloseReason(CloseCode.STOPPING, "this node is stopping")
@@ -144,11 +146,11 @@ def check_hello(
         )
     if sender == local_id and hello.directory == local_hello.directory and hello.receiver != local_id:
         # This node tried to connect to another member, and reached itself at that member's address.
-        former = hello.receiver
+        intended_peer = hello.receiver
         return CloseReason(
             CloseCode.OWN_ID,
-            f"{local_id} has the address of the member {former}. If it replaces {former}, run: "
-            f"raftkv member remove {former}",
+            f"{local_id} has the address of the member {intended_peer}. If it replaces {intended_peer}, run: "
+            f"raftkv member remove {intended_peer}",
         )
     if sender == local_id:
         return CloseReason(
@@ -159,11 +161,9 @@ def check_hello(
         return CloseReason(CloseCode.WRONG_NODE, f"this is {local_id}, not {hello.receiver}")
     if sender not in allowed_nodes:
         return CloseReason(CloseCode.UNKNOWN_NODE, f"{local_id} doesn't accept {sender}")
-    if (
-        known_before.last_incarnation_number(hello.directory)
-        <= hello.incarnation
-        < known_now.last_incarnation_number(hello.directory)
-    ):
+    newest_number_before = known_before.last_incarnation_number(hello.directory)
+    newest_number_now = known_now.last_incarnation_number(hello.directory)
+    if newest_number_before <= hello.incarnation < newest_number_now:
         # A newer incarnation appeared during the handshake, so the sender has probably exited. Use a code
         # that permits a retry: if the sender is still running, its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
@@ -199,12 +199,12 @@ def _find_data_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownP
         return ""
 
     # The sender must still have the entries that it has acknowledged.
-    acknowledged = known_now.acknowledged_index
+    acknowledged_index = known_now.acknowledged_index
     if hello.current_incarnation == last_connected:
         # Since sending the hello, this incarnation may have acknowledged more entries on another connection.
-        acknowledged = min(acknowledged, known_before.acknowledged_index)
-    if hello.last_index < acknowledged:
-        return f"older copy of its data directory: it has acknowledged entry {acknowledged}"
+        acknowledged_index = min(acknowledged_index, known_before.acknowledged_index)
+    if hello.last_index < acknowledged_index:
+        return f"older copy of its data directory: it has acknowledged entry {acknowledged_index}"
 
     # The sender must not be a known, unregistered clone, or a successor of that clone.
     registered_number = 0 if registered is None else registered.number
@@ -215,14 +215,17 @@ def _find_data_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownP
     ):
         return "another process was started from a copy of its directory"
 
-    # The log decides which of two copies is the member, regardless of the order in which they connected. So
-    # ignore ``last_connected`` if the log is at least as recent, or has registered the sender itself.
-    if registered_number >= last_connected.number:
-        return ""
-    # The log also records an incarnation's memory limit. A hello doesn't, so compare without it.
-    if registered is not None and replace(registered, memory_bytes=0) == hello.current_incarnation:
+    # Finally, the sender must be ``last_connected`` or a successor of it. But the log takes precedence: it
+    # decides which of two copies is the member, regardless of the order in which they connected.
+    is_registration_current = registered_number >= last_connected.number
+    if is_registration_current or _is_sender_registered(hello, registered):
         return ""
     return find_incarnation_conflict(last_connected, hello.current_incarnation, incarnation_ids)
+
+
+def _is_sender_registered(hello: Hello, registered: Incarnation | None) -> bool:
+    # The log also records an incarnation's memory limit. A hello doesn't, so compare without it.
+    return registered is not None and replace(registered, memory_bytes=0) == hello.current_incarnation
 
 
 def _format_version_range(versions: tuple[int, int]) -> str:

@@ -3,8 +3,8 @@
 Nodes use the *bootstrap* endpoint to create a cluster together, and the *archive* endpoint to fetch missing
 key history from each other.
 
-A connection is *unidentified* until it has identified itself as coming from a peer. At most
-``MAX_UNIDENTIFIED`` such connections may be open, and a further connection evicts the oldest. Peers identify
+A connection is *unidentified* until it has identified itself as coming from a peer. Beyond
+``MAX_UNIDENTIFIED_CONNECTIONS``, a new connection evicts the oldest unidentified one. Peers identify
 themselves within milliseconds, so idle connections can neither lock them out nor exhaust the file
 descriptors.
 """
@@ -23,7 +23,7 @@ from raftkv.base.certificate_names import NODE_URI, get_common_name, is_node_cer
 from raftkv.base.logs import SILENT_LOGGER, get_logger
 from raftkv.errors import FatalNodeError
 from raftkv.transport.acceptor import TcpAcceptor
-from raftkv.transport.events import ArchiveRequestHandler, BootstrapRequestHandler
+from raftkv.transport.events import BootstrapRequestHandler
 from raftkv.transport.peers import PeerRoute
 from raftkv.transport.socket import (
     build_request_kwargs,
@@ -46,6 +46,7 @@ _ARCHIVE_CONNECT_TIMEOUT_S = 2
 _EXIT_PORT_UNUSABLE = 73
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+_BodyHandler = Callable[[bytes], Awaitable[bytes | None]]
 
 
 @web.middleware
@@ -111,7 +112,7 @@ class PeerHttpServer:
         self, on_bootstrap_request: BootstrapRequestHandler, certificates: CertificateReloader | None = None
     ) -> None:
 
-        # ``add_request_handler`` needs an async handler.
+        # ``add_post_handler`` needs an async handler.
         async def on_bootstrap(request_body: bytes) -> bytes | None:
             return on_bootstrap_request(request_body)
 
@@ -185,12 +186,12 @@ class PeerHttpServer:
             self._runner = None
 
     def add_request_handler(
-        self, path: str, handler: ArchiveRequestHandler, content_type: str = "application/msgpack"
+        self, path: str, handler: _BodyHandler, content_type: str = "application/msgpack"
     ) -> None:
         """Serve POST requests to ``path`` with ``handler``, which maps a request body to a response body.
 
         The handler returns None if the node isn't ready (503), and raises ``ValueError`` for an invalid
-        request (400). Despite the name of its type, it can serve any endpoint.
+        request (400).
         """
 
         async def respond(request: web.Request) -> web.Response:

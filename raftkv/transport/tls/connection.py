@@ -55,8 +55,17 @@ class HandshakeCallbacks(Protocol):
 class TlsConnection(asyncio.Transport, asyncio.Protocol):
     """Encrypts and decrypts one accepted connection.
 
-    Encrypted output is buffered by the socket's transport. This class buffers only the plaintext of large
-    writes, which it encrypts over several event loop iterations.
+    A connection has three phases:
+
+    - Handshake. Incoming data is buffered until the listener calls ``continue_handshake``. After a rejected
+      handshake, further data is ignored.
+    - Open (``_is_open``). Incoming data is decrypted for ``_app_protocol``, whose writes are encrypted for
+      ``_tcp_transport``.
+    - Closing. Incoming data and new writes are ignored.
+
+    A *large write* exceeds ``_ENCRYPT_BATCH_BYTES``, and is spread over several event loop iterations. For
+    example, a write of 2.5 MiB encrypts 1 MiB immediately, 1 MiB in the next iteration, and the rest in the
+    third. Only that plaintext is buffered here. Encrypted output is buffered by the TCP transport.
     """
 
     __slots__ = (
@@ -93,18 +102,15 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         # The number of active reasons to pause the protocol's writes. The two possible reasons are a full
         # socket buffer, and data in ``_pending_plaintext``.
         self._pause_count = 0
-        # The socket transport below this layer, and the application protocol above it. The protocol is None
-        # until the handshake completes.
         self._socket: Any = None
+        # None until the handshake completes.
         self._protocol: Any = None
-        # True from the end of the handshake until the connection starts closing.
         self._is_open = False
-        # The cached client certificate: None until it is first read, and {} if the client sent none.
+        # None until it is cached, and {} if the client sent no certificate.
         self._certificate: Any = None
         # The TLS error that aborted the connection, if any.
         self._error: OSError | None = None
         self._has_received_data = False
-        # Whether we rejected the handshake and sent the reason to the client.
         self._is_rejected = False
         # Each direction of the connection can be closed independently.
         self._has_received_eof = False
@@ -122,9 +128,9 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._reject_handshake(self._callbacks.on_plaintext_client(self))
             return
         self._incoming.write(data)
-        # The connection now waits in a queue for ``continue_handshake``, which resumes reading. Don't pause
-        # after the first data (the ClientHello), so that we notice if the client disconnects while it waits,
-        # and can skip its handshake.
+        # Stop reading until the listener calls ``continue_handshake``. The exception is the first data (the
+        # ClientHello): reading on lets us notice a client that disconnects while queued, and skip its
+        # handshake.
         if not is_first_data:
             self._socket.pause_reading()
         self._callbacks.on_handshake_data(self)
@@ -137,7 +143,6 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         try:
             self._tls.do_handshake()
             if isinstance(self._context, NodeSslContext):
-                # Track the connection, so that it is closed if its certificate stops being trusted.
                 self._context.connections.add(self, self._context.authorities)
         except ssl.SSLWantReadError:
             self.flush()
@@ -151,7 +156,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._is_open = True
         self._protocol = self._callbacks.on_handshake_complete(self)
         self._protocol.connection_made(self)
-        # Application data may have arrived together with the end of the handshake.
+        # Process any buffered application data that arrived together with the end of the handshake.
         if self._incoming.pending:
             self.data_received(b"")
 
@@ -170,18 +175,18 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._has_received_eof or not self._is_open:
-            # Either the handshake is still in progress, or the connection is ending and the data is ignored.
-            if self._protocol is None and not self._is_rejected:
+            is_handshaking = self._protocol is None and not self._is_rejected
+            if is_handshaking:
                 self._receive_handshake(data)
             return
         try:
             if len(data) <= _MAX_RECORD_BYTES:
-                data = self._decrypt(data)
+                plaintext = self._decrypt(data)
             else:
                 view = memoryview(data)
-                size = _MAX_RECORD_BYTES
-                data = b"".join(
-                    [self._decrypt(view[offset : offset + size]) for offset in range(0, len(view), size)]
+                offsets = range(0, len(view), _MAX_RECORD_BYTES)
+                plaintext = b"".join(
+                    [self._decrypt(view[offset : offset + _MAX_RECORD_BYTES]) for offset in offsets]
                 )
         except OSError as error:
             # The data is corrupt, or the client rejected our certificate. Send any TLS alert, and abort.
@@ -192,8 +197,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         # Reading produces output if the client requested a key update.
         if self._outgoing.pending:
             self.flush()
-        if data:
-            self._protocol.data_received(data)
+        if plaintext:
+            self._protocol.data_received(plaintext)
         if self._has_received_eof:
             self._deliver_eof()
 
@@ -252,11 +257,14 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         A closed connection is often part of a reference cycle, and a node rarely garbage-collects old
         objects.
         """
-        # Reading the certificate caches it. That fails if the handshake wasn't completed.
-        with suppress(ValueError, ssl.SSLError):
-            self.get_extra_info("peercert")
-        self._certificate = self._certificate or {}
+        if self._certificate is None:
+            try:
+                self._certificate = self._tls.getpeercert() or {}
+            except (ValueError, ssl.SSLError):
+                # The handshake wasn't completed.
+                self._certificate = {}
         self._tls = None
+        # An ``ssl.MemoryBIO`` never shrinks, so replace the buffers to free them.
         self._incoming = self._outgoing = ssl.MemoryBIO()
 
     def pause_writing(self) -> None:
@@ -312,16 +320,16 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         size = len(data)
         if not size or not self._is_open or self._has_sent_eof:
             return
-        consumed = self._tls.write(data)
-        if consumed == size:
+        consumed_bytes = self._tls.write(data)
+        if consumed_bytes == size:
             self._socket.write(self._outgoing.read())
             return
         view = memoryview(data)
         records = [self._outgoing.read()]
-        # OpenSSL accepted only part of the data. Drain ``_outgoing`` after each record, because an
+        # OpenSSL accepted only part of the data. Drain ``_outgoing_bio`` after each record, because an
         # ``ssl.MemoryBIO`` never shrinks.
-        while consumed < size:
-            consumed += self._tls.write(view[consumed:])
+        while consumed_bytes < size:
+            consumed_bytes += self._tls.write(view[consumed_bytes:])
             records.append(self._outgoing.read())
         self._socket.writelines(records)
 
@@ -396,6 +404,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             if self._certificate is None:
                 self._certificate = self._tls.getpeercert() or {}
             return self._certificate or None
-        if name in ("sslcontext", "ssl_object"):
-            return self._context if name == "sslcontext" else self._tls
+        if name == "sslcontext":
+            return self._context
+        if name == "ssl_object":
+            return self._tls
         return default if self._socket is None else self._socket.get_extra_info(name, default)

@@ -56,7 +56,7 @@ class TlsListener:
     ) -> None:
         self._protocol_factory = protocol_factory
         self._get_context = get_context
-        # All unfinished handshakes, with their timeout timers.
+        # The timeout timer of every unfinished handshake.
         self._handshakes: dict[TlsConnection, asyncio.TimerHandle] = {}
         # When each handshake started waiting for data from its client, oldest first.
         self._idle_since_s: dict[TlsConnection, float] = {}
@@ -78,8 +78,10 @@ class TlsListener:
         """Return whether another client may connect, dropping an idle handshake if that is necessary."""
         if len(self._handshakes) < MAX_HANDSHAKES:
             return True
-        oldest, idle_since_s = next(iter(self._idle_since_s.items()), (None, 0.0))
-        if oldest is None or asyncio.get_running_loop().time() - idle_since_s < _MAX_SILENCE_S:
+        if not self._idle_since_s:
+            return False
+        oldest, idle_since_s = next(iter(self._idle_since_s.items()))
+        if asyncio.get_running_loop().time() - idle_since_s < _MAX_SILENCE_S:
             return False
         self._abort_handshake(oldest)
         return True

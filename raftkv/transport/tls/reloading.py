@@ -43,7 +43,9 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
 
     def _should_defer_activation(self, loaded: TlsContexts) -> bool:
         """Defer a certificate that has only just become valid, unless the current one is about to expire."""
-        return time.time() < min(loaded.valid_from_s + _CLOCK_SKEW_S, self.current.expires_s - _CLOCK_SKEW_S)
+        valid_everywhere_at_s = loaded.valid_from_s + _CLOCK_SKEW_S
+        must_replace_at_s = self.current.expires_s - _CLOCK_SKEW_S
+        return time.time() < min(valid_everywhere_at_s, must_replace_at_s)
 
     def _activate(self, loaded: TlsContexts) -> None:
         self.current = loaded

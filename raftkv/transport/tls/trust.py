@@ -1,8 +1,9 @@
 """Closing established TLS connections whose certificate may no longer be valid.
 
 TLS verifies a certificate only during the handshake, and Python doesn't expose which CA verified it. When a
-CA is removed or expires, we therefore close every connection that it may have verified. Clients and peers
-then reconnect, and are verified again.
+CA is removed or expires, we therefore close every connection that it may have verified. For example, a client
+connects while CAs A and B are trusted. Adding C doesn't affect its connection, but removing either A or B
+closes it. The client then reconnects, and is verified again.
 
 Incoming connections are closed immediately. Outgoing connections are owned by an HTTP client, so their next
 read or write fails instead, which makes the HTTP client close them. That happens promptly, because peer links
@@ -34,17 +35,17 @@ class CaBundle(NamedTuple):
 
 
 class NodeSslContext(ssl.SSLContext):
-    """An SSL context whose connections stay open only while the tracker in ``connections`` trusts them."""
+    """An SSL context whose connections stay open only while ``trust_tracker`` trusts them."""
 
     authorities: CaBundle
     connections: ConnectionTrustTracker
 
 
 class _VerificationResult(NamedTuple):
-    """The CAs that may have verified a connection, and when its certificate or any of them next expires."""
+    """The CAs that may have verified a connection, and how long that verification is valid."""
 
     authorities: CaBundle
-    expires_s: float  # in Unix time
+    expires_s: float  # the Unix time at which the certificate or one of the CAs next expires
 
 
 class ConnectionTrustTracker:
@@ -60,27 +61,27 @@ class ConnectionTrustTracker:
         # None until the first certificate reload, before which no CA can have been removed.
         self._trusted_cas: CaBundle | None = None
 
-    def add(self, connection: asyncio.BaseTransport, authorities: CaBundle) -> None:
+    def add(self, connection: asyncio.BaseTransport, ca_bundle: CaBundle) -> None:
         """Track an incoming connection after its handshake, if the client presented a certificate.
 
         Raises ``ssl.SSLError`` if ``verify_certificate`` rejects the certificate.
         """
         if certificate := connection.get_extra_info("peercert"):
-            verification = self.verify_certificate(certificate, authorities)
+            verification = self.verify_certificate(certificate, ca_bundle)
             self._connections[connection] = verification
             self._next_expiry_s = min(self._next_expiry_s, verification.expires_s)
 
-    def verify_certificate(self, certificate: Certificate, authorities: CaBundle) -> _VerificationResult:
+    def verify_certificate(self, certificate: Certificate, ca_bundle: CaBundle) -> _VerificationResult:
         """Recheck a certificate that passed the handshake. Raises ``ssl.SSLError`` if it is invalid."""
         now_s = time.time()
-        expires_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+        certificate_expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
         # An expired certificate can pass the handshake through TLS 1.2 session resumption.
-        if expires_s <= now_s:
+        if certificate_expiry_s <= now_s:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "certificate has expired")
-        if not self._is_trusted(authorities):
+        if not self._is_trusted(ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed during the handshake")
-        ca_expiries_s = (expiry_s for expiry_s in authorities.expiries_s if expiry_s > now_s)
-        return _VerificationResult(authorities, min([expires_s, *ca_expiries_s]))
+        ca_expiries_s = (expiry_s for expiry_s in ca_bundle.expiries_s if expiry_s > now_s)
+        return _VerificationResult(ca_bundle, min([certificate_expiry_s, *ca_expiries_s]))
 
     def check_still_trusted(self, verification: _VerificationResult) -> None:
         """Raise ``ssl.SSLError`` if the connection with this ``verification`` must be verified again."""
@@ -92,9 +93,9 @@ class ConnectionTrustTracker:
     def discard(self, connection: asyncio.BaseTransport) -> None:
         self._connections.pop(connection, None)
 
-    def set_trusted_cas(self, authorities: CaBundle) -> None:
+    def set_trusted_cas(self, ca_bundle: CaBundle) -> None:
         """Replace the trusted CAs, and close the connections that a removed CA may have verified."""
-        self._trusted_cas = authorities
+        self._trusted_cas = ca_bundle
         untrusted = [
             connection
             for connection, verification in self._connections.items()
@@ -117,9 +118,8 @@ class ConnectionTrustTracker:
             (verification.expires_s for verification in self._connections.values()), default=inf
         )
 
-    def _is_trusted(self, authorities: CaBundle) -> bool:
-        """Return whether every CA in ``authorities`` is still trusted."""
-        return self._trusted_cas is None or authorities.certificates <= self._trusted_cas.certificates
+    def _is_trusted(self, ca_bundle: CaBundle) -> bool:
+        return self._trusted_cas is None or ca_bundle.certificates <= self._trusted_cas.certificates
 
     def _close_connections(self, connections: list[asyncio.BaseTransport], reason: str) -> None:
         for connection in connections:

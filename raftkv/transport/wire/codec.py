@@ -130,15 +130,16 @@ def _check_entries(message: AppendEntries | Promise, sender_term: Term) -> None:
 
     Closing the link now is better than failing on an invalid entry later.
     """
-    term = message.prev_log_term
+    previous_term = message.prev_log_term
     for index, entry in enumerate(message.entries, message.prev_log_index + 1):
         if entry.index != index:
             raise ValueError(f"entry {entry.index} instead of {index}")
-        if entry.term < term:
-            raise ValueError(f"entry {index} of term {entry.term} follows one of term {term}")
         term = entry.term
+        if term < previous_term:
+            raise ValueError(f"entry {index} of term {term} follows one of term {previous_term}")
         if term > sender_term:
             raise ValueError(f"an entry of term {term} in a message of term {sender_term}")
+        previous_term = term
         if entry.kind is EntryKind.CONFIG:
             # Decode only to validate.
             decode_membership(entry.data)

@@ -113,19 +113,19 @@ def encode_status(status: Mapping[str, Any]) -> bytes:
 _SCALARS = (int, str, bool, float, type(None))
 
 
-def _check_json(value: Any, max_depth: int) -> None:
-    """Raise ``WireError`` unless ``value`` has only JSON types, nested at most ``max_depth`` deep."""
-    if max_depth < 0:
+def _check_json(value: Any, remaining_depth: int) -> None:
+    """Raise ``WireError`` unless ``value`` has only JSON types, nested at most ``remaining_depth`` deep."""
+    if remaining_depth < 0:
         raise WireError(f"a status is nested more than {MAX_STATUS_DEPTH} deep")
     if isinstance(value, dict):
         for key, child in value.items():
             if type(key) is not str:
                 raise WireError(f"a status has a key of type {type(key).__name__}, which is not text")
             # As an optimization, skip the call for a scalar, unless it exceeds the depth limit.
-            if max_depth == 0 or type(child) not in _SCALARS:
-                _check_json(child, max_depth - 1)
+            if remaining_depth == 0 or type(child) not in _SCALARS:
+                _check_json(child, remaining_depth - 1)
     elif isinstance(value, list | tuple):
         for child in value:
-            _check_json(child, max_depth - 1)
+            _check_json(child, remaining_depth - 1)
     elif not isinstance(value, _SCALARS):
         raise WireError(f"a status has a value of type {type(value).__name__}, which is not a JSON value")
