@@ -41,7 +41,6 @@ class FlushBatch(NamedTuple):
     revision: int
     # The approximate size of the events in the file.
     size_bytes: int
-    # The net memory growth caused by the events.
     added_bytes: int
     # The event loop time at which the first event was passed to the thread.
     started_at_s: float

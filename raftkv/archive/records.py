@@ -71,18 +71,27 @@ class RangeGap(NamedTuple):
         return self.start <= key < self.end
 
 
+# The ``resume_position`` of a span or page that doesn't start in the middle of a revision.
+NO_PARTIAL_REVISION = 0
+
+
 class RevisionSpan(NamedTuple):
-    """A range ``after < revision <= until`` for which the archive has all changes, except for gaps."""
+    """A range of revisions for which the archive has all changes, except for gaps.
+
+    For example, ``after_revision=40`` and ``until_revision=90`` cover revisions 41 to 90. With
+    ``resume_position=3``, the backfill has also fetched revision 40, except for positions 0 to 2.
+    """
 
     after: int
-    # An upper bound on the time of the changes up to ``after``.
+    # An upper bound on the time of the changes before the span.
     after_wall_ms: int
     until: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_final: bool
-    # If revision ``after`` was partially fetched, the ``ChangeRecord.position`` below which its changes are
-    # still missing. Otherwise 0.
-    missing: int = 0
+    missing: int = NO_PARTIAL_REVISION
+
+    def with_end(self, revision: int) -> RevisionSpan:
+        return RevisionSpan(self.after, self.after_wall_ms, revision, self.is_final, self.missing)
 
 
 class HistoricalRange(NamedTuple):
@@ -107,8 +116,9 @@ class HistoricalRange(NamedTuple):
 class BackfillPage(NamedTuple):
     """The response to a backfill request.
 
-    The page contains all changes after revision ``after`` up to the requested revision, and the gaps among
-    them. If ``missing`` isn't 0, it also contains the changes of revision ``after`` from that position on.
+    The page contains all changes above ``after_revision`` up to the requested revision, and the gaps among
+    them. Unless ``resume_position`` is ``NO_PARTIAL_REVISION``, it also contains the changes of
+    ``after_revision`` from that position on.
     """
 
     after: int
