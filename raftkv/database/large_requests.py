@@ -132,10 +132,10 @@ async def pause_if_large(size_bytes: int) -> None:
         await asyncio.sleep(size_bytes * _S_PER_BYTE)
 
 
-def apply_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list[Any] | None, int]:
-    """Enforce the per-request read limit on the results of a batch.
+def apply_read_limit(results: Sequence[Any], already_read_bytes: int = 0) -> tuple[list[Any] | None, int]:
+    """Enforce the per-request read limit on the results of a request with several operations.
 
-    ``read_before`` is the number of bytes that other parts of the request have already read.
+    ``already_read_bytes`` is what earlier parts of the request have read.
 
     Returns the results, in which reads beyond the limit are replaced by errors, and the total size of the
     reads that were kept. Returns ``(None, 0)`` if a transaction or a ``Claim`` exceeds the limit. Both may
@@ -144,12 +144,13 @@ def apply_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list
     limited_results = list(results)
     total_bytes = 0
 
-    # Fast path: most large batches only write.
-    if {PutResult, DeleteResult}.issuperset(map(type, results)):
+    # Fast path for most large requests.
+    has_only_writes = {PutResult, DeleteResult}.issuperset(map(type, results))
+    if has_only_writes:
         return limited_results, 0
     detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
     for index, size_bytes in enumerate(map(count_read_bytes, results)):
-        if read_before + total_bytes + size_bytes <= MAX_READ_BYTES:
+        if already_read_bytes + total_bytes + size_bytes <= MAX_READ_BYTES:
             total_bytes += size_bytes
         elif type(results[index]) in (TxnResult, ClaimResult):
             return None, 0

@@ -6,6 +6,7 @@ longer in memory are read with the help of the *archive*, the history on disk.
 - A *row* is a key's encoded value and metadata, and an ``Item`` is a decoded row.
 - A *folder* is a key prefix that ends with the listing's delimiter, like a common prefix in S3.
 - A *bound* is a pagination cursor: the start of the next page, or its exclusive end when listing in reverse.
+  For example, the bound ``m`` in the range ``[a, z)`` leaves ``[m, z)`` to be read, or ``[a, m)`` in reverse.
   A ``bound`` of None requests the first page, and a ``next_bound`` of None marks the last page.
 """
 
@@ -123,11 +124,12 @@ class RangeView:
             folders += part.folders
             size_bytes += part.size_bytes
             bound = part.next_bound
-            # A partial page is shorter than requested when it reaches ``max_bytes``.
-            ended_early = len(part.items) + len(part.folders) < step_limit
-            has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
-            # With ``hit_skip_limit``, the page is short only because the step did enough work, so continue.
-            if bound is None or ((ended_early or has_enough) and not part.hit_skip_limit):
+            is_part_short = len(part.items) + len(part.folders) < step_limit
+            reached_max_bytes = is_part_short or size_bytes == max_bytes
+            reached_limit = len(items) + len(folders) == limit
+            # With ``hit_skip_limit``, the part is short only because the step did enough work, so continue.
+            is_page_full = (reached_max_bytes or reached_limit) and not part.hit_skip_limit
+            if bound is None or is_page_full:
                 return ListingPage(items, folders, bound, size_bytes)
             await yield_to_event_loop()
 
@@ -174,16 +176,10 @@ class RangeView:
         if part.next_bound is not None or next_bound is None:
             return part
 
-        # The last folder may extend beyond this step's keys. Skip the rest of it, so it isn't listed twice.
+        # The reader's keys are exhausted, but the range continues. The last folder may continue too, so skip
+        # the rest of it, or it would be listed twice.
         if part.folders:
-            folder_bound = part.folders[-1] if reverse else prefix_end(part.folders[-1])
-            if not folder_bound:
-                # No key can follow this folder.
-                next_bound = folder_bound
-            elif reverse:
-                next_bound = min(next_bound, folder_bound)
-            else:
-                next_bound = max(next_bound, folder_bound)
+            next_bound = _advance_bound_past_folder(next_bound, part.folders[-1], reverse=reverse)
         return replace(part, next_bound=next_bound, hit_skip_limit=next_bound is not None)
 
     async def _open_archive_reader(
@@ -192,7 +188,9 @@ class RangeView:
         """Return a reader for roughly the first ``limit`` keys of a range, and the bound of the remainder.
 
         The reader starts from the current rows, and substitutes the archived rows of the keys that have
-        changed since ``self.revision``.
+        changed since ``self.revision``. For example, to read revision 10 when only ``b`` has changed since,
+        at revision 12, it uses the row of ``b`` that revision 12 replaced, and the current rows of all other
+        keys.
         """
         store = self._store
         archive = self._archive
@@ -200,20 +198,21 @@ class RangeView:
             current_revision = store.revision
             single_key_row = store.get_row(start) if end == start + b"\0" else None
 
-            # Narrow the range to ``[low, high)``, which has at most ``max_keys`` current keys.
+            # Limit this step to ``max_keys`` current keys.
             max_keys = max(limit, _FOLDERS_PER_STEP)
-            rows_beyond_limit = islice(store.rows(start, end, reverse=reverse), max_keys, None)
-            next_bound = next((key + b"\0" if reverse else key for key, _ in rows_beyond_limit), None)
-            low, high = (next_bound or start, end) if reverse else (start, next_bound or end)
-            archived = await archive.read_range_at(low, high, self.revision, max_keys, reverse=reverse)
+            next_bound = _find_bound_after_keys(store, start, end, max_keys, reverse=reverse)
+            step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
+            archived = await archive.read_range_at(
+                step_start, step_end, self.revision, max_keys, reverse=reverse
+            )
             if archived.unknown_keys:
                 raise make_versions_removed_error(archived.unknown_keys[0])
 
-            # Narrow it further if the archive's page ends earlier.
+            # Shorten the step further if the archive's page ends earlier.
             next_bound = archived.next_key or next_bound
-            low, high = (next_bound or start, end) if reverse else (start, next_bound or end)
-            _check_range_gaps(archived, low, high, single_key_row)
-            reader = RangeReader(store, current_revision, low, high, self._hidden_key_filter)
+            step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
+            _check_range_gaps(archived, step_start, step_end, single_key_row)
+            reader = RangeReader(store, current_revision, step_start, step_end, self._hidden_key_filter)
             reader.override_rows(
                 (record.key, record.old) for record in archived.records if not self._is_hidden(record.key)
             )
@@ -229,6 +228,34 @@ class RangeView:
         return self._hidden_key_filter is not None and self._hidden_key_filter(key)
 
 
+def _find_bound_after_keys(
+    store: Store, start: bytes, end: bytes | None, key_count: int, *, reverse: bool
+) -> bytes | None:
+    """Return the bound that follows a range's first ``key_count`` current keys, or None if it has no more."""
+    remaining_rows = islice(store.rows(start, end, reverse=reverse), key_count, None)
+    next_key = next((key for key, _ in remaining_rows), None)
+    if next_key is None:
+        return None
+    return next_key + b"\0" if reverse else next_key
+
+
+def _truncate_range(
+    start: bytes, end: bytes | None, bound: bytes | None, *, reverse: bool
+) -> tuple[bytes, bytes | None]:
+    """Return the part of ``[start, end)`` that is listed before ``bound`` is reached."""
+    if not bound:
+        return start, end
+    return (bound, end) if reverse else (start, bound)
+
+
+def _advance_bound_past_folder(bound: bytes, folder: bytes, *, reverse: bool) -> bytes | None:
+    """Return ``bound``, moved past all keys of ``folder`` if needed, or None if no key can follow them."""
+    if reverse:
+        return min(bound, folder)
+    folder_end = prefix_end(folder)
+    return None if folder_end is None else max(bound, folder_end)
+
+
 def _check_range_gaps(
     archived: HistoricalRange, start: bytes, end: bytes | None, single_key_row: bytes | None
 ) -> None:
@@ -240,9 +267,11 @@ def _check_range_gaps(
     row = archived.records[0].old if archived.records else single_key_row
     is_unleased_key = end == start + b"\0" and row is not None and not has_lease(row)
     for gap in archived.range_gaps:
-        key = max(start, gap.start)
-        if gap.contains_key(key) and (end is None or key < end) and not (gap.is_leased and is_unleased_key):
-            raise make_versions_removed_error(key)
+        overlap_start = max(start, gap.start)
+        overlaps_range = gap.contains_key(overlap_start) and (end is None or overlap_start < end)
+        is_harmless = gap.is_leased and is_unleased_key
+        if overlaps_range and not is_harmless:
+            raise make_versions_removed_error(overlap_start)
 
 
 class ReadableDatabase(Protocol):
@@ -292,19 +321,21 @@ def merge_listings(
         if next_bound is not None and (name < next_bound if reverse else name >= next_bound):
             break
         element_bytes = len(name) + (0 if item is None else len(item.value))
-        if len(merged) == limit or (
-            max_bytes is not None and merged and size_bytes + element_bytes > max_bytes
-        ):
-            # The page is full. The next page continues right after its last key or folder.
+        exceeds_max_bytes = max_bytes is not None and size_bytes + element_bytes > max_bytes
+        # The first element is returned regardless of its size.
+        if len(merged) == limit or (merged and exceeds_max_bytes):
             last_name, last_item = merged[-1]
-            if reverse:
-                next_bound = last_name
-            elif last_item is None:
-                next_bound = prefix_end(last_name)
-            else:
-                next_bound = last_name + b"\0"
+            next_bound = _make_bound_after(last_name, is_folder=last_item is None, reverse=reverse)
             break
         merged.append((name, item))
         size_bytes += element_bytes
     items = [(name, item) for name, item in merged if item is not None]
-    return ListingPage(items, [name for name, item in merged if item is None], next_bound, size_bytes)
+    folders = [name for name, item in merged if item is None]
+    return ListingPage(items, folders, next_bound, size_bytes)
+
+
+def _make_bound_after(name: bytes, *, is_folder: bool, reverse: bool) -> bytes | None:
+    """Return the bound at which a listing continues after the key or folder ``name``."""
+    if reverse:
+        return name
+    return prefix_end(name) if is_folder else name + b"\0"

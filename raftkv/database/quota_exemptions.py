@@ -4,12 +4,14 @@ For example, to drain a queue, workers need leases and *claims*: marker keys tha
 worker that finds no job stores a *waiter* key instead. See docs/reference/memory.md.
 
 - Each exemption limits how much the store may grow after it becomes full. Exemptions that help to free space
-  have higher limits, so that the other exemptions can't block them.
-- Growth is measured from the size at which this node found the store full, rather than from the quota. This
-  lets workers drain a store even after its quota was lowered.
-- A transaction is *credited* with the size of the keys that it deletes or replaces. While it is in flight, no
-  other transaction on this node gets credit for the same keys. Other nodes may still credit them, so credited
-  transactions need a limit too.
+  have higher limits, so that the other exemptions can't block them. With a quota of 100 MB, leases (2%) are
+  granted until the store holds 102 MB, and claims (4%) until 104 MB.
+- Growth is measured from the size at which this node found the store full, rather than from the quota. If the
+  quota is lowered to 100 MB while the store holds 150 MB, claims are accepted until 154 MB, so workers can
+  still drain the store.
+- A transaction is *credited* with the size of the keys that it deletes or replaces: storing 3 KB and deleting
+  5 KB counts as no growth. While it is in flight, no other transaction on this node gets credit for the same
+  keys. Other nodes may still credit them, so credited transactions need a limit too.
 """
 
 from __future__ import annotations
@@ -65,6 +67,10 @@ class ExemptionKind(IntEnum):
     ACCOUNTS = 5
     CREDITED_TRANSACTIONS = 8
 
+    @property
+    def limit_percent(self) -> int:
+        return self.value
+
 
 class ExemptWrite(NamedTuple):
     """A write that needs an exemption.
@@ -111,19 +117,19 @@ class QuotaExemptionPolicy:
         # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED``.
         if isinstance(command, Txn) and ACCOUNTS_CHANGED in command.then:
             return self._find_account_exemption(command)
-        # If several exemptions apply, the lowest limit wins.
-        exemption = min(map(_classify_exemption, _iter_claims_and_grants(command)), default=None)
-        if exemption is None:
+        strictest_kind = min(map(_classify_exemption, _iter_claims_and_grants(command)), default=None)
+        if strictest_kind is None:
             return None
-        return ExemptWrite(exemption, self._estimate_stored_bytes(command))
+        return ExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
 
     def can_admit(self, write: ExemptWrite) -> bool:
-        """Update ``_baseline_bytes``, and return whether ``write`` is within the limit of its exemption."""
+        """Record the full store's size, and return whether ``write`` is within the limit of its exemption."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
         self._baseline_bytes = min(used_bytes, self._baseline_bytes or used_bytes)
-        size_bytes = used_bytes + self._pending_bytes + write.growth_bytes
-        return size_bytes <= max(self._baseline_bytes, quota_bytes) + self._exemption_limit_bytes(write)
+        baseline_bytes = max(self._baseline_bytes, quota_bytes)
+        projected_bytes = used_bytes + self._pending_bytes + write.growth_bytes
+        return projected_bytes <= baseline_bytes + self._exemption_limit_bytes(write)
 
     def make_quota_error(self, write: ExemptWrite) -> QuotaExceeded:
         """Build the error for a write that ``can_admit`` has denied."""
@@ -139,7 +145,7 @@ class QuotaExemptionPolicy:
 
     @contextmanager
     def reserve(self, write: ExemptWrite) -> Iterator[None]:
-        """Reserve the growth and the credited keys of ``write`` for the duration of the ``with`` block."""
+        """Count the growth and the credited keys of ``write`` as in flight during the ``with`` block."""
         self._pending_bytes += write.growth_bytes
         self._credited_keys |= write.credited_keys
         try:
@@ -149,42 +155,41 @@ class QuotaExemptionPolicy:
             self._credited_keys -= write.credited_keys
 
     def _exemption_limit_bytes(self, write: ExemptWrite) -> int:
-        limit_percent = write.exemption
-        return int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES)) * limit_percent // 100
+        quota_bytes = int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES))
+        return quota_bytes * write.exemption.limit_percent // 100
 
     def _find_credit_exemption(self, txn: Txn, adds_bytes: int) -> ExemptWrite | None:
         """Return the exemption that ``txn`` qualifies for by deleting or replacing keys, or None.
 
         Only single-key operations earn credit, and only if they run whenever ``txn`` writes anything.
         """
-        if any(span.writes for operation in txn.otherwise for span in operation.spans()):
+        else_branch_writes = any(span.writes for operation in txn.otherwise for span in operation.spans())
+        if else_branch_writes:
             return None
-        freed_sizes = {
+        freed_bytes_by_key = {
             operation.key: size_bytes
             for operation in txn.then
             if isinstance(operation, Put | Delete)
             and operation.key not in self._credited_keys
             and (size_bytes := self._existing_row_bytes(operation.key))
         }
-        growth_bytes = (
-            self._estimate_stored_bytes(txn)
-            - sum(freed_sizes.values())
-            - self._counted_overhead_bytes(KEY_OVERHEAD_BYTES) * len(freed_sizes)
-        )
-        if growth_bytes <= max(0, self._quota.limit_bytes - self._used_bytes - self._pending_bytes):
-            return ExemptWrite(
-                ExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), frozenset(freed_sizes)
-            )
+        credited_keys = frozenset(freed_bytes_by_key)
+        freed_overhead_bytes = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES) * len(credited_keys)
+        credit_bytes = sum(freed_bytes_by_key.values()) + freed_overhead_bytes
+        growth_bytes = self._estimate_stored_bytes(txn) - credit_bytes
+        unused_quota_bytes = max(0, self._quota.limit_bytes - self._used_bytes - self._pending_bytes)
+        if growth_bytes <= unused_quota_bytes:
+            return ExemptWrite(ExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), credited_keys)
 
         # The credit isn't enough. The transaction is still exempt if it deletes as much as it stores, because
         # moving a value to another key may add a few bytes, for a longer key or for a lease.
-        deleted = {operation.key for operation in txn.then if isinstance(operation, Delete)}
-        if adds_bytes > sum(freed_sizes.get(key, 0) for key in deleted):
+        deleted_keys = {operation.key for operation in txn.then if isinstance(operation, Delete)}
+        deleted_bytes = sum(freed_bytes_by_key.get(key, 0) for key in deleted_keys)
+        if adds_bytes > deleted_bytes:
             return None
-        exemption = min(
-            [ExemptionKind.CLAIMS_AND_MOVED_VALUES, *map(_classify_exemption, _iter_claims_and_grants(txn))]
-        )
-        return ExemptWrite(exemption, growth_bytes, frozenset(freed_sizes))
+        other_kinds = map(_classify_exemption, _iter_claims_and_grants(txn))
+        strictest_kind = min([ExemptionKind.CLAIMS_AND_MOVED_VALUES, *other_kinds])
+        return ExemptWrite(strictest_kind, growth_bytes, credited_keys)
 
     def _find_account_exemption(self, txn: Txn) -> ExemptWrite | None:
         """Return the exemption that an account change needs, or None.
@@ -209,20 +214,16 @@ class QuotaExemptionPolicy:
         match command:
             case Put(key, value, content_type, _, lease, ttl_ms):
                 lease_bytes = self._counted_overhead_bytes(LEASE_OVERHEAD_BYTES) if ttl_ms else 0
-                return (
-                    # A TTL implies a lease. Any nonzero number can stand in for the lease's id.
-                    _estimate_row_bytes(key, value, content_type, lease or ttl_ms)
-                    + key_overhead
-                    + lease_bytes
-                )
+                row_bytes = _estimate_row_bytes(key, value, content_type, is_leased=bool(lease or ttl_ms))
+                return row_bytes + key_overhead + lease_bytes
             case Increment():
                 return _estimate_row_bytes(command.key, _LONGEST_NUMBER) + key_overhead
             case Claim():
                 # The claimed key isn't known yet, so estimate with the first key in the range.
                 first_key = next((key for key, _ in self._store.rows(command.start, command.end)), b"")
-                claim_bytes = _estimate_row_bytes(
-                    max(first_key + CLAIM_SUFFIX, command.waiter_prefix + command.waiter, key=len)
-                )
+                claim_key = first_key + CLAIM_SUFFIX
+                waiter_key = command.waiter_prefix + command.waiter
+                claim_bytes = _estimate_row_bytes(max(claim_key, waiter_key, key=len))
 
                 # A claim without a lease hands the job to a waiter, and notifies it with a *receipt* key.
                 # That key replaces the waiter's key, so only its value counts.
@@ -272,9 +273,11 @@ def _unwrap_single_txn(command: UserCommand, adds_bytes: int) -> Txn | None:
 
 
 def _estimate_row_bytes(
-    key: bytes, value: bytes = b"", content_type: str | None = None, lease: int = 0
+    key: bytes, value: bytes = b"", content_type: str | None = None, *, is_leased: bool = False
 ) -> int:
     """Return the size of a key plus its *row*: the stored value and metadata."""
+    # The metadata's size doesn't depend on the actual revisions or lease id.
+    lease = 1 if is_leased else 0
     metadata = pack_row(
         b"", create_revision=1, mod_revision=1, version=1, content_type=content_type, lease=lease
     )

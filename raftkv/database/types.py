@@ -30,9 +30,13 @@ class Quota:
     limiting_member: str | None = None
     # The memory overhead that counts towards the limit, in addition to the keys and rows.
     overhead_bytes: int = 0
-    # Text for error messages that names the members whose logs are full, such as "n1 (the leader)", or "" if
-    # there are none. Writes that add data must wait for these members' snapshots.
+    # The members whose full logs block writes, formatted for error messages, such as "n1 (the leader)".
     full_log_members: str = ""
+
+    @property
+    def is_blocked_by_full_log(self) -> bool:
+        """Whether writes that add data must wait until the members with full logs have taken snapshots."""
+        return self.full_log_members != ""
 
     @property
     def increase_hint(self) -> str:

@@ -48,8 +48,8 @@ class EtcdTokenProvider:
 
     async def issue_token(self, session: Session, deadline: float) -> str:
         """Return a token for a user whose password was just verified."""
-        # Reading ``permissions`` raises if the password changed while it was being verified.
-        _ = session.permissions
+        # The password may have changed while it was being verified.
+        session.require_valid()
         user = session.user
         password_digest = self._get_password_digest(session.user)
         now_s = asyncio.get_running_loop().time()
@@ -81,7 +81,7 @@ class EtcdTokenProvider:
         return True
 
     def create_session(self, token: str) -> Session:
-        """Create a session for a token that ``touch_token`` has accepted."""
+        """Create a session for a token that ``validate_and_touch_token`` has accepted."""
         login = self._machine.etcd.logins[_hash_secret(token)]
         return Session(
             self._accounts,

@@ -17,7 +17,7 @@ from collections.abc import Hashable
 from functools import partial
 from hmac import compare_digest
 from secrets import token_bytes
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.errors import RaftkvError, TooManyLogins, format_install_hint
 
@@ -30,6 +30,7 @@ _SCRYPT_P = 5
 _MAX_MEMORY_BYTES = 64 << 20
 _SALT_BYTES = 16
 _DIGEST_BYTES = 32
+_BCRYPT_MAX_PASSWORD_BYTES = 72
 
 # The limit on pending checks, over all addresses.
 _MAX_WAITING = 100
@@ -54,10 +55,29 @@ LoginSource = tuple[str, str]
 _ANY_USER = "\0"
 
 
+class _LoginAttempt(NamedTuple):
+    user: str
+    password: str
+    stored_hash: str
+
+
+class _FailureWindow(NamedTuple):
+    failure_count: int
+    # The event loop time at which the failures stop counting.
+    end_s: float
+
+
+_NO_FAILURES = _FailureWindow(failure_count=0, end_s=0.0)
+
+
 def hash_password(password: str) -> str:
     """Hash a password into the stored format ``scrypt$N$R$P$SALT$HASH``. This is slow and blocking."""
     salt = token_bytes(_SALT_BYTES)
     digest = _scrypt(password, salt, _SCRYPT_N, _SCRYPT_R, _SCRYPT_P)
+    return _format_scrypt_hash(salt, digest)
+
+
+def _format_scrypt_hash(salt: bytes, digest: bytes) -> str:
     return "$".join(
         [
             "scrypt",
@@ -99,8 +119,9 @@ def _verify_bcrypt(password: str, stored_hash: str) -> bool:
         raise RaftkvError(
             f"this node needs bcrypt to verify passwords imported from etcd. {format_install_hint('etcd')}"
         ) from None
-    # Truncate, because etcd ignored everything after 72 bytes, whereas bcrypt 5 raises an error.
-    return bcrypt.checkpw(password.encode("utf-8", "surrogatepass")[:72], stored_hash.encode())
+    # etcd ignored the rest of a long password, whereas bcrypt 5 raises an error.
+    truncated = password.encode("utf-8", "surrogatepass")[:_BCRYPT_MAX_PASSWORD_BYTES]
+    return bcrypt.checkpw(truncated, stored_hash.encode())
 
 
 def _scrypt(password: str, salt: bytes, n: int, r: int, p: int) -> bytes:
@@ -113,16 +134,7 @@ def _encode_base64(data: bytes) -> str:
 
 
 # Verified in place of an empty hash; see ``verify_password``.
-_DUMMY_HASH = "$".join(
-    [
-        "scrypt",
-        str(_SCRYPT_N),
-        str(_SCRYPT_R),
-        str(_SCRYPT_P),
-        _encode_base64(bytes(_SALT_BYTES)),
-        _encode_base64(bytes(_DIGEST_BYTES)),
-    ]
-)
+_DUMMY_HASH = _format_scrypt_hash(bytes(_SALT_BYTES), bytes(_DIGEST_BYTES))
 
 
 class PasswordVerifier:
@@ -130,14 +142,12 @@ class PasswordVerifier:
 
     def __init__(self) -> None:
         self._hashing_lock = asyncio.Lock()
-        # The checks in progress, keyed by (user, password, stored hash).
-        self._pending_checks: dict[tuple[str, str, str], asyncio.Task[bool]] = {}
+        self._pending_checks: dict[_LoginAttempt, asyncio.Task[bool]] = {}
         # The number of checks in progress per source. Each address's total is under ``_ANY_USER``.
         self._pending_counts = Counter[LoginSource]()
         # The number of logins that are waiting for another login's check, per address.
         self._sharing_counts = Counter[str]()
-        # For each source, the failure count and the event loop time at which it expires.
-        self._failures: dict[LoginSource, tuple[int, float]] = {}
+        self._failures: dict[LoginSource, _FailureWindow] = {}
 
     def check_rate_limit(self, source: LoginSource) -> None:
         """Raise ``TooManyLogins`` if ``source`` may not try a password now.
@@ -161,7 +171,7 @@ class PasswordVerifier:
         """Return whether ``password`` matches ``stored_hash``. Raises ``TooManyLogins``."""
         self.check_rate_limit(source)
         address, user = source
-        login = (user, password, stored_hash)
+        login = _LoginAttempt(user, password, stored_hash)
         task = self._pending_checks.get(login)
         if task is not None:
             self._sharing_counts[address] += 1
@@ -174,7 +184,7 @@ class PasswordVerifier:
             # this rejection can reveal that the guess was wrong.
             self._record_failed_login(source)
             raise _too_many_logins_error()
-        self._pending_counts.update([source, (address, _ANY_USER)])
+        self._pending_counts.update([source, _whole_address(source)])
 
         # Shield the task: cancelling the request doesn't stop the thread, so the attempt must still count.
         task = self._pending_checks[login] = asyncio.create_task(
@@ -183,7 +193,7 @@ class PasswordVerifier:
         task.add_done_callback(partial(self._on_check_done, login))
         return await asyncio.shield(task)
 
-    def _on_check_done(self, login: tuple[str, str, str], task: asyncio.Task[bool]) -> None:
+    def _on_check_done(self, login: _LoginAttempt, task: asyncio.Task[bool]) -> None:
         del self._pending_checks[login]
         if not task.cancelled():
             # Mark the exception as retrieved, because no request may be awaiting the task anymore.
@@ -211,7 +221,7 @@ class PasswordVerifier:
     def _check_lockout(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
         for key, limit in ((source, _MAX_FAILURES), (_whole_address(source), _MAX_FAILURES_PER_ADDRESS)):
-            failures, window_end_s = self._failures.get(key, (0, 0.0))
+            failures, window_end_s = self._failures.get(key, _NO_FAILURES)
             if failures >= limit and now_s < window_end_s:
                 raise TooManyLogins(
                     f"{failures} logins have failed from this address: wait, then try again",
@@ -220,14 +230,14 @@ class PasswordVerifier:
 
     def _increment_failures(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
-        failures, window_end_s = self._failures.pop(source, (0, 0.0))
+        failures, window_end_s = self._failures.pop(source, _NO_FAILURES)
         if now_s >= window_end_s:
             failures = 0
             window_end_s = now_s + _FAILURE_WINDOW_S
         # Evict the sources whose last failure is oldest.
         while len(self._failures) >= _MAX_TRACKED_SOURCES:
             del self._failures[next(iter(self._failures))]
-        self._failures[source] = failures + 1, window_end_s
+        self._failures[source] = _FailureWindow(failures + 1, window_end_s)
 
 
 def _whole_address(source: LoginSource) -> LoginSource:

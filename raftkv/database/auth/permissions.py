@@ -131,7 +131,7 @@ class PermissionSet:
     def permits_key(self, action: Action, key: bytes) -> bool:
         # Fast path for keys whose first byte isn't NUL. The others may be reserved, and need the mapping in
         # ``permits_range``.
-        if self.is_admin or (key and key[0] and key in self._ranges_by_action[action]):
+        if self.is_admin or (key and key[0] != 0 and key in self._ranges_by_action[action]):
             return True
         return key[:1] == b"\0" and self.permits_range(action, key, key + b"\0")
 

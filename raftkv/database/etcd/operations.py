@@ -215,8 +215,13 @@ class EtcdOperations:
 
     async def _evaluate_compare(self, compare: Compare, revision: int, slicer: TimeSlicer) -> bool:
         """Return whether every key in the comparison's range satisfies it as of ``revision``."""
-        # A ``compare.end`` of None means a single key, and an empty one means no upper bound.
-        end = compare.key + b"\0" if compare.end is None else compare.end or None
+        end: bytes | None
+        if compare.end is None:
+            end = compare.key + b"\0"  # a single key
+        elif compare.end == b"":
+            end = None  # no upper bound
+        else:
+            end = compare.end
         view = self._keyspace.open_range(compare.key, end, revision)
         cursor = None
         is_empty = True
@@ -243,11 +248,10 @@ class EtcdOperations:
         history = self._machine.store.history
         if history.last_compacted_changes is None or history.compacted != self.client_compact_revision:
             return None
-        # A change is (revision, key, old row, new row).
         return [
-            change
-            for change in history.last_compacted_changes
-            if start <= change[1] and (end is None or change[1] < end)
+            (revision, key, old_row, new_row)
+            for revision, key, old_row, new_row in history.last_compacted_changes
+            if start <= key and (end is None or key < end)
         ]
 
     async def grant_lease(self, ttl_ms: int, lease: int, deadline: float) -> LeaseResult:

@@ -31,10 +31,18 @@ _RECOUNT_S_PER_PAGE = 0.002
 class RowMemoryTracker:
     """Tracks the memory used by the rows of one response.
 
-    The first rows are charged in full, because they are encoded (and thus copied) immediately. Each later row
-    is only charged as a reference while it is shared with the store or the in-memory history. Writes and
-    compaction can end that sharing, so the pages are recounted periodically. If the unshared rows no longer
-    fit in memory, ``abort`` is called.
+    To *reserve* is to set memory aside in advance, for the response's expected total size. To *charge* is to
+    report additional memory that the response now actually holds.
+
+    For example, take a response with 100,000 rows of 1 KiB:
+
+    - Roughly the first 256 rows (``LARGE_BYTES``) are encoded, and thus copied, immediately. They are charged
+      in full.
+    - The other rows are shared with the store or the in-memory history, so each is charged as a 16-byte
+      reference.
+    - If 50,000 of the keys are then overwritten and compacted, only the response keeps their old rows alive.
+      A periodic recount finds these *unshared* rows and charges 50 MB more. If that doesn't fit, it aborts
+      the request.
     """
 
     __slots__ = (
@@ -62,7 +70,7 @@ class RowMemoryTracker:
         self._charge = charge
         self._abort = abort
         self._copied_bytes = 0
-        # Size of the rows in ``_pages`` that are no longer shared with the store.
+        # Size of the referenced rows that are no longer shared with the store.
         self._unshared_bytes = 0
         # (page, revision at which the page was read)
         self._pages: list[tuple[RowPage, int]] = []
@@ -75,8 +83,10 @@ class RowMemoryTracker:
 
     def reserve_for_range(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Reserve memory for a range of ``count`` keys, extrapolating from its first ``rows``."""
-        size_bytes = sum([len(key) + len(row) for key, row in rows]) * count // len(rows)
-        self.reserve(self._copied_bytes + min(size_bytes, _ENCODED_BYTES) + _REFERENCE_BYTES * count)
+        sample_bytes = sum([len(key) + len(row) for key, row in rows])
+        range_bytes = sample_bytes * count // len(rows)
+        buffered_bytes = min(range_bytes, _ENCODED_BYTES)
+        self.reserve(self._copied_bytes + buffered_bytes + _REFERENCE_BYTES * count)
 
     def add_copied_rows(self, item_count: int, size_bytes: int) -> None:
         self._copied_bytes += size_bytes
@@ -102,9 +112,9 @@ class RowMemoryTracker:
                 await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._pages)))
                 page_sizes = (_count_unshared_bytes(page, revision, store) for page, revision in self._pages)
                 unshared_bytes = sum(await TimeSlicer().collect(page_sizes))
-                # Ignore small increases. A larger increase adds bytes, but no items.
-                if unshared_bytes > self._unshared_bytes + LARGE_BYTES:
-                    self._charge(0, unshared_bytes - self._unshared_bytes)
+                growth_bytes = unshared_bytes - self._unshared_bytes
+                if growth_bytes > LARGE_BYTES:
+                    self._charge(0, growth_bytes)  # no new items
                     self._unshared_bytes = unshared_bytes
         except RaftkvError as error:
             self._abort(error.with_traceback(None))

@@ -1,8 +1,11 @@
 """A view of the store in etcd's MVCC layout, for etcd's checksums and snapshot files.
 
 A *row* is a key's encoded value and metadata. The view consists of the *base rows* (the keys as of the last
-compaction) and every later change. Both are ordered by revision and then by *sub-revision*, the position
-within a revision. Internal keys, which sort below ``FIRST_KEY``, are omitted.
+compaction) and every later change. For example, if a key was written at revisions 3, 7 and 12, and the store
+was compacted at 10, the view has the base row of revision 7 and the change of revision 12.
+
+Both are ordered by revision and then by *sub-revision*, the position within a revision. Internal keys, which
+sort below ``FIRST_KEY``, are omitted.
 """
 
 from __future__ import annotations
@@ -17,8 +20,12 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, unpack_revisions
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 
-# Number of rows in one sorted run. The runs are merged during iteration.
+# One big sort would block the event loop, so rows are sorted in *runs* of this size, and merged when
+# iterated.
 _SORT_RUN_ROWS = 1_500
+
+# A stored key differs from the client's key only if it starts with this byte.
+_ESCAPE_BYTE = 0
 
 
 class MvccSnapshot:
@@ -46,32 +53,38 @@ class MvccSnapshot:
         """Collect the key versions. Raises ``TooManyRequests`` if too many snapshots are open."""
         mvcc = cls(machine)
         slicer = TimeSlicer()
-        if not mvcc.compact_revision:
-            # Nothing was compacted, so there are no base rows.
-            return mvcc
+        # Without a compaction, there are no base rows.
+        if mvcc.compact_revision:
+            await mvcc._collect_unchanged_base_rows(machine, slicer)
+            await mvcc._collect_replaced_base_rows(slicer)
+            unfinished_run = mvcc._sorted_runs[-1]
+            unfinished_run.sort()
+        return mvcc
+
+    async def _collect_unchanged_base_rows(self, machine: KvMachine, slicer: TimeSlicer) -> None:
+        """Add the base rows that are still current, from the store."""
         try:
             store_snapshot = machine.store.snapshot()
         except RuntimeError as error:
             raise TooManyRequests(str(error), retry_after_ms=1000) from None
-        # The base rows of unchanged keys are still in the store.
         try:
             while not store_snapshot.is_exhausted:
                 chunk = store_snapshot.read_chunk()
                 # A chunk alternates between keys and rows.
                 for key, row in zip(chunk[::2], chunk[1::2], strict=True):
-                    mvcc._maybe_add_base_row(key, row)
+                    self._maybe_add_base_row(key, row)
                     if slicer.should_yield:
                         await slicer.maybe_yield()
         finally:
             machine.store.release_snapshot(store_snapshot)
-        # The base rows of changed keys are the old rows of their changes.
-        for changes in mvcc._change_blocks:
-            for revision, key, old, _ in changes:
-                if old is not None and mvcc._maybe_add_base_row(key, old):
-                    mvcc._replaced_at[key] = revision
+
+    async def _collect_replaced_base_rows(self, slicer: TimeSlicer) -> None:
+        """Add the base rows that have since been replaced or deleted, from the history."""
+        for changes in self._change_blocks:
+            for revision, key, old_row, _ in changes:
+                if old_row is not None and self._maybe_add_base_row(key, old_row):
+                    self._replaced_at[key] = revision
             await slicer.maybe_yield()
-        mvcc._sorted_runs[-1].sort()
-        return mvcc
 
     async def aclose(self) -> None:
         """Free the rows incrementally, because freeing a million in one step takes 300 ms."""
@@ -100,11 +113,11 @@ class MvccSnapshot:
             # At least one base row has never changed.
             return True
         for changes in self._change_blocks:
-            for change_revision, key, old, new in changes:
+            for change_revision, key, old_row, new_row in changes:
                 if change_revision <= revision and key >= FIRST_KEY:
-                    if new and not old:
+                    if new_row and not old_row:
                         key_count += 1
-                    elif old and not new:
+                    elif old_row and not new_row:
                         key_count -= 1
             await slicer.maybe_yield()
         return key_count > 0
@@ -116,21 +129,22 @@ class MvccSnapshot:
 
         With ``omit_replaced``, omit the base rows that were replaced or deleted at or before ``revision``.
         """
-        last_revision = 0
-        position = 0
-        for row_revision, sub_revision, key, row in merge(*self._sorted_runs):
+        previous_revision = 0
+        sub_revision = 0
+        for row_revision, stored_sub_revision, key, row in merge(*self._sorted_runs):
             # REST API transactions record no sub-revisions, so number their rows consecutively.
-            next_position = position + 1 if row_revision == last_revision else 0
-            position = max(sub_revision, next_position)
-            last_revision = row_revision
+            next_sub_revision = sub_revision + 1 if row_revision == previous_revision else 0
+            sub_revision = max(stored_sub_revision, next_sub_revision)
+            previous_revision = row_revision
             is_omitted = omit_replaced and key in self._replaced_at and self._replaced_at[key] <= revision
             if not is_omitted:
-                # Only a key that starts with NUL is stored in an escaped form, and needs converting.
-                yield row_revision, position, key if key[0] else to_client_key(key), row
-        for change_revision, key, _, new in chain(*self._change_blocks):
+                is_escaped = key[0] == _ESCAPE_BYTE
+                yield row_revision, sub_revision, to_client_key(key) if is_escaped else key, row
+        for change_revision, key, _, new_row in chain(*self._change_blocks):
             if change_revision > revision:
                 return
             if key >= FIRST_KEY:
-                position = position + 1 if change_revision == last_revision else 0
-                last_revision = change_revision
-                yield change_revision, position, key if key[0] else to_client_key(key), new
+                sub_revision = sub_revision + 1 if change_revision == previous_revision else 0
+                previous_revision = change_revision
+                is_escaped = key[0] == _ESCAPE_BYTE
+                yield change_revision, sub_revision, to_client_key(key) if is_escaped else key, new_row

@@ -1,9 +1,11 @@
 """Pure functions that merge the history pages of a store's groups (Raft clusters) into one result.
 
-A change record stores the *row* (encoded value and metadata) that the change replaced, and a key's revisions
-keep increasing when it moves between groups. To find a key's state at a point in time, take its later change
-with the lowest revision in any group: the replaced row is the state. If there is no later change, the state
-is the current row.
+A change record stores the *row* (encoded value and metadata) that the change replaced. A key's state at a
+point in time is therefore the row that its next change replaced, or the current row if it hasn't changed
+since. A key's revisions keep increasing when it moves between groups, so they order its changes.
+
+For example, since noon, group A changed a key from "x" to "y" at revision 20. The key then moved to group B,
+which changed it to "z" at revision 35. Revision 20 is the first change after noon, so the value was "x".
 
 A *gap* marks changes that were removed from a group's history, for one key (``KeyGap``) or a key range
 (``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased``, only the changes of
@@ -37,7 +39,7 @@ class KeyAtTime(NamedTuple):
     is_unavailable: bool = False
     # The key's next change or, in a query for deleted keys, its last deletion.
     change: ChangeRecord | None = None
-    # For an unavailable state: whether the key is known to have been either leased or absent.
+    # Set only for an unavailable state, if this much is known about it.
     was_leased: bool = False
 
     @property
@@ -94,45 +96,54 @@ def merge_key_states(
 
     Return the states in key order, and the key at which the range continues (None at its end).
 
-    A range gap hides which keys existed, so each gap is represented by its first unavailable key. If the
-    changes of a whole prefix were evicted, no other key with that prefix is returned.
+    A range gap hides which keys existed, so each gap is represented by its first unavailable key. For
+    example, if all changes under ``logs/`` were evicted, the result has one unavailable state, for the key
+    ``logs/``, and no other key with that prefix.
     """
     # The result ends where the shortest page ends.
     next_keys = [page.rest for page in pages if page.rest is not None]
     next_key = max(next_keys, default=None) if reverse else min(next_keys, default=None)
-    rows = {key: row for page in pages for key, row in page.rows}
-    has_point_in_time = bool(pages[0].moments)
-    past_ranges = [
-        _MergedPastRange.from_ranges(group_ranges, has_point_in_time=has_point_in_time)
-        for group_ranges in zip(*(page.formers for page in pages), strict=True)
-    ]
-    if not has_point_in_time:
-        # A query for deleted keys has a single range, whose changes are the deletions.
-        _drop_uncertain_deletions(past_ranges[0].changes, pages)
-    keys = set(rows)
+    current_rows = {key: row for page in pages for key, row in page.rows}
+    past_ranges = _merge_past_ranges(pages)
+    keys = set(current_rows)
     for past in past_ranges:
         keys.update(past.changes, past.unavailable_keys)
 
-    # Skip the evicted prefixes, and then add one key to represent each gap.
+    # Skip the evicted prefixes, both in this page and when choosing where the next page starts.
     prefix_gaps = sorted(gap for past in past_ranges for gap in past.gaps if not gap.is_leased)
     for gap in prefix_gaps:
         keys = {key for key in keys if not gap.contains_key(key)}
         if not reverse and next_key is not None and gap.start < next_key < gap.end:
             next_key = gap.end if end is None or gap.end < end else None
+
+    # Add one key to represent each gap.
     page_start = next_key if reverse and next_key is not None else start
     for past in past_ranges:
-        keys.update(
-            key for key in past.iter_first_unavailable_keys(rows, page_start) if end is None or key < end
-        )
+        gap_keys = past.iter_first_unavailable_keys(current_rows, page_start)
+        keys.update(key for key in gap_keys if end is None or key < end)
 
     states = []
     for key in sorted(keys, reverse=reverse):
         if next_key is not None and (key < next_key if reverse else key >= next_key):
             break
-        current = _decode_optional_row(rows.get(key))
+        current = _decode_optional_row(current_rows.get(key))
         past_states = [past.resolve_key(key, current) for past in past_ranges]
         states.append(KeyStatesOverTime(key, current, past_states))
     return states, next_key
+
+
+def _merge_past_ranges(pages: Sequence[HistoryPage]) -> list[_MergedPastRange]:
+    """Combine the groups' past rows into one range for each point in time."""
+    has_point_in_time = bool(pages[0].moments)
+    ranges_by_group = [page.formers for page in pages]
+    past_ranges = [
+        _MergedPastRange.from_ranges(ranges_at_time, has_point_in_time=has_point_in_time)
+        for ranges_at_time in zip(*ranges_by_group, strict=True)
+    ]
+    if not has_point_in_time:
+        # A query for deleted keys has a single range, whose changes are the deletions.
+        _drop_uncertain_deletions(past_ranges[0].changes, pages)
+    return past_ranges
 
 
 def _drop_uncertain_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]) -> None:
@@ -165,15 +176,16 @@ class _MergedPastRange(NamedTuple):
         # latest deletion in a query for deleted keys.
         records.sort(key=_BY_REVISION, reverse=has_point_in_time)
         return _MergedPastRange(
-            {record.key: record for record in records},
-            {key for past in ranges for key in past.unknown_keys},
-            [gap for past in ranges for gap in past.range_gaps] if has_point_in_time else [],
+            changes={record.key: record for record in records},
+            unavailable_keys={key for past in ranges for key in past.unknown_keys},
+            gaps=[gap for past in ranges for gap in past.range_gaps] if has_point_in_time else [],
         )
 
     def resolve_key(self, key: bytes, current: Item | None) -> KeyAtTime:
         """Return the key's state at this point in time, given its ``current`` item."""
         gaps = [gap for gap in self.gaps if gap.contains_key(key)]
-        if key in self.unavailable_keys or not all(gap.is_leased for gap in gaps):
+        is_prefix_evicted = any(not gap.is_leased for gap in gaps)
+        if key in self.unavailable_keys or is_prefix_evicted:
             return KeyAtTime(None, is_unavailable=True)
         change = self.changes.get(key)
         if change is None:
@@ -218,15 +230,11 @@ def merge_versions(
 
     ``until`` is the revision of the previous page's last version, which is excluded, or None for the first
     page. The list stops at the first missing change.
+
+    For example, with change records at revisions 30 and 20, version 30 is the current row, version 20 is the
+    row that record 30 replaced, and the oldest version is the row that record 20 replaced.
     """
-    # Below this revision, some group may have records that it hasn't returned yet. 0 if no group has more.
-    min_revision = max(
-        (changes.records[-1].revision for changes in group_changes if changes.has_more), default=0
-    )
-    records = [
-        record for changes in group_changes for record in changes.records if record.revision >= min_revision
-    ]
-    records.sort(key=_BY_REVISION, reverse=True)
+    records, has_older_records = _merge_change_records(group_changes)
     # Walk backwards from the current row: each record yields the row before it. None means an absent key.
     row = next((changes.row for changes in group_changes if changes.row is not None), None)
     if until is not None:
@@ -236,24 +244,48 @@ def merge_versions(
         row = records.pop(0).old
     versions: list[KeyVersion] = []
     gap_revision = max((changes.gap.revision for changes in group_changes if changes.gap), default=0)
+    is_change_missing = False
     for record in records:
         if len(versions) == limit:
             return versions, versions[-1].revision
-        # ``row`` must be the result of this change. Otherwise, a change in between is missing.
-        is_contiguous = record.is_deletion if row is None else unpack_mod_revision(row) == record.revision
-        if not is_contiguous:
-            break
-        if record.is_deletion and record.revision < gap_revision:
-            # The key may have been recreated and deleted again within the gap.
+        if not _is_result_of_change(row, record, gap_revision):
+            is_change_missing = True
             break
         versions.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
-    else:
-        # No change was missing. Another page follows if a group has more records, or ``row`` doesn't fit.
-        has_more = min_revision != 0 or (row is not None and len(versions) == limit)
-        if versions and has_more:
-            return versions, versions[-1].revision
+
+    oldest_version_overflows = row is not None and len(versions) == limit
+    has_next_page = not is_change_missing and (has_older_records or oldest_version_overflows)
+    if versions and has_next_page:
+        return versions, versions[-1].revision
     if row is not None:
         # The oldest known version. The change that wrote it is no longer in the history.
         versions.append(KeyVersion(unpack_mod_revision(row), unpack_item(row), record=None))
     return versions, None
+
+
+def _merge_change_records(group_changes: Sequence[KeyChanges]) -> tuple[list[ChangeRecord], bool]:
+    """Return the groups' records of a key, newest first, and whether older records remain to be read."""
+    # Below this revision, some group may have records that it hasn't returned yet.
+    complete_from_revision = max(
+        (changes.records[-1].revision for changes in group_changes if changes.has_more), default=0
+    )
+    records = [
+        record
+        for changes in group_changes
+        for record in changes.records
+        if record.revision >= complete_from_revision
+    ]
+    records.sort(key=_BY_REVISION, reverse=True)
+    has_older_records = complete_from_revision != 0
+    return records, has_older_records
+
+
+def _is_result_of_change(row: bytes | None, record: ChangeRecord, gap_revision: int) -> bool:
+    """Return whether ``record`` certainly produced ``row`` (None: absent), with no change in between."""
+    if record.is_deletion and record.revision < gap_revision:
+        # The key may have been recreated and deleted again within the gap.
+        return False
+    if row is None:
+        return record.is_deletion
+    return unpack_mod_revision(row) == record.revision

@@ -15,7 +15,7 @@ marks changes that were removed from an archive.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
@@ -36,23 +36,25 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.shards import LocalShard, MultipleShardsError, shard_of_range
 from raftkv.state_machine.store.row import format_stored_key
 
-MAX_PAGE_KEYS = 1_000  # per page
+MAX_PAGE_KEYS = 1_000
 _PAGE_BYTES = 1 << 20
+_MIN_RECORDS_PER_PAGE = 2  # Even if they exceed the byte limit; see ``KeyChanges``.
 _UNCHANGED = HistoricalRange(records=[], unknown_keys=[], next_key=None)
 
-# Stands in for the revision in a query for deleted keys, which has none.
-_NO_REVISION = -1
+
+class _GroupRemoval(NamedTuple):
+    """The point in the home cluster's history at which a group left the store."""
+
+    revision: int
+    history_ms: int
 
 
 class PageQuery(Struct, frozen=True, tag="window"):
-    """A query for about ``limit`` keys from the start of a range, or from its end with ``reverse``.
-
-    ``moments`` are the points in time to read. If it is empty, the query is for deleted keys, and ``reverse``
-    is ignored.
-    """
+    """A query for about ``limit`` keys from the start of a range, or from its end with ``reverse``."""
 
     start: bytes
     end: bytes | None
+    # The points in time to read. If there are none, the query is for deleted keys, and ignores ``reverse``.
     moments: Annotated[tuple[PointInTime, ...], Meta(max_length=2)]
     limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_KEYS)]
     reverse: bool = False
@@ -63,9 +65,8 @@ class PageQuery(Struct, frozen=True, tag="window"):
 class HistoryPage(Struct):
     """One group's keys in a range, now and at the requested points in time.
 
-    ``rows`` holds the current rows of the shards in ``serving``. ``formers`` holds the past rows for each of
-    the ``moments`` or, in a query for deleted keys, a single item with the last deletions. Both are complete
-    up to ``rest``, the key at which the next page continues, and may extend beyond it.
+    Example: the key ``a`` changed from 1 to 2 a minute ago, and ``b`` is still 5. In the page for an hour
+    ago, ``rows`` has a=2 and b=5, and ``formers[0]`` has only a=1.
     """
 
     # One byte per shard, nonzero if this group serves the shard. Empty if the store isn't sharded.
@@ -80,8 +81,13 @@ class HistoryPage(Struct):
     pins: list[HistoryPosition]
     # The revision for each point in time, or 0 if this member doesn't know it exactly.
     revisions: list[int]
+    # The current (key, row) pairs of the shards that this group serves.
     rows: list[tuple[bytes, bytes]]
+    # For each point in time, the former rows of the keys that have changed since. In a query for deleted
+    # keys, a single item with the last deletions.
     formers: list[HistoricalRange]
+    # The key at which the next page continues, or None on the last page. ``rows`` and ``formers`` are
+    # complete up to this key, and may extend beyond it.
     rest: bytes | None
     # Deletions before this time may be missing. 0 if none are missing.
     since_ms: int = 0
@@ -142,17 +148,15 @@ class HistoryReader:
         return 0 if table is None else table.lost_ms
 
     @property
-    def _last_group_removal(self) -> tuple[int, int]:
-        """The (revision, history time) of the removal at ``_group_removed_at_ms``.
-
-        It is (0, 0) if no group has left, if this isn't the home cluster, or if the removal was before the
-        start of this cluster's history.
-        """
+    def _last_group_removal(self) -> _GroupRemoval | None:
+        """The last removal of a group within this cluster's history. Always None outside the home cluster."""
         table = self._sharding.table
         if table is None or not self._sharding.is_home:
-            return 0, 0
-        is_current = table.lost_revision >= self._machine.timeline.begins_after
-        return (table.lost_revision, table.lost_history_ms) if is_current else (0, 0)
+            return None
+        predates_history = table.lost_revision < self._machine.timeline.begins_after
+        if predates_history or not table.lost_history_ms:
+            return None
+        return _GroupRemoval(table.lost_revision, table.lost_history_ms)
 
     @property
     def _shard_epochs(self) -> list[int]:
@@ -179,10 +183,10 @@ class HistoryReader:
             if isinstance(oldest, int) and (left_at_revision := self._revision_when_shard_left(start, end)):
                 error.extra["oldest"] = min(oldest, left_at_revision)
             raise
-        exact_revisions = [
-            revision if position.revision is not None or await archive.is_revision_exact(revision) else 0
-            for position, revision in zip(positions, revisions, strict=True)
-        ]
+        exact_revisions = []
+        for position, revision in zip(positions, revisions, strict=True):
+            is_exact = position.revision is not None or await archive.is_revision_exact(revision)
+            exact_revisions.append(revision if is_exact else 0)
         page = HistoryPage(
             cluster_id=self._sharding.identity.incarnation,
             serving=self._sharding.layout.serving,
@@ -195,52 +199,80 @@ class HistoryReader:
             formers=[],
             rest=None,
         )
-        await self._fill_page(page, query, revisions, deadline)
+
+        # A sharded store needs all current rows, because other groups may have changed any of them.
+        is_sharded = bool(page.serving)
+        changed_only = query.changed_only and not is_sharded
+        if points:
+            await self._fill_page_with_past_rows(page, query, revisions, changed_only=changed_only)
+        else:
+            await self._fill_page_with_deletions(page, query, deadline, changed_only=changed_only)
         for position, past in zip(positions, page.formers, strict=False):
             _reject_ambiguous_time(position, past)
         return page
 
-    async def _fill_page(
-        self, page: HistoryPage, query: PageQuery, revisions: list[int], deadline: float
+    async def _fill_page_with_past_rows(
+        self, page: HistoryPage, query: PageQuery, revisions: list[int], *, changed_only: bool
     ) -> None:
-        """Read the current rows, and the past rows at each of ``revisions``, into ``page``."""
-        archive = self._archive
-        store = self._store
-        start = query.start
-        end = query.end
-        lists_deleted_keys = not query.moments
-        reverse = query.reverse and not lists_deleted_keys
+        """Read the current rows, and the past rows at each of ``revisions``, into ``page``.
 
-        # A sparse page has only the current rows of changed keys. A sharded store needs all rows, because
-        # other groups may have changed any of them.
-        is_sharded = bool(page.serving)
-        is_sparse = query.changed_only and not is_sharded
-        if not is_sparse:
-            page.rows, page.rest = self._read_current_rows(start, end, query.limit, reverse=reverse)
+        Each read stops at the query's limit, and may thus shorten the page. For example, if the current rows
+        of the range a-z stop at m, the archive is only read for a-m. If that read stops at f, the next page
+        continues at f.
+        """
+        if not changed_only:
+            page.rows, page.rest = self._read_current_rows(
+                query.start, query.end, query.limit, reverse=query.reverse
+            )
         past_by_revision: dict[int, HistoricalRange] = {}
         changed_keys: set[bytes] | None = None
-        for revision in sorted(set(revisions)) or [_NO_REVISION]:
-            # Read only as far as all earlier reads got. Each read may shorten the page further.
-            low, high = (page.rest or start, end) if reverse else (start, page.rest or end)
-            if lists_deleted_keys:
-                past = await archive.read_deletions(low, high, query.limit, deadline)
-                past = past._replace(records=self._convert_to_wall_times(past.records))
-                gap_ends_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in past.range_gaps)
-                page.since_ms = max([self._history_start_ms, *gap_ends_ms])
-            elif revision < store.revision:
-                past = await archive.read_range_at(low, high, revision, query.limit, reverse=reverse)
-            else:
-                past = _UNCHANGED
-            # The earliest point in time comes first, and its result includes every changed key.
-            if is_sparse and changed_keys is None:
-                changed_keys = {*(record.key for record in past.records), *past.unknown_keys}
-                page.rows = [(key, row) for key in changed_keys if (row := store.get_row(key)) is not None]
-            past_by_revision[revision] = past if changed_keys is None else _filter_by_keys(past, changed_keys)
+        for revision in sorted(set(revisions)):
+            past = await self._read_past_rows(query, revision, stop_key=page.rest)
+            if changed_only:
+                if changed_keys is None:
+                    # This is the earliest revision, so its result includes every changed key.
+                    changed_keys = _collect_changed_keys(past)
+                    page.rows = self._get_rows_for_keys(changed_keys)
+                past = _filter_by_keys(past, changed_keys)
+            past_by_revision[revision] = past
             page.rest = past.next_key or page.rest
         page.formers = [
-            _clip_range_gaps(past_by_revision[revision], start, end)
-            for revision in revisions or [_NO_REVISION]
+            _clip_range_gaps(past_by_revision[revision], query.start, query.end) for revision in revisions
         ]
+
+    async def _read_past_rows(
+        self, query: PageQuery, revision: int, stop_key: bytes | None
+    ) -> HistoricalRange:
+        """Return the rows at ``revision`` of the keys that changed since, no further than ``stop_key``."""
+        if revision >= self._store.revision:
+            return _UNCHANGED
+        if query.reverse:
+            start = stop_key or query.start
+            end = query.end
+        else:
+            start = query.start
+            end = stop_key or query.end
+        return await self._archive.read_range_at(start, end, revision, query.limit, reverse=query.reverse)
+
+    async def _fill_page_with_deletions(
+        self, page: HistoryPage, query: PageQuery, deadline: float, *, changed_only: bool
+    ) -> None:
+        """Read the current rows, and the last deletion of each key, into ``page``."""
+        archive = self._archive
+        if not changed_only:
+            page.rows, page.rest = self._read_current_rows(query.start, query.end, query.limit, reverse=False)
+        deletions = await archive.read_deletions(query.start, page.rest or query.end, query.limit, deadline)
+        deletions = deletions._replace(records=self._convert_to_wall_times(deletions.records))
+        gap_ends_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in deletions.range_gaps)
+        page.since_ms = max([self._history_start_ms, *gap_ends_ms])
+        if changed_only:
+            page.rows = self._get_rows_for_keys(_collect_changed_keys(deletions))
+        page.rest = deletions.next_key or page.rest
+        page.formers = [_clip_range_gaps(deletions, query.start, query.end)]
+
+    def _get_rows_for_keys(self, keys: set[bytes]) -> list[tuple[bytes, bytes]]:
+        """Return (key, current row) for each of ``keys`` that exists."""
+        return [(key, row) for key in keys if (row := self._store.get_row(key)) is not None]
 
     def _read_current_rows(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
@@ -267,12 +299,11 @@ class HistoryReader:
         if point.wall_ms is None:
             return HistoryPosition(self._store.revision)
         position = self._resolve_wall_time(point, point.wall_ms, now_ms)
-        removal_revision, removal_ms = self._last_group_removal
-        if removal_ms:
+        if (removal := self._last_group_removal) is not None:
             if position.revision is None:
-                is_before_removal = position.earliest_ms < removal_ms
+                is_before_removal = position.earliest_ms < removal.history_ms
             else:
-                is_before_removal = position.revision <= removal_revision
+                is_before_removal = position.revision <= removal.revision
             if is_before_removal:
                 raise self._history_lost_error()
         return position
@@ -288,8 +319,9 @@ class HistoryReader:
         if point.pins and (self._sharding.shards is None or self._sharding.is_home):
             raise make_foreign_history_error()
 
-        # This group joined after the point in time was pinned, perhaps for the second time. If the group has
-        # left or been restored since the pinning, the home cluster rejects the query (``_resolve_position``).
+        # Only other groups have a position, so this group joined (or rejoined) after the pinning, and all its
+        # changes are later. If it has lost history since, by leaving or being restored, the home cluster
+        # rejects the query in ``_resolve_position``.
         if point.pins:
             return HistoryPosition(timeline.begins_after)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
@@ -301,7 +333,7 @@ class HistoryReader:
         return HistoryPosition(None, earliest_ms, min(latest_ms, timeline.now_ms))
 
     async def _position_to_revision(self, position: HistoryPosition, deadline: float) -> int:
-        """Return the revision after which all changes are later than ``position``."""
+        """Return the revision at which to read ``position``. All changes after that revision are later."""
         if (revision := position.revision) is None:
             return await self._archive.revision_at(position.earliest_ms, deadline)
         check_revision_applied(self._store, revision)
@@ -324,8 +356,9 @@ class HistoryReader:
     def _to_local_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
         """Translate a requested revision to the revision at which this group must read the range.
 
-        A shard's revisions keep increasing when it moves, but its former groups also keep counting revisions
-        of their own.
+        Example: a shard left group A at revision 100, and its revisions continue in group B. A has since
+        reached revision 500 through writes to other shards. A request for revision 150 means B's revision
+        150, not A's. A has no later changes to that shard, so it reads at 500.
         """
         shards = self._sharding.shards
         if shards is None:
@@ -352,11 +385,11 @@ class HistoryReader:
             error.extra["oldest"] = local_shard.departure_revision
             raise error
 
-        # A revision before the start of this group's history is moved up to that start, instead of being
-        # rejected, in two cases: the group has never lost any history, or a group was removed, so that the
-        # shard's owner rejects every revision that needs another group's history (above).
+        # A revision from before this group's history is normally rejected later. It is safe to read at the
+        # start of the history instead if nothing is missing, or if the shard's owner makes the check above.
         timeline = self._machine.timeline
-        if timeline.is_complete or (self._group_removed_at_ms and not is_owner):
+        owner_checks_for_lost_history = self._group_removed_at_ms != 0 and not is_owner
+        if timeline.is_complete or owner_checks_for_lost_history:
             return max(revision, timeline.begins_after)
         return revision
 
@@ -377,8 +410,10 @@ class HistoryReader:
         )
         before_revision = (self._store.revision if query.until is None else query.until) + 1
         size_bytes = 0
-        # Once the page is full, read on only until it has the two records that ``KeyChanges`` guarantees.
-        while changes.has_more and len(changes.records) < (query.limit if size_bytes < _PAGE_BYTES else 2):
+        while changes.has_more:
+            wanted_records = query.limit if size_bytes < _PAGE_BYTES else _MIN_RECORDS_PER_PAGE
+            if len(changes.records) >= wanted_records:
+                break
             records, changes.gap = await archive.read_key_history(key, before_revision, query.limit, deadline)
             changes.records += self._convert_to_wall_times(records)
             size_bytes += sum(len(key) + len(record.old or b"") for record in records)
@@ -412,6 +447,10 @@ def _reject_ambiguous_time(position: HistoryPosition, past: HistoricalRange) -> 
                 f"the cluster's clocks were set back, so that time is only known to within {uncertainty}, "
                 f"in which the key {key!r} has changed. Give a revision, which raftkv history shows"
             )
+
+
+def _collect_changed_keys(past: HistoricalRange) -> set[bytes]:
+    return {*(record.key for record in past.records), *past.unknown_keys}
 
 
 def _filter_by_keys(past: HistoricalRange, keys: set[bytes]) -> HistoricalRange:

@@ -2,14 +2,14 @@
 
 | key | value |
 |---|---|
-| ``jobs/DUE-ID-ATTEMPTS`` | a job's payload. DUE is explained below; ATTEMPTS counts earlier attempts |
-| ``jobs/DUE-ID-ATTEMPTS.CRASHES`` | the same, if the worker crashed in the last CRASHES attempts |
+| ``jobs/POSITION-ID-ATTEMPTS`` | a job's payload. ATTEMPTS counts the attempts before it got this key |
+| ``jobs/POSITION-ID-ATTEMPTS.CRASHES`` | the same, if the worker crashed in the last CRASHES attempts |
 | ``jobs/.../claim`` | empty; attached to the lease of the worker that runs the job |
-| ``ids/ID`` | index by job id: the part of the job's key after ``jobs/`` |
-| ``later/DUE-ID`` | the priority of a delayed job; absent for priority 0 |
+| ``ids/ID`` | index by job id: the job's *key suffix*, which is the part after ``jobs/`` |
+| ``later/POSITION-ID`` | the priority of a delayed job; absent for priority 0 |
 | ``dead/ID`` | a dead letter: a job that has used up its attempts |
 | ``errors/ID`` | the last failure of that dead letter (``failures.py``) |
-| ``failures/ID`` | the last failure of a job that isn't dead. Version 0.2.0 doesn't clean this key up |
+| ``failures/ID`` | the last failure of a job that will be retried. Version 0.2.0 doesn't clean this key up |
 | ``workers/LEASE`` | a worker's name, attached to its lease and written with the lease's first claim |
 | ``paused`` | empty; exists while the queue is paused |
 | ``jobs/waiting/...``, ``jobs/handed/...`` | ignored; may exist in data written by version 0.1.0 |
@@ -17,16 +17,23 @@
 A job has one key in ``ids/`` and one in ``jobs/``, plus its claim while it runs. The number of running jobs
 can therefore be derived from the key counts of these ranges.
 
-DUE is a 17-digit number that determines the order of the jobs:
+A job's *position* is a 17-digit number by which the jobs sort. For priority 0, it is the due time in µs since
+the Unix epoch. Real times never need the numbers below 1600e12 (September 2020), so these are divided into
+*bands* of 8e12, one for each non-zero priority. In a band, the position is the band's start plus the due time
+in ms. For example, these jobs are all due at the Unix time 1.8e9 s:
 
-- For a job with priority 0, DUE is the time at which the job is due, in µs since the Unix epoch.
-- The values that would be times before September 2020 encode priorities instead. They are divided into
-  *bands*, one for each non-zero priority. Once a job with such a priority is due, its DUE is the start of its
-  band plus the due time in ms. Keys thus sort from highest to lowest priority, but priority 0 comes last.
-- A delayed job has a plain time in µs, whatever its priority. Once it is due, it is *promoted* to its band.
+| priority | band | position |
+|---|---|---|
+| 100 | 0 | 0 * 8e12 + 1.8e12 = 1.8e12 |
+| 1 | 99 | 99 * 8e12 + 1.8e12 = 793.8e12 |
+| -1 | 100 | 100 * 8e12 + 1.8e12 = 801.8e12 |
+| 0 | none | 1800e12 |
 
-To preserve the order within a band, a job always gets a DUE after the last one in that band. A band has only
-one DUE per ms, so during a burst of puts, the DUE values run ahead of the clock.
+Keys thus sort from highest to lowest priority, except that priority 0 comes last. A delayed job is positioned
+as if it had priority 0. Once it is due, it is *promoted*: moved to its band.
+
+To preserve the order, a job that enters a band is always placed after that band's last job. A band has only
+one position per ms, so during a burst of puts, the positions run ahead of the clock.
 """
 
 from __future__ import annotations
@@ -43,14 +50,13 @@ QUEUES_PREFIX = b"queues/{"
 # slightly.
 BACKDATE_US = 1_000_000
 
-# The number of DUE values in a band, which is enough for about 250 years of milliseconds.
+# The number of positions in a band, which is enough for about 250 years of milliseconds.
 _BAND_WIDTH = 8 * 10**12
-# The bands of the positive priorities start at 0, and those of the negative ("low") priorities start here.
 _LOW_BANDS_START = MAX_PRIORITY * _BAND_WIDTH
 _BANDS_END = 2 * MAX_PRIORITY * _BAND_WIDTH
 _MAX_DUE = 10**17 - 1
 
-# DUE-ID-ATTEMPTS, optionally followed by .CRASHES.
+# POSITION-ID-ATTEMPTS, optionally followed by .CRASHES. Decision 131 calls the position DUE.
 _JOB_KEY_RE = re.compile(rb"([0-9]{17})-(.*)-([0-9]{1,7})(?:\.([0-9]{1,7}))?", re.DOTALL)
 
 # (inclusive start, exclusive end)
@@ -58,7 +64,7 @@ KeyRange = tuple[bytes, bytes]
 
 
 class JobKey(NamedTuple):
-    """The parts of a job's key."""
+    """The parts of a job's key suffix. ``bytes(job_key)`` encodes that suffix."""
 
     due: int
     id: bytes
@@ -80,29 +86,32 @@ class JobKey(NamedTuple):
 
     @property
     def due_us(self) -> int:
-        """The time that DUE encodes, in µs since the Unix epoch."""
-        return self.due if self.due >= _BANDS_END else self.due % _BAND_WIDTH * 1000
+        """The due time that the position encodes, in µs since the Unix epoch."""
+        if self.due >= _BANDS_END:
+            return self.due
+        due_at_ms = self.due % _BAND_WIDTH
+        return due_at_ms * 1000
 
     @property
     def next_band_start(self) -> int:
-        """The first DUE after the job's band."""
+        """The first position after the job's band."""
         return (self.due // _BAND_WIDTH + 1) * _BAND_WIDTH
 
     @staticmethod
-    def parse(name: bytes) -> JobKey:
+    def parse(key_suffix: bytes) -> JobKey:
         """Parse the part of a job's key after ``jobs/``.
 
         A malformed key is treated as a job with no attempts left. It becomes a dead letter if it sorts among
         the due jobs, and is never due otherwise.
         """
-        if (match := _JOB_KEY_RE.fullmatch(name)) is None:
-            return JobKey(due=_MAX_DUE, id=name, attempts=MAX_ATTEMPTS, crashes=MAX_ATTEMPTS)
-        due, job_id, attempts, crashes = match.groups()
-        return JobKey(int(due), job_id, int(attempts), int(crashes or 0))
+        if (match := _JOB_KEY_RE.fullmatch(key_suffix)) is None:
+            return JobKey(due=_MAX_DUE, id=key_suffix, attempts=MAX_ATTEMPTS, crashes=MAX_ATTEMPTS)
+        position, job_id, attempts, crashes = match.groups()
+        return JobKey(int(position), job_id, int(attempts), int(crashes or 0))
 
 
 def encode_priority_due(priority: int, due_ms: int) -> int:
-    """Return the DUE of a job with a non-zero priority that became due at ``due_ms``."""
+    """Return the position of a job with a non-zero priority that became due at ``due_ms``."""
     band = MAX_PRIORITY - priority
     if priority < 0:
         band -= 1  # Priority 0 has no band.
@@ -110,7 +119,7 @@ def encode_priority_due(priority: int, due_ms: int) -> int:
 
 
 def priority_band_range(priority: int) -> range:
-    """Return the range of DUE values for a non-zero priority."""
+    """Return the range of positions for a non-zero priority."""
     return range(encode_priority_due(priority, 0), encode_priority_due(priority, _BAND_WIDTH))
 
 
@@ -122,7 +131,7 @@ class QueueKeyLayout:
         self.end = prefix_range_end(prefix)
         self.jobs = prefix + b"jobs/"
 
-        # Job names start with a digit, and ":" sorts right after the digits.
+        # Key suffixes start with a digit, and ":" sorts right after the digits.
         self.jobs_end = self.jobs + b":"
         self.ids = prefix + b"ids/"
         self.later = prefix + b"later/"
@@ -131,9 +140,12 @@ class QueueKeyLayout:
         self.failures = prefix + b"failures/"
         self.paused = prefix + b"paused"
 
-    def key_for_due_time(self, due: int) -> bytes:
-        """Return the range bound that sorts just before all jobs whose DUE is at least ``due``."""
-        return b"%b%017d" % (self.jobs, due)
+    def key_for_due_time(self, position: int) -> bytes:
+        """Return the range bound that sorts just before the jobs at ``position``.
+
+        With the current time in µs as the position, the bound separates the due jobs from the delayed jobs.
+        """
+        return b"%b%017d" % (self.jobs, position)
 
     @property
     def low_priority_range(self) -> KeyRange:
@@ -151,8 +163,8 @@ class QueueKeyLayout:
     def worker_key(self, lease: int) -> bytes:
         return b"%bworkers/%d" % (self.prefix, lease)
 
-    def delayed_priority_key(self, job: JobKey) -> bytes:
-        return b"%b%017d-%b" % (self.later, job.due, job.id)
+    def delayed_priority_key(self, job_key: JobKey) -> bytes:
+        return b"%b%017d-%b" % (self.later, job_key.due, job_key.id)
 
     def promotable_range(self, now_us: int) -> KeyRange:
         """Return the ``later/`` range of the jobs that are now due and must be promoted to their bands."""

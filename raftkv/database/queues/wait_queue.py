@@ -44,8 +44,8 @@ class ConsumerWaitQueue:
         # The dicts whose values are None serve as ordered sets.
         self._waiters = OrderedDict[_JobWaiter, None]()
 
-        # For ``JobQueue``: the last sort position in a job's key (DUE in ``keys.py``) that this node
-        # allocated for each priority. Its job may not be stored yet.
+        # For ``JobQueue``: the last sort position (see ``keys.py``) that this node allocated for each
+        # priority. Its job may not be stored yet.
         self.last_due_by_priority: dict[int, int] = {}
 
         # For ``JobQueue``: lets only one request at a time move delayed jobs that have become due to the key
@@ -104,7 +104,7 @@ class ConsumerWaitQueue:
     async def enqueue_and_wait(
         self, get_delay_s: Callable[[], float], until: float, *, in_front: bool = False
     ) -> int | None:
-        """Join the wait queue (at its head if ``in_front``), and once first, wait like ``wait_until_ready``.
+        """Join the wait queue (at its head if ``in_front``). Once first, act like ``wait_for_available_job``.
 
         An announced job also ends the wait. Return its size in bytes, or None if no job was announced.
         """

@@ -35,7 +35,6 @@ class AccountSyncBarrier:
         self._get_groups = get_groups
         self._query_lock = asyncio.Lock()
         self._last_query_at = -inf  # In loop time.
-        # Query sequence numbers.
         self._last_started_query = 0
         self._last_finished_query = 0
         # The result of the last finished query, or None if the home cluster didn't respond.
@@ -68,9 +67,9 @@ class AccountSyncBarrier:
         loop = asyncio.get_running_loop()
 
         # An in-flight query isn't sufficient, because its result may predate the credentials.
-        required_query = self._last_started_query + 1
+        required_query_number = self._last_started_query + 1
         async with self._query_lock:
-            if self._last_finished_query < required_query:
+            if self._last_finished_query < required_query_number:
                 await asyncio.sleep(max(0.0, self._last_query_at + _INTERVAL_S - loop.time()))
                 self._last_started_query += 1
                 self._last_query_at = loop.time()

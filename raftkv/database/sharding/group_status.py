@@ -93,7 +93,7 @@ async def send_steps(
 async def send_step(
     group: GroupClient, home_incarnation: str, step: ShardingStep, *, deadline: float
 ) -> None:
-    """Apply one step like ``send_steps``. Raises ``InvalidMoveStep`` if the step is rejected."""
+    """Apply one step in ``group``. Raises ``InvalidMoveStep`` if the step is rejected."""
     rejections = await send_steps(group, home_incarnation, [step], deadline=deadline)
     if rejections[0]:
         raise InvalidMoveStep(rejections[0])
@@ -107,7 +107,7 @@ async def save_owners(
     Skip the shards whose entries have changed since ``base_table``.
     """
 
-    def change(table: ShardOwnerTable) -> ShardOwnerTable:
+    def update_unchanged_owners(table: ShardOwnerTable) -> ShardOwnerTable:
         # If a group was replaced in the meantime, decisions based on its shards are no longer valid.
         if table.fenced != base_table.fenced:
             return table
@@ -119,7 +119,7 @@ async def save_owners(
             }
         )
 
-    return await change_table(change, deadline)
+    return await change_table(update_unchanged_owners, deadline)
 
 
 # -- tasks of the home cluster -----------------------------------------------------------------------------
@@ -160,9 +160,9 @@ async def confirm_waiting_groups(
     Return the names of the unresponsive groups that block the confirmation. Even if there are none, a
     concurrent change may leave a group unconfirmed until the next call.
     """
-    # Read the current table, by applying a change that does nothing. It must be read after the reports. A
-    # group neither gains nor loses a shard while it isn't a member.
-    table = await change_table(lambda table: table, deadline)
+    # The table must be read after the reports. A group neither gains nor loses a shard while it isn't a
+    # member.
+    table = await _read_current_table(change_table, deadline)
     # Ignore the reports of incarnations that aren't the current ones in the table.
     reports = {
         name: report
@@ -178,16 +178,30 @@ async def confirm_waiting_groups(
         table = await save_owners(change_table, table, aborting_owners, deadline)
     # All groups must learn of a new incarnation first, or they could still send requests to the old one.
     errors = await publish_table_and_accounts(table, groups, reports, deadline)
-    # A group that is being removed and has no shards left doesn't block the confirmation.
     unresponsive = [
         name
-        for name, group in table.groups.items()
-        if (name in errors or name not in reports)
-        and not (group.is_leaving and name not in table.involved_groups())
+        for name in table.groups
+        if (name in errors or name not in reports) and not _is_group_drained(table, name)
     ]
     if unresponsive or _find_moves_to_abort(table, waiting):
         return unresponsive
+    await _send_confirmations(table, groups, waiting, deadline)
+    return []
 
+
+async def _read_current_table(change_table: TableUpdater, deadline: float) -> ShardOwnerTable:
+    """Read the table linearizably. An update that changes nothing writes nothing."""
+    return await change_table(lambda table: table, deadline)
+
+
+def _is_group_drained(table: ShardOwnerTable, name: str) -> bool:
+    """Return whether a group is being removed, and has no shards left."""
+    return table.groups[name].is_leaving and name not in table.involved_groups()
+
+
+async def _send_confirmations(
+    table: ShardOwnerTable, groups: GroupClients, waiting: Mapping[str, GroupShardState], deadline: float
+) -> None:
     # A shard's epoch is the sequence number of its last move.
     epochs = [owner.epoch for owner in table.owners]
 
@@ -204,7 +218,6 @@ async def confirm_waiting_groups(
         rejections = await send_steps(groups[name], table.home_incarnation, [step], deadline=deadline)
         if not rejections[0]:
             logger.info("Group confirmed", group=name)
-    return []
 
 
 def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardState) -> bool:
@@ -242,15 +255,15 @@ async def report_to_home_cluster(
     The clients in ``groups`` only reach the incarnations in ``table``. The clients in ``successors``, one for
     each other group, also reach a newer incarnation that runs at the same addresses.
     """
-    local = (await fetch_group_reports({name: groups[name]}, rpc_deadline())).get(name)
-    if local is None or not local.shards.is_member:
+    local_report = (await fetch_group_reports({name: groups[name]}, rpc_deadline())).get(name)
+    if local_report is None or not local_report.shards.is_member:
         return
-    membership = local.shards.membership
+    membership = local_report.shards.membership
     status = None
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
         return group.report(
-            local.state.cluster_id, membership.home, local.state.urls, deadline=rpc_deadline()
+            local_report.state.cluster_id, membership.home, local_report.state.urls, deadline=rpc_deadline()
         )
 
     if name != table.home:
@@ -265,7 +278,7 @@ async def report_to_home_cluster(
             status = GroupStatus.REPLACED
     deadline = rpc_deadline()
     if status is GroupStatus.REPLACED:
-        await groups[name].fence(local.state.cluster_id, deadline=deadline)
+        await groups[name].fence(local_report.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:
         await send_step(
             groups[name], membership.home, steps.Leave(membership.changed_revision), deadline=deadline

@@ -69,8 +69,8 @@ class GroupState(NamedTuple):
     held: bytes
     # The revision at which the cluster started after its last restore from a backup, or 0.
     restored_revision: int
-    # The versions of the group's copies of the shard table and of the accounts. Both are ``NO_COPY`` if the
-    # group has no copies from its current home cluster.
+    # The versions of the group's copies of the shard table and of the accounts. Both are ``NO_COPY_VERSION``
+    # if the group has no copies from its current home cluster.
     version: int
     accounts_version: int
 
@@ -150,13 +150,13 @@ class GroupRpcHandler:
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.list_page(after=MIN_ID - 1, limit=1))
 
-    async def steps(self, home: str, encoded: Sequence[bytes], /, *, deadline: float) -> list[str]:
+    async def steps(self, home: str, encoded_steps: Sequence[bytes], /, *, deadline: float) -> list[str]:
         """Apply sharding steps sent by the home cluster incarnation ``home``.
 
         Return each step's rejection reason, or "" if it was applied. If the imported rows don't fit, raise
         ``QuotaExceeded`` or ``DiskFull`` without applying any step.
         """
-        steps = [decode_step(data) for data in encoded]
+        steps = [decode_step(data) for data in encoded_steps]
         if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
             await self._host.admit_shard_import(adds_bytes, deadline)
         proposals = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
@@ -284,27 +284,27 @@ class GroupRpcHandler:
         if accounts is not None and table.accounts_version > accounts_version:
             changes = _diff_accounts(store, accounts)
             accounts_version = table.accounts_version
-        newest = table if local_table is None or table.version > local_table.version else local_table
-        newest = newest._replace(accounts_version=accounts_version)
-        if newest == local_table:
+        newest_table = table if local_table is None or table.version > local_table.version else local_table
+        newest_table = newest_table._replace(accounts_version=accounts_version)
+        if newest_table == local_table:
             return True
 
         # Each command is conditional on the table and accounts being as the previous command left them, so
         # that two concurrent copies can't interleave.
-        revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
+        expected_revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
         commands: list[list[Put | Delete]] = [
             [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _batch_changes(changes)
         ]
-        commands.append([Put(TABLE_KEY, newest.encode())])
+        commands.append([Put(TABLE_KEY, newest_table.encode())])
         for operations in commands:
             unchanged = [
                 Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
-                for key, revision in revisions.items()
+                for key, revision in expected_revisions.items()
             ]
             result = await self._host.service.propose(encode(Txn(unchanged, operations, [])), deadline)
             if not result.succeeded:
                 return False
-            revisions[CHANGE_MARKER_KEY] = result.revision
+            expected_revisions[CHANGE_MARKER_KEY] = result.revision
         return True
 
     def _get_home_table_copy(self) -> ShardOwnerTable | None:
@@ -335,15 +335,13 @@ class GroupRpcHandler:
         sharding = self._host.sharding
         table = self._get_home_table_copy()
 
-        # ``table.fenced`` lists the replaced incarnations. A group that isn't in the table also counts as
-        # replaced if its home cluster was: it was added after the backups from which the store was restored,
-        # so other groups now own its shards.
-        if (
-            table is not None
-            and not table.find_group_name(incarnation)
-            and {incarnation, home} & set(table.fenced)
-        ):
-            return GroupStatus.REPLACED
+        if table is not None and not table.find_group_name(incarnation):
+            was_replaced = incarnation in table.fenced
+            # Such a group was added after the backups from which the store was restored, so other groups now
+            # own its shards.
+            follows_replaced_home = home in table.fenced
+            if was_replaced or follows_replaced_home:
+                return GroupStatus.REPLACED
         sharding.require_member()
         if table is None or not sharding.is_home:
             return GroupStatus.MEMBER

@@ -308,9 +308,11 @@ class ShardLocator:
 
     def _count_batch(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
         """Count a batch's commands in the load of the shard that they all belong to."""
-        # Don't count an empty batch (``IndexError``). Commands without a shard count towards shard 0.
-        with suppress(MultipleShardsError, IndexError):
+        if not commands:
+            return
+        with suppress(MultipleShardsError):
             shard = shards.shard_of_command(commands[0])
+            # Commands without a shard count towards shard 0.
             self.load_tracker.request_counts[shard or 0] += len(commands)
 
     def require_local_watch_key(self, key: bytes, since: int) -> None:
@@ -340,10 +342,11 @@ class ShardLocator:
         if self.shards is None or not revision:
             return revision
         shard = self.require_local_range(start, end)
-        local_revision = revision if shard is None else self.shards.translate_revision(shard, revision)
+        if shard is None:
+            return revision
+        local_revision = self.shards.translate_revision(shard, revision)
         if local_revision is None:
-            # ``shard`` isn't None here. The fallback is for the type checker.
-            oldest = self.shards.local_shards[shard or 0].arrival_revision
+            oldest = self.shards.local_shards[shard].arrival_revision
             detail = (
                 f"revision {revision} is from before the shard moved; the oldest that can be read is {oldest}"
             )
@@ -352,8 +355,10 @@ class ShardLocator:
 
     def shard_arrival_revision(self, start: bytes, end: bytes | None) -> int:
         """Return the revision at which a range's shard arrived in this group, or 0 if it was always here."""
-        shard = None if self.shards is None else _require_single_shard(start, end)
-        return 0 if self.shards is None or shard is None else self.shards.local_shards[shard].arrival_revision
+        if self.shards is None:
+            return 0
+        shard = _require_single_shard(start, end)
+        return 0 if shard is None else self.shards.local_shards[shard].arrival_revision
 
     def make_ownership_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
         """Return a check that raises ``ShardMoved`` once the range's shard has left, even if it is back."""
@@ -362,12 +367,12 @@ class ShardLocator:
         shard = _require_single_shard(start, end)
         arrival_revision = self.shard_arrival_revision(start, end)
 
-        def check() -> None:
+        def require_shard_never_left() -> None:
             self.require_local_shard(shard)
             if shard is not None and arrival_revision != self.shard_arrival_revision(start, end):
                 raise self.make_moved_error(shard)
 
-        return check
+        return require_shard_never_left
 
     def _require_unsharded(self) -> None:
         if self.shards is not None:
@@ -375,8 +380,10 @@ class ShardLocator:
 
     def shard_departure_revision(self, start: bytes, end: bytes | None) -> int | None:
         """Return the revision at which a range's shard left this group: None if it is here, 0 if unknown."""
-        shard = None if self.shards is None else _require_single_shard(start, end)
-        if self.shards is None or shard is None or self.shards.serving[shard]:
+        if self.shards is None:
+            return None
+        shard = _require_single_shard(start, end)
+        if shard is None or self.shards.serving[shard]:
             return None
         return self.shards.local_shards[shard].frozen_revision
 

@@ -8,6 +8,10 @@ and serves no clients until it is confirmed. An incarnation that it replaces is 
 serving. This module decides which clusters form the store, and which of them owns each shard
 (docs/decisions/48-identity-of-groups.md).
 
+Example: the home cluster g1 is running, and g2 (cluster id B) was lost and restored as cluster C. With
+``--replace``, the command probes the groups, makes C follow g1, and fences B if it still responds. It then
+stores a table in which g2 is C, and B is listed as fenced.
+
 Nothing changes until all groups have responded and are consistent with each other. The decision is stored as
 a single update of the home cluster's table, and ``group_status.confirm_waiting_groups`` carries it out. After
 a failure partway through, repeating the command resumes it.
@@ -36,6 +40,7 @@ from raftkv.state_machine.engine.restore import choose_unused_revision
 from raftkv.state_machine.engine.sharding.owners import (
     GroupEntry,
     GroupIdentity,
+    ShardOwner,
     ShardOwnerTable,
     recover_owner,
 )
@@ -47,6 +52,9 @@ GroupConnector = Callable[[Sequence[str], GroupIdentity | None], GroupClient]
 """A function that returns a client for the group at the given URLs. See ``GroupTransport.connect``."""
 
 _Urls = tuple[str, ...]
+
+# The ``membership.home`` of a restored group.
+_NO_HOME_CLUSTER = ""
 
 # The fraction of the remaining time allowed for calls to clusters that may no longer exist.
 _PROBE_TIME_FRACTION = 0.25
@@ -197,8 +205,8 @@ class RestoreConfirmation:
         table = home.table
         # A restored home cluster has no table, or a table that still names its previous incarnation.
         is_home_restored = home.table is None or home.table.home_incarnation != home.state.cluster_id
-        discovered: dict[_Urls, DiscoveredCluster] = {}
-        errors: dict[_Urls, RaftkvError] = {}
+        clusters_by_urls: dict[_Urls, DiscoveredCluster] = {}
+        probe_errors: dict[_Urls, RaftkvError] = {}
         while True:
             table_urls = {} if table is None else {name: group.urls for name, group in table.groups.items()}
             group_urls = {name: tuple(urls) for name, urls in {**table_urls, **addresses}.items()}
@@ -206,40 +214,36 @@ class RestoreConfirmation:
                 if table.home in addresses:
                     raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
                 del group_urls[table.home]
-                is_separate_copy = is_home_restored and not self._replace
-                if is_separate_copy and set(home.urls).isdisjoint(table_urls[table.home]):
-                    _require_group_addresses([name for name in group_urls if name not in addresses])
+                if is_home_restored and not self._replace:
+                    has_new_addresses = set(home.urls).isdisjoint(table_urls[table.home])
+                    if has_new_addresses:
+                        _require_group_addresses([name for name in group_urls if name not in addresses])
             # The clusters being replaced may still be running, and may know of groups that are in no backup.
-            candidates = list(group_urls.values())
+            candidate_urls = list(group_urls.values())
             if self._replace and is_home_restored:
-                candidates.extend(table_urls.values())
+                candidate_urls.extend(table_urls.values())
             unprobed = [
-                urls for urls in dict.fromkeys(candidates) if urls not in discovered and urls not in errors
+                urls
+                for urls in dict.fromkeys(candidate_urls)
+                if urls not in clusters_by_urls and urls not in probe_errors
             ]
             if not unprobed:
                 break
             probe_deadline = _probe_deadline(deadline)
-            results, failures = await gather_group_calls(
+            new_clusters, new_errors = await gather_group_calls(
                 {urls: probe_cluster(self._connect, urls, probe_deadline) for urls in unprobed}
             )
-            discovered = discovered | results
-            errors = errors | failures
+            clusters_by_urls = clusters_by_urls | new_clusters
+            probe_errors = probe_errors | new_errors
             if is_home_restored:
-                table = self._select_latest_table(home, list(discovered.values()))
+                table = self._select_latest_table(home, list(clusters_by_urls.values()))
 
-        # Every group of the latest table must have responded.
-        for name, urls in group_urls.items():
-            if urls in errors:
-                raise ChangeRefused(
-                    f"nothing was changed: group {name} doesn't respond at {','.join(urls)} "
-                    f"({errors[urls].detail}). All groups must be running. If it is at new addresses, name "
-                    f"them with --group {name}=URLS. If it is lost, name a restored or an empty cluster"
-                )
+        _require_all_groups_responded(group_urls, probe_errors)
         if table is None:
             raise ChangeRefused("this cluster was not restored from the home cluster of these groups")
-        clusters = {name: discovered[urls] for name, urls in group_urls.items()}
+        clusters = {name: clusters_by_urls[urls] for name, urls in group_urls.items()}
 
-        # Omit removed groups. The table may come from such a group, whose last copy still lists it.
+        # A removed group's own copy of the table still lists it, and may be the copy that was selected.
         if self._replace and is_home_restored:
             clusters = {name: cluster for name, cluster in clusters.items() if not cluster.is_removed}
         return table, {table.home: home, **clusters}
@@ -256,7 +260,10 @@ class RestoreConfirmation:
             table = cluster.table
             if table is None:
                 continue
-            if table.groups[table.home].id in home_ids or table.home_incarnation in self._ancestors:
+            is_of_this_store = (
+                table.groups[table.home].id in home_ids or table.home_incarnation in self._ancestors
+            )
+            if is_of_this_store:
                 rank = (cluster.is_live, table.version)
                 ranked_tables.append((rank, table))
         if not ranked_tables:
@@ -297,39 +304,37 @@ class RestoreConfirmation:
 
     def _find_rejection_reason(
         self, old_table: ShardOwnerTable, name: str, cluster: DiscoveredCluster, home_id: str
-    ) -> str:
-        """Return why ``cluster`` can't serve as the group ``name``, or "" if it can.
+    ) -> str | None:
+        """Return why ``cluster`` can't serve as the group ``name``, or None if it can.
 
         ``home_id`` is the id of the local cluster.
         """
         membership = cluster.membership
-        group = old_table.groups.get(name)
+        table_entry = old_table.groups.get(name)
         cluster_id = cluster.state.cluster_id
-        if cluster_id in old_table.fenced or (
-            membership is not None and membership.status is GroupStatus.REPLACED
-        ):
+        knows_it_was_replaced = membership is not None and membership.status is GroupStatus.REPLACED
+        if cluster_id in old_table.fenced or knows_it_was_replaced:
             return "was permanently replaced. Restore it again"
         if membership is None:
-            # An unsharded cluster is usable if it is this cluster, restored from a backup that predates
-            # sharding, or another, empty cluster that replaces a lost group.
-            is_usable = name == old_table.home or (
-                cluster.is_empty and group is not None and cluster_id != home_id
-            )
-            return "" if is_usable else f"is neither group {name}, nor an empty cluster that could replace it"
+            is_home_from_unsharded_backup = name == old_table.home
+            can_replace_lost_group = cluster.is_empty and table_entry is not None and cluster_id != home_id
+            if is_home_from_unsharded_backup or can_replace_lost_group:
+                return None
+            return f"is neither group {name}, nor an empty cluster that could replace it"
 
-        # A group that isn't in the table was removed after its backup.
-        if group is None:
-            is_same_group = membership.name == name and (
-                membership.store_id == old_table.store_id or membership.home == home_id
-            )
+        if table_entry is None:
+            # The group was removed after its backup, so the table has no group id to compare.
+            ids_match = membership.store_id == old_table.store_id or membership.home == home_id
         else:
-            is_same_group = membership.name == name and membership.group_id == group.id
-        if not is_same_group:
+            ids_match = membership.group_id == table_entry.id
+        if membership.name != name or not ids_match:
             return f"is not group {name} of this store"
-        # Accept a cluster that no other home cluster has adopted, or that the table already lists.
-        is_unclaimed = membership.status is GroupStatus.WAITING and membership.home in ("", home_id)
-        if is_unclaimed or old_table.find_group_name(cluster_id) == name:
-            return ""
+
+        follows_other_home = membership.home not in (_NO_HOME_CLUSTER, home_id)
+        can_be_adopted = membership.status is GroupStatus.WAITING and not follows_other_home
+        is_already_in_table = old_table.find_group_name(cluster_id) == name
+        if can_be_adopted or is_already_in_table:
+            return None
         return "belongs to another store, or was removed"
 
     # -- building the new store ----------------------------------------------------------------------------
@@ -349,20 +354,22 @@ class RestoreConfirmation:
         home_id = clusters[old_table.home].state.cluster_id
         store_id = self._choose_store_id(old_table, clusters)
         # The revision that the clusters skip ahead to, past any that clients may remember from an old group.
-        revision = max(cluster.state.restored_revision for cluster in clusters.values())
+        start_revision = max(cluster.state.restored_revision for cluster in clusters.values())
         if any(cluster.membership is None for name, cluster in clusters.items() if name != old_table.home):
             # An empty cluster starts at an unused revision, as it would after a restore.
-            revision = choose_unused_revision(max(revision, old_table.version), time.time())
+            start_revision = choose_unused_revision(max(start_revision, old_table.version), time.time())
         for name, cluster in clusters.items():
             step: ShardingStep
             if cluster.membership is not None:
-                step = steps.Follow(store_id, former=cluster.membership.home, revision=revision)
+                step = steps.Follow(store_id, former=cluster.membership.home, revision=start_revision)
             elif name == old_table.home:
                 # This cluster was restored from a backup that predates sharding.
                 step = steps.TakeOver(old_table.encode())
             else:
                 # An empty cluster replaces a lost group.
-                step = steps.Join(name, store_id, old_table.groups[name].id, old_table.first_lease, revision)
+                step = steps.Join(
+                    name, store_id, old_table.groups[name].id, old_table.first_lease, start_revision
+                )
             await send_step(cluster.client, home_id, step, deadline=deadline)
         reports = await fetch_group_reports(
             {name: cluster.client for name, cluster in clusters.items()}, deadline
@@ -396,17 +403,7 @@ class RestoreConfirmation:
         if not is_home_restored and current_ids != _collect_cluster_ids(old_table.groups):
             raise ChangeRefused("the groups were changed concurrently")
 
-        # Find the incarnations that are being replaced.
-        former_ids = {group.cluster_id for name, group in old_table.groups.items() if name in clusters}
-
-        # Include the groups' previous home clusters, because one whose confirmation was interrupted is in no
-        # table.
-        former_ids |= {
-            cluster.membership.home for cluster in clusters.values() if cluster.membership is not None
-        }
-        # "" comes from the restored groups, which followed no home cluster.
-        replaced = sorted(former_ids - {"", *_collect_cluster_ids(groups), *old_table.fenced})
-        fenced = (*old_table.fenced, *replaced) if self._replace else ()
+        fenced = _list_fenced_cluster_ids(old_table, clusters) if self._replace else ()
 
         if not is_home_restored:
             # The shard owners and the pending group removals are still valid.
@@ -416,16 +413,7 @@ class RestoreConfirmation:
             }
             return current_table._replace(groups=groups, fenced=fenced)
         # The home cluster itself was restored, so recover the shard owners from the groups' states.
-        live = [name for name, report in reports.items() if report.shards.is_member]
-        owners = [
-            recover_owner(
-                owner,
-                old_table.home,
-                {name: report.shards.local_shards[shard] for name, report in reports.items()},
-                live,
-            )
-            for shard, owner in enumerate(old_table.owners)
-        ]
+        owners = _recover_shard_owners(old_table, reports)
         return current_table._replace(
             groups=groups, owners=owners, store_id=self._choose_store_id(old_table, clusters), fenced=fenced
         )
@@ -455,6 +443,29 @@ class RestoreConfirmation:
             )
 
 
+def _list_fenced_cluster_ids(
+    old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
+) -> tuple[str, ...]:
+    """Return the ids that are already fenced, followed by the ids that ``clusters`` replace."""
+    old_ids = {group.cluster_id for name, group in old_table.groups.items() if name in clusters}
+
+    # A previous home cluster is in no table if its confirmation was interrupted, but its groups name it.
+    old_ids |= {cluster.membership.home for cluster in clusters.values() if cluster.membership is not None}
+    old_ids.discard(_NO_HOME_CLUSTER)
+    new_ids = {cluster.state.cluster_id for cluster in clusters.values()}
+    newly_fenced = sorted(old_ids - new_ids - set(old_table.fenced))
+    return (*old_table.fenced, *newly_fenced)
+
+
+def _recover_shard_owners(old_table: ShardOwnerTable, reports: Mapping[str, GroupReport]) -> list[ShardOwner]:
+    member_groups = [name for name, report in reports.items() if report.shards.is_member]
+    owners = []
+    for shard, old_owner in enumerate(old_table.owners):
+        state_by_group = {name: report.shards.local_shards[shard] for name, report in reports.items()}
+        owners.append(recover_owner(old_owner, old_table.home, state_by_group, member_groups))
+    return owners
+
+
 def _probe_deadline(deadline: float) -> float:
     """Return the deadline for calls to clusters that may no longer exist."""
     now = asyncio.get_running_loop().time()
@@ -476,6 +487,18 @@ def _check_is_home_cluster(home: DiscoveredCluster, addresses: Mapping[str, Sequ
             f"this is group {membership.name}: send the command to the home cluster, with --group "
             f"{membership.name}={','.join(home.urls)}"
         )
+
+
+def _require_all_groups_responded(
+    group_urls: Mapping[str, _Urls], errors: Mapping[_Urls, RaftkvError]
+) -> None:
+    for name, urls in group_urls.items():
+        if urls in errors:
+            raise ChangeRefused(
+                f"nothing was changed: group {name} doesn't respond at {','.join(urls)} "
+                f"({errors[urls].detail}). All groups must be running. If it is at new addresses, name "
+                f"them with --group {name}=URLS. If it is lost, name a restored or an empty cluster"
+            )
 
 
 def _require_group_addresses(missing_groups: Sequence[str]) -> None:

@@ -51,7 +51,7 @@ class ShardLoadTracker:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.request_counts = [0] * SHARDS
-        self._sizes = [(0, 0)] * SHARDS  # (keys, bytes)
+        self._sizes = [(0, 0)] * SHARDS
         self._count_task: asyncio.Task[None] | None = None
         self._next_count_at = 0.0
 
@@ -68,8 +68,8 @@ class ShardLoadTracker:
         ]
 
     async def _count_shard_sizes(self) -> None:
-        keys = [0] * SHARDS
-        sizes = [0] * SHARDS
+        key_counts = [0] * SHARDS
+        sizes_bytes = [0] * SHARDS
         next_start: bytes | None = FIRST_KEY
         while next_start is not None:
             # ``next_start`` stays None if the batch is empty, which ends the scan.
@@ -78,9 +78,9 @@ class ShardLoadTracker:
                 # ``row`` is the stored value and metadata. Some internal keys are in no shard.
                 shard = shard_of_row(key)
                 if shard is not None:
-                    keys[shard] += 1
-                    sizes[shard] += len(key) + len(row)
+                    key_counts[shard] += 1
+                    sizes_bytes[shard] += len(key) + len(row)
                 next_start = key + b"\0"
             await yield_to_event_loop()
-        self._sizes = list(zip(keys, sizes, strict=True))
+        self._sizes = list(zip(key_counts, sizes_bytes, strict=True))
         self._next_count_at = asyncio.get_running_loop().time() + _RECOUNT_INTERVAL_S
