@@ -174,7 +174,10 @@ def _merge_reports(reports: Sequence[ActivityReport]) -> ActivityReport:
 
 
 def _select_top_prefixes(prefixes: Counter[str]) -> dict[str, int]:
-    """Return the busiest prefixes, omitting any prefix whose requests nearly all go to one longer prefix."""
+    """Return the busiest prefixes, omitting any prefix whose requests nearly all go to one longer prefix.
+
+    For example, if ``app/`` has 100 requests and ``app/users/`` has 95 of them, ``app/`` is omitted.
+    """
     busiest = prefixes.most_common(_MAX_CANDIDATE_PREFIXES)
 
     def is_redundant(prefix: str, requests: int) -> bool:

@@ -105,8 +105,8 @@ async def get_overview(request: Request) -> Response:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
         overview["silent_groups"] = await database.sharding.find_unresponsive_groups(deadline)
     if not request[_ALL_EVENTS]:
-        # The dashboard polls constantly, so only a page's first request, which has ``all_events``, goes to
-        # the audit log. Marking the record as written suppresses it.
+        # Routine polls would flood the audit log. Only requests with ``all_events`` are audited: the
+        # dashboard sets it on its first poll of each node, and after a gap in that node's responses.
         request.exchange.audit_record.is_written = True
     return Response(
         headers={"Content-Type": "application/json", "Cache-Control": "no-store"},

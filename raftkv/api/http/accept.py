@@ -37,6 +37,20 @@ class MediaRange(NamedTuple):
         return 0
 
 
+class _OfferRank(NamedTuple):
+    """The sort key of an offered media type. The highest rank wins."""
+
+    weight: float
+    specificity: int = 0
+    # The matching range's position in the header, negated so that the earlier range wins a tie.
+    negated_position: int = 0
+
+
+_UNMENTIONED_RANK = _OfferRank(weight=0.0)
+# A client refuses a type with ``q=0``, which is worse than not mentioning it.
+_REFUSED_RANK = _OfferRank(weight=-1.0)
+
+
 def get_accept_header(headers: MultiMapping[str]) -> str:
     """Return all ``Accept`` header lines joined by commas, or ``*/*`` if the header is missing."""
     lines = headers.getall("Accept", ())
@@ -86,16 +100,13 @@ def negotiate_media_type(offers: tuple[str, ...], accept: str) -> str:
     """
     ranges = parse_media_ranges(accept)
 
-    def rank(offer: str) -> tuple[float, int, int]:
-        """Return the sort key (weight, specificity, negated index) of the range that matches best."""
-        # Indexes are negated, so that the earlier range wins a tie.
-        matches = [(media_range.match_specificity(offer), -index) for index, media_range in enumerate(ranges)]
-        specificity, negated_index = max(matches, default=(0, 0))
-        if not specificity:
-            return 0.0, 0, 0
-        weight = ranges[-negated_index].weight
-
-        # Weight 0 means "not acceptable", so such an offer ranks last.
-        return (weight, specificity, negated_index) if weight else (-1.0, 0, 0)
+    def rank(offer: str) -> _OfferRank:
+        matching_ranges = [media_range for media_range in ranges if media_range.match_specificity(offer)]
+        if not matching_ranges:
+            return _UNMENTIONED_RANK
+        best_range = max(matching_ranges, key=lambda media_range: media_range.match_specificity(offer))
+        if best_range.weight == 0:
+            return _REFUSED_RANK
+        return _OfferRank(best_range.weight, best_range.match_specificity(offer), -ranges.index(best_range))
 
     return max(offers, key=rank)

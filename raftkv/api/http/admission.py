@@ -9,8 +9,8 @@ A request goes through these steps:
 3. A ``MemoryReservation`` tracks the request's memory until ``release``.
 4. ``RequestMetrics`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
-An admitted request may carry nested requests, such as the messages of a stream. For these, ``count_request``
-replaces the first step.
+An admitted request may carry nested requests, such as the messages of a stream. For these,
+``enforce_user_limits`` replaces the first step.
 
 *Accounts* are the replicated users, roles and tokens. A node's copy may be stale, so admission sometimes has
 to catch up with the log first. In a sharded store, accounts are changed in the *home cluster*, so the other
@@ -57,9 +57,9 @@ class RequestCredentials(Protocol):
 
 
 class UserConnection(Hashable, Protocol):
-    """A connection that counts towards a user's limits. It must call ``usage.on_disconnect`` when lost."""
+    """A connection counted in a user's limits. It must call ``usage_limiter.on_disconnect`` when lost."""
 
-    # The limiter of the last user with limits who sent a request on this connection.
+    # The limiter that currently counts this connection, if any. See ``enforce_user_limits``.
     usage: UsageLimiter | None
 
     @property
@@ -104,7 +104,8 @@ class AdmissionController:
         """
         accounts = self._accounts
         deadline = asyncio.get_running_loop().time() + (_STATUS_TIMEOUT_S if shows_state else timeout_s)
-        # First bring the accounts up to date, if necessary.
+
+        # 1. Bring the accounts up to date, if necessary.
         if accounts.auth_required:
             must_catch_up = (
                 not accounts.can_check_credentials(for_write=is_write) and credentials.needs_account_lookup()
@@ -121,21 +122,24 @@ class AdmissionController:
                     raise
         if not accounts.auth_required:
             return self._database
-        # Then verify the credentials. If they are rejected, catch up where that may help, and retry once.
-        checked_version = accounts.version
+
+        # 2. Verify the credentials. A rejection may only mean that this node's accounts are stale: a client
+        # can create a token on the leader, and use it here before this node has applied it. So after a
+        # rejection, catch up and retry once.
+        version_at_first_attempt = accounts.version
         try:
             database = await credentials.authenticate(deadline)
         except (Unauthenticated, PermissionDenied):
-            # Password hashing may have used up the timeout. A node that has recently heard from a leader (as
-            # writes require) resets the deadline, so that it reports a wrong password instead of a timeout.
+            # Password hashing may have used up the timeout. If the leader is reachable, restart the timeout,
+            # so that a wrong password isn't reported as a timeout.
             has_recent_leader_contact = accounts.can_check_credentials(for_write=True)
             if has_recent_leader_contact:
                 deadline = asyncio.get_running_loop().time() + timeout_s
 
             # The credentials may have been created since this node last heard from a leader.
             accounts_may_be_stale = credentials.may_be_newly_created() or not has_recent_leader_contact
-            has_already_synced = must_catch_up
-            if accounts_may_be_stale and not has_already_synced and credentials.needs_account_lookup():
+            has_caught_up = must_catch_up
+            if accounts_may_be_stale and not has_caught_up and credentials.needs_account_lookup():
                 await self._sync_accounts(deadline)
 
             # In a sharded store, they may also have been created since the last sync with the home cluster.
@@ -144,10 +148,11 @@ class AdmissionController:
 
             # Retry only if the accounts have changed, because rechecking a wrong password would count as a
             # second guess.
-            if accounts.version == checked_version:
+            if accounts.version == version_at_first_attempt:
                 raise
             database = await credentials.authenticate(deadline)
-        # Finally, require a role, and apply the user's limits, if it has any.
+
+        # 3. Require a role, and apply the user's limits, if it has any.
         session = database.session
         session.require_role()
         if session.usage is not None:
@@ -181,17 +186,17 @@ class AdmissionController:
         self._in_progress.add(user, -1)
 
 
-def count_request(usage: UsageLimiter, connection: UserConnection) -> None:
+def count_request(limiter: UsageLimiter, connection: UserConnection) -> None:
     """Count a request towards its user's limits. Raises ``UserLimitExceeded``.
 
     A connection belongs to the user who sent the last request on it.
     """
-    if connection.usage is not usage and connection.usage is not None:
+    if connection.usage is not limiter and connection.usage is not None:
         connection.usage.on_disconnect(connection)
-    usage.admit_request(connection, asyncio.get_running_loop().time())
-    connection.usage = usage
+    limiter.admit_request(connection, asyncio.get_running_loop().time())
+    connection.usage = limiter
 
     # If the client disconnected while the request was waiting, nothing else would remove the connection from
     # the user's count.
     if connection.transport is None:
-        usage.on_disconnect(connection)
+        limiter.on_disconnect(connection)

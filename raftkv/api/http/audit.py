@@ -51,8 +51,8 @@ _MAX_ANONYMOUS_PATH_CHARS = 200
 class AuditRecord:
     """The details of one request, collected for the audit log and ``RequestStats``.
 
-    ``client`` is the client's address. ``query`` is only set after its parameters have been validated,
-    because unknown parameters could contain anything. ``commands`` are the parts of a transaction or batch.
+    ``query`` is only set after its parameters have been validated, because unknown parameters could contain
+    anything. ``commands`` are the operations of a transaction or batch request.
     """
 
     client: str
@@ -63,8 +63,7 @@ class AuditRecord:
     # The user's view of the database, or None if the request has no valid credentials.
     database: Database | None = None
     commands: list[UserCommand] = field(default_factory=list)
-    # Whether ``AuditLog.write`` has handled the record. Callers set it in advance to exclude a request from
-    # the audit log.
+    # Set for requests that aren't audited, and after logging, so that no request is logged twice.
     is_written: bool = False
 
     # ``perf_counter`` times: the request's arrival, and a (name, end time) pair for each phase.
@@ -98,7 +97,7 @@ class AuditLog:
         _append_to_file(self._path, b"")
 
     def write(self, record: AuditRecord, status: int | None, error: RaftkvError | None = None) -> None:
-        """Log a record, unless it has already been written. Streams are logged when they start.
+        """Log a record at most once, unless it has ``skip_audit_log``. Streams are logged when they start.
 
         ``status`` is the response's HTTP status, or None if the client disconnected.
         """
@@ -165,14 +164,18 @@ class AuditLog:
             lines = self._lines
             self._lines = []
             self._buffered_bytes = 0
-            lost = self._lost_records
+            lost_count = self._lost_records
             self._lost_records = 0
-            trailer = msgspec.json.encode({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
+            trailer = (
+                msgspec.json.encode({"node": self._node, "lost_records": lost_count}) + b"\n"
+                if lost_count
+                else b""
+            )
             try:
                 await self._append_all(b"".join(lines) + trailer)
             except OSError as error:
                 logger.error("Audit records lost", path=str(self._path), reason=str(error))
-                self._lost_records += lost + len(lines)
+                self._lost_records += lost_count + len(lines)
         self._flush_task = None
 
     async def _append_all(self, data: bytes) -> None:

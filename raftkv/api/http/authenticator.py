@@ -61,7 +61,7 @@ class RequestAuthenticator:
         self._credential_verifier = Authenticator(database.accounts)
 
         # Keyed by the ``Authorization`` header value, ``_COMMON_NAME_PREFIX`` plus a certificate's common
-        # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_ONLY_PREFIX`` plus a token that was sent to etcd's API.
+        # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_TOKEN_PREFIX`` plus a token that was sent to etcd's API.
         self._cache: dict[str, UserDatabase] = {}
 
     def _get_cached_database(self, headers: MultiMapping[str]) -> UserDatabase | None:
@@ -90,10 +90,10 @@ class RequestAuthenticator:
         """Return whether a node forwarded the request, as proven by a node certificate or the root token."""
         if FORWARDED_HEADER not in http.headers:
             return False
+        if is_node_certificate(_get_peer_certificate(http.transport)):
+            return True
         tokens = http.headers.get(NODE_TOKEN_HEADER, "").split()[:_MAX_NODE_TOKENS]
-        return is_node_certificate(_get_peer_certificate(http.transport)) or any(
-            map(self._credential_verifier.is_root_token, tokens)
-        )
+        return any(map(self._credential_verifier.is_root_token, tokens))
 
     def resolve_client_address(self, http: web.BaseRequest) -> str:
         """Return the client's address. For a request forwarded by a node, this is the original client."""
@@ -108,11 +108,12 @@ class RequestAuthenticator:
 
         The root token and node certificates need no lookup.
         """
-        if AUTHORIZATION_HEADER not in http.headers:
-            if CERT_NAME_HEADER in http.headers:
-                return True
-            return _get_certificate_name(http.transport) not in (None, NODE_URI)
-        return not self._has_root_token(http)
+        if AUTHORIZATION_HEADER in http.headers:
+            return not self._has_root_token(http)
+        if CERT_NAME_HEADER in http.headers:
+            return True
+        certificate_name = _get_certificate_name(http.transport)
+        return certificate_name is not None and certificate_name != NODE_URI
 
     def etcd_needs_account_lookup(self, token: str, transport: Any) -> bool:
         """Return whether an etcd call's token, or else its certificate, needs an account lookup."""
@@ -130,20 +131,26 @@ class RequestAuthenticator:
     async def authenticate(self, http: web.BaseRequest) -> UserDatabase:
         """Authenticate a request, and return the user's database.
 
+        The first of these credentials that is present decides:
+
+        1. A node certificate, in an RPC between groups.
+        2. The ``Authorization`` header, with a token or a password.
+        3. The certificate of a node or a user.
+
         Raises ``Unauthenticated`` and ``TooManyLogins``.
         """
         auth_headers = http.headers.getall(AUTHORIZATION_HEADER, ())
         if CERT_NAME_HEADER in http.headers and not self.is_forwarded_by_node(http):
             raise Unauthenticated(f"only nodes may send {CERT_NAME_HEADER}, with requests that they forward")
-        certificate_name = (
-            http.headers.get(CERT_NAME_HEADER)
-            if FORWARDED_HEADER in http.headers
-            else _get_certificate_name(http.transport)
-        )
+        is_forwarded = FORWARDED_HEADER in http.headers
+        if is_forwarded:
+            certificate_name = http.headers.get(CERT_NAME_HEADER)
+        else:
+            certificate_name = _get_certificate_name(http.transport)
 
         # In an RPC between groups (``SENDER_HEADER`` names the calling group), the node certificate takes
         # precedence, because the token may be valid only in the sender's group.
-        is_group_rpc = SENDER_HEADER in http.headers and FORWARDED_HEADER not in http.headers
+        is_group_rpc = SENDER_HEADER in http.headers and not is_forwarded
         if certificate_name == NODE_URI and (is_group_rpc or not auth_headers):
             return self._authenticate_cached(
                 _NODE_CERTIFICATE_KEY, self._credential_verifier.create_node_session
@@ -164,7 +171,12 @@ class RequestAuthenticator:
             if cached.session.has_password:
                 self._throttle_password_login(http, cached.session)
             return cached
-        scheme, _, credentials = auth_headers[0].partition(" ")
+        session = await self._verify_authorization_header(http, auth_headers[0])
+        return self._cache_session(auth_headers[0], session)
+
+    async def _verify_authorization_header(self, http: web.BaseRequest, header: str) -> Session:
+        """Verify a Bearer token or a Basic password. A password login is remembered on the connection."""
+        scheme, _, credentials = header.partition(" ")
         match scheme.lower():
             case "bearer":
                 session = self._credential_verifier.authenticate_token(credentials.strip())
@@ -178,7 +190,7 @@ class RequestAuthenticator:
                 raise Unauthenticated(
                     f"{AUTHORIZATION_HEADER} must be: Bearer TOKEN, or Basic with a user and a password"
                 )
-        return self._cache_session(auth_headers[0], session)
+        return session
 
     def _throttle_password_login(self, http: web.BaseRequest, session: Session) -> None:
         """Apply the password-guessing rate limit, unless this connection has logged in with ``session``."""
@@ -206,7 +218,7 @@ class RequestAuthenticator:
         return token, UserDatabase(self.database, session)
 
     async def authenticate_etcd_token(self, token: str, deadline: float) -> UserDatabase:
-        """Return the user's database for a token from ``log_in``, or for any raftkv token.
+        """Return the user's database for a token from ``log_in_etcd_user``, or for any raftkv token.
 
         Raises ``Unauthenticated``.
         """
@@ -264,7 +276,9 @@ class HttpCredentials:
 
     def may_be_newly_created(self) -> bool:
         scheme, _, token = self._http.headers.get(AUTHORIZATION_HEADER, "").partition(" ")
-        return looks_like_token(token.strip()) if scheme.lower() == "bearer" else self.needs_account_lookup()
+        if scheme.lower() == "bearer":
+            return looks_like_token(token.strip())
+        return self.needs_account_lookup()
 
     async def authenticate(self, deadline: float) -> UserDatabase:
         """Authenticate the request, and return the user's database.
@@ -279,8 +293,8 @@ class HttpCredentials:
         if FORWARDED_HEADER in http.headers and authenticator.is_forwarded_by_node(http):
             session = replace(database.session, counts_toward_limits=False)
 
-            # The forwarding node's token may be the only proof of the user's name. That token can be revoked,
-            # so the session must keep checking it.
+            # The user's name is only as trustworthy as the node that forwarded it. That node's root token can
+            # be revoked, so the session must keep checking it.
             if CERT_NAME_HEADER in http.headers:
                 session = session.with_validity_check(lambda: authenticator.is_forwarded_by_node(http))
             database = UserDatabase(authenticator.database, session)

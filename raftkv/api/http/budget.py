@@ -1,11 +1,13 @@
 """The byte budget: a limit on the memory that clients can make a node use (``--max-buffer-bytes``).
 
-The budget covers incoming request bodies, unread responses and watch events. Small requests and responses
-aren't counted, because their number is limited.
+Memory is counted in two ways:
 
-Large reads also reserve memory in advance, from a ``MemoryPool`` (see ``memory_reservation.py``). The two
-pools add up to three quarters of the budget, so that unread responses to large reads leave capacity for other
-requests.
+- Memory in use is *charged* to the ``ByteBudget``: incoming request bodies, unread responses and watch
+  events. Small requests and responses aren't charged, because their number is limited.
+- A large read *reserves* memory from a ``MemoryPool`` in advance (see ``memory_reservation.py``).
+
+For example, with a budget of 256 MiB, clients' reads may reserve 128 MiB, and forwarded reads 64 MiB. That
+leaves 64 MiB for other requests, even if nobody reads the large responses.
 
 A stream of etcd's API is *paused* while its client doesn't read, and may stay so indefinitely. The buffered
 messages of such streams are therefore limited to a quarter of the budget, and so is the unread data on their
@@ -44,7 +46,6 @@ class ByteBudget:
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
 
-        # Bytes held by each user's requests.
         self._shares = FairShareQuota()
         self.used_bytes = 0
 
@@ -69,7 +70,7 @@ class ByteBudget:
         self.is_exhausted = self.used_bytes >= self._limit_bytes
 
     def charge_user(self, user: str, size_bytes: int) -> None:
-        """Charge ``size_bytes`` to the budget and to ``user``'s share, until ``release``.
+        """Charge ``size_bytes`` to the budget and to ``user``'s share, until ``refund_user``.
 
         Raises ``Overloaded`` if the budget is exhausted, and ``UserLimitExceeded`` if the user's share is.
         """
@@ -114,7 +115,8 @@ class MemoryPool:
         self.waiters: OrderedDict[_MemoryWaiter, tuple[int, asyncio.Future[None]]] = OrderedDict()
 
     def can_reserve(self, size_bytes: int) -> bool:
-        return not self.reserved_bytes or self.reserved_bytes + size_bytes <= self.limit_bytes
+        is_unused = self.reserved_bytes == 0
+        return is_unused or self.reserved_bytes + size_bytes <= self.limit_bytes
 
     def wake_waiters(self) -> None:
         """Grant reservations in FIFO order, stopping at the first waiter that doesn't fit."""

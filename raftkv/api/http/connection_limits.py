@@ -5,9 +5,8 @@
 - A connection is *stalled* while its client reads none of a pending response, and is reset after a timeout.
   The timeout is shorter if the *byte budget* (the node's limit on memory for clients) is exhausted, or large
   reads are waiting for memory. Watchers are disconnected first, because they can resume.
-- etcd clients might not resume, so connections with etcd streams (``may_pause``) are exempt, as long as their
-  total unread data fits into their share of the byte budget. Connections with the least unread data are
-  exempted first.
+- etcd clients might not resume, so connections with etcd streams (``has_pausable_streams``) are exempt from
+  the stall timeout, as long as their total unread data fits into their share of the byte budget.
 - Thousands of connections can close simultaneously, for example when a proxy restarts. Only a few are cleaned
   up in each event loop iteration, so that heartbeats aren't delayed.
 - Stalls are detected by checking all connections once a second, so requests need no timers for this.
@@ -43,7 +42,7 @@ _MIN_IDLE_S = 0.5
 # handshake immediately, unless the client has leaked the connection.
 _MIN_SILENT_S = 0.02
 
-# The stall timeout under memory pressure.
+# The stall timeout while the byte budget is exhausted, or large reads are waiting for memory.
 MIN_STALL_S = 2.0
 
 # The transport's low-water mark: writing resumes when fewer bytes are buffered.
@@ -161,7 +160,8 @@ class ConnectionRegistry:
     def _run_cleanup_batch(self) -> None:
         loop = asyncio.get_running_loop()
         backlog = len(self._cleanups)
-        for _ in range(min(backlog, max(_CLEANUP_BATCH_SIZE, backlog // _CLEANUP_BACKLOG_DIVISOR))):
+        batch_size = max(_CLEANUP_BATCH_SIZE, backlog // _CLEANUP_BACKLOG_DIVISOR)
+        for _ in range(min(backlog, batch_size)):
             # Each cleanup is a separate callback, so that an exception in one doesn't stop the others.
             loop.call_soon(self._cleanups.popleft())
         if self._cleanups:
@@ -205,16 +205,18 @@ class ConnectionRegistry:
     def evict_idle_connections(self) -> None:
         """Close a batch of the longest-idle connections."""
         now_s = asyncio.get_running_loop().time()
-        idle = []
-        for tiebreaker, connection in enumerate(self._transports):
+        idle_since_by_connection: dict[ClientConnection, float] = {}
+        for connection in self._transports:
             idle_since_s = connection.idle_since_s
             if idle_since_s is None:
                 continue
             min_idle_s = _MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S
             if now_s - idle_since_s >= min_idle_s:
-                idle.append((idle_since_s, tiebreaker, connection))
-        longest_idle = nsmallest(_CLOSE_BATCH_SIZE, idle)
-        closed = [connection for *_, connection in longest_idle if connection.evict_if_idle()]
+                idle_since_by_connection[connection] = idle_since_s
+        longest_idle = nsmallest(
+            _CLOSE_BATCH_SIZE, idle_since_by_connection, key=idle_since_by_connection.__getitem__
+        )
+        closed = [connection for connection in longest_idle if connection.evict_if_idle()]
         if closed:
             logger.info(
                 "Closed idle connections to accept new ones", closed=len(closed), connections=len(self)
@@ -266,18 +268,11 @@ class ConnectionRegistry:
             return not connection.is_watcher, stall.since_s
 
         stalls = sorted(self._stalls.items(), key=watchers_then_oldest)
-        limits = self._limits
         exempt = self._select_exempt_connections()
         for connection, stall in stalls:
             if connection in exempt:
                 continue
-            timeout_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
-            # Above the low-water mark, the response may be blocked, and hold memory that others wait for.
-            if self.budget.is_exhausted or (
-                self.budget.has_waiters and stall.unread_bytes >= _LOW_WATER_BYTES
-            ):
-                timeout_s = min(timeout_s, MIN_STALL_S)
-            if now_s - stall.since_s >= timeout_s:
+            if now_s - stall.since_s >= self._get_stall_timeout_s(connection, stall):
                 logger.info(
                     "Disconnected a client that didn't read its response",
                     unread_bytes=stall.unread_bytes,
@@ -286,17 +281,30 @@ class ConnectionRegistry:
                 reset_connection(self._transports[connection])
                 self.unregister(connection)
 
+    def _get_stall_timeout_s(self, connection: ClientConnection, stall: _WriteStall) -> float:
+        limits = self._limits
+        timeout_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
+        # Above the low-water mark, the response may be blocked while it holds a memory reservation.
+        may_block_waiters = self.budget.has_waiters and stall.unread_bytes >= _LOW_WATER_BYTES
+        if self.budget.is_exhausted or may_block_waiters:
+            return min(timeout_s, MIN_STALL_S)
+        return timeout_s
+
     def _select_exempt_connections(self) -> set[ClientConnection]:
-        """Return the stalled connections that may stay open indefinitely."""
-        sizes = {
+        """Return the stalled connections that may stay open indefinitely.
+
+        Connections with the least unread data come first. For example, if paused streams may hold 64 MiB, and
+        three connections have 10, 20 and 40 MiB unread, the first two are exempt.
+        """
+        unread_sizes = {
             connection: stall.unread_bytes
             for connection, stall in self._stalls.items()
             if connection.may_pause
         }
         exempt = set()
         available_bytes = self.budget.max_paused_bytes
-        for connection in sorted(sizes, key=sizes.__getitem__):
-            available_bytes -= sizes[connection]
+        for connection in sorted(unread_sizes, key=unread_sizes.__getitem__):
+            available_bytes -= unread_sizes[connection]
             if available_bytes >= 0:
                 exempt.add(connection)
         return exempt
@@ -317,8 +325,8 @@ class OverloadRejectionProtocol(asyncio.Protocol):
     response.
     """
 
-    def __init__(self, connections: ConnectionRegistry) -> None:
-        self._connections = connections
+    def __init__(self, registry: ConnectionRegistry) -> None:
+        self._connections = registry
         self._transport: Any = None
         self._timer: asyncio.TimerHandle | None = None
         self._has_responded = False

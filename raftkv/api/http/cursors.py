@@ -31,24 +31,22 @@ class PageCursor(NamedTuple):
     # "five minutes ago" means the same on every page.
     points_in_time: tuple[PointInTime, ...] = ()
 
-    # Only for rollbacks, which restore old values page by page. If the store is too full for the page at
-    # ``bound``, the rollback first runs ahead and makes the changes that free space. This is its next key.
+    # Only for rollbacks, which restore old values page by page. If the store is too full for the next page,
+    # the rollback first scans later keys for changes that free space. That scan continues at this key.
     lookahead_key: bytes | None = None
 
     def encode(self) -> str:
         """Encode the cursor as ``POSITION[~LOOKAHEAD_KEY][.POINT_IN_TIME]...``.
 
-        The position consists of the direction (F or R), the 8-byte revision and the bound. The position and
-        the lookahead key are in URL-safe base64, without padding.
+        The position consists of the direction (F or R), the 8-byte revision and the boundary key. The
+        position and the lookahead key are in URL-safe base64, without padding.
         """
         direction = b"R" if self.reverse else b"F"
-        data = direction + self.revision.to_bytes(_REVISION_BYTES, "big") + self.bound
-        position = b"~".join(
-            base64.urlsafe_b64encode(part) for part in (data, self.lookahead_key) if part is not None
-        )
-        return ".".join(
-            [position.decode().replace("=", ""), *(point.encode() for point in self.points_in_time)]
-        )
+        position = direction + self.revision.to_bytes(_REVISION_BYTES, "big") + self.bound
+        encoded = _encode_base64(position)
+        if self.lookahead_key is not None:
+            encoded += "~" + _encode_base64(self.lookahead_key)
+        return ".".join([encoded, *(point.encode() for point in self.points_in_time)])
 
     @staticmethod
     def parse(raw_cursor: bytes, _: ApiLimits) -> PageCursor:
@@ -81,6 +79,11 @@ class PageCursor(NamedTuple):
         if self.reverse:
             return self.bound if end is None else min(end, self.bound)
         return max(start, self.bound)
+
+
+def _encode_base64(data: bytes) -> str:
+    """Encode ``data`` as URL-safe base64, without padding."""
+    return base64.urlsafe_b64encode(data).decode().replace("=", "")
 
 
 def _decode_base64(encoded: bytes) -> bytes:

@@ -191,9 +191,11 @@ class HttpExchange:
         Thousands of clients may share an event, and one revision can be gigabytes in size (decision 1).
         """
         size_bytes = sum(map(len, buffers))
-        if size_bytes <= MAX_JOINED_BYTES and not (remaining_bytes or is_continuation):
+        is_partial_chunk = remaining_bytes > 0 or is_continuation
+        if size_bytes <= MAX_JOINED_BYTES and not is_partial_chunk:
             await stream.write(b"".join(buffers))
         elif self.http.version >= HttpVersion11:
+            # A chunk is its size in hexadecimal, CRLF, the data, and CRLF.
             size_line = [] if is_continuation else [b"%x\r\n" % (size_bytes + remaining_bytes)]
             terminator = [] if remaining_bytes else [b"\r\n"]
             self.connection.require_open_transport().writelines(size_line + buffers + terminator)

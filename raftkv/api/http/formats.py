@@ -53,7 +53,9 @@ class ResponseFormat:
 def to_jsonable(value: Any) -> Any:
     """Prepare a document for JSON encoding, by converting each bytes field to text or to ``NAME_base64``.
 
-    Lists and nested documents are converted recursively. Dicts are returned unchanged.
+    For example, a ``value`` of ``b"hi"`` becomes ``"value": "hi"``, and the single byte 0xFF becomes
+    ``"value_base64": "/w=="``. Lists and nested documents are converted recursively. Dicts are returned
+    unchanged.
     """
     if type(value) is list:
         return _decode_bytes_in_bulk(value) or [to_jsonable(element) for element in value]
@@ -84,11 +86,14 @@ def _replace_field(fields: dict[str, Any], name: str, replacements: dict[str, An
 
 
 def _decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
-    """Return copies of ``documents`` with their bytes fields decoded to text.
+    """Return copies of ``documents`` with their bytes fields decoded to text, or None if this doesn't apply.
 
-    This fast path converts one field of all documents (a *column*) at a time, so that no Python code runs per
-    document. It returns None unless all documents have the same class, and all fields to convert are UTF-8
-    bytes of at most ``ALWAYS_TEXT_BYTES``. Longer values may use base64 even if they are UTF-8.
+    This fast path runs no Python code per document. It transposes the documents into one *column* per field,
+    decodes whole columns, and transposes them back. For example, the documents ``(b"a", 1)`` and
+    ``(b"b", 2)`` have the columns ``(b"a", b"b")`` and ``(1, 2)``.
+
+    All documents must have the same class, and all fields to convert must be UTF-8 bytes of at most
+    ``ALWAYS_TEXT_BYTES``. Longer values may use base64 even if they are UTF-8.
     """
     classes: set[Any] = set(map(type, documents))
     if len(classes) != 1:
@@ -97,13 +102,16 @@ def _decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
     names = _find_fields_to_convert(cls)
     if not names:
         return None
-    values = zip(*map(msgspec.structs.astuple, documents), strict=True)
-    columns = dict(zip(cls.__struct_fields__, values, strict=True))
+    rows = map(msgspec.structs.astuple, documents)
+    transposed = zip(*rows, strict=True)
+    columns = dict(zip(cls.__struct_fields__, transposed, strict=True))
     for name in names:
-        if set(map(type, columns[name])) != {bytes} or max(map(len, columns[name])) > ALWAYS_TEXT_BYTES:
+        column = columns[name]
+        has_only_bytes = set(map(type, column)) == {bytes}
+        if not has_only_bytes or max(map(len, column)) > ALWAYS_TEXT_BYTES:
             return None
         try:
-            columns[name] = tuple(map(bytes.decode, columns[name]))
+            columns[name] = tuple(map(bytes.decode, column))
         except UnicodeDecodeError:
             return None
     return list(map(cls, *columns.values()))
@@ -111,15 +119,18 @@ def _decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
 
 @cache
 def _find_fields_to_convert(cls: Any) -> tuple[str, ...]:
-    """Return the fields of ``cls`` that may be non-scalar, if it is a struct that may contain bytes."""
+    """Return the fields that ``to_jsonable`` must inspect: none, unless ``cls`` is a struct with bytes."""
     if not (issubclass(cls, Struct) and _may_have_bytes(cls)):
         return ()
     hints = get_type_hints(cls)
     names = [field.name for field in msgspec.structs.fields(cls)]
-    # Skip a field if its type, or each member of its union, is scalar.
-    return tuple(
-        name for name in names if not _SCALAR_TYPES.issuperset(get_args(hints[name]) or [hints[name]])
-    )
+    return tuple(name for name in names if not _is_scalar_hint(hints[name]))
+
+
+def _is_scalar_hint(hint: Any) -> bool:
+    """Return whether ``hint`` consists only of scalar types, like ``int`` or ``str | None``."""
+    member_types = get_args(hint) or [hint]
+    return _SCALAR_TYPES.issuperset(member_types)
 
 
 @cache
@@ -160,7 +171,8 @@ def _iter_json_fragments(value: Any) -> Iterator[bytes]:
         yield b'"'
     elif isinstance(value, Struct) and any(map(_is_splittable, msgspec.structs.astuple(value))):
         for index, (name, field_value) in enumerate(_iter_json_fields(value)):
-            yield b'%b"%b":' % (b"," if index else b"{", name.encode())
+            separator = b"," if index else b"{"
+            yield b'%b"%b":' % (separator, name.encode())
             yield from _iter_json_fragments(field_value)
         yield b"}"
     else:
@@ -221,19 +233,7 @@ def parse_document(headers: MultiMapping[str], body: bytes, cls: type[D]) -> D:
     try:
         return msgspec.msgpack.decode(body, type=cls) if is_msgpack else msgspec.json.decode(body, type=cls)
     except msgspec.ValidationError as error:
-        reason = str(error)[:_MAX_REASON_CHARS]
-        # Reword msgspec's message for a list that is too short or too long.
-        if match := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):
-            comparison, limit, field_path = match.groups()
-            bound = "at least" if comparison == ">" else "at most"
-            raise BadRequest(f"{field_path} must have {bound} {format_count(int(limit), 'item')}") from None
-
-        # Follow the path at the end of the message, such as `$.ops[3].put`, to list the fields of the invalid
-        # nested object. Without a path, list the top-level fields.
-        _, _, error_path = reason.partition(" - at `$")
-        for name in re.findall(r"\.(\w+)", error_path):
-            cls = _find_nested_struct_type(cls, name) or cls
-        raise BadRequest(f"the body is invalid: {reason}. {describe_fields(cls)}") from None
+        raise _build_validation_error(str(error)[:_MAX_REASON_CHARS], cls) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         reason = str(error)[:_MAX_REASON_CHARS]
     except RecursionError:
@@ -241,13 +241,32 @@ def parse_document(headers: MultiMapping[str], body: bytes, cls: type[D]) -> D:
     raise BadRequest(f"the body isn't {'msgpack' if is_msgpack else 'JSON'}: {reason}")
 
 
-def _find_nested_struct_type(cls: type[Struct], name: str) -> Any:
+def _build_validation_error(reason: str, cls: type[Struct]) -> BadRequest:
+    """Turn msgspec's ``reason`` for rejecting a ``cls`` document into an error for the client."""
+    # Reword the message for a list that is too short or too long.
+    if match := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):
+        comparison, limit, field_path = match.groups()
+        bound = "at least" if comparison == ">" else "at most"
+        return BadRequest(f"{field_path} must have {bound} {format_count(int(limit), 'item')}")
+
+    # List the fields of the invalid object. If it is nested, the message ends with a path: `$.ops[3].put`.
+    _, _, error_path = reason.partition(" - at `$")
+    invalid_type = cls
+    for name in re.findall(r"\.(\w+)", error_path):
+        invalid_type = _find_nested_struct_type(invalid_type, name) or invalid_type
+    return BadRequest(f"the body is invalid: {reason}. {describe_fields(invalid_type)}")
+
+
+def _find_nested_struct_type(cls: type[Struct], name: str) -> type[Struct] | None:
     """Return the first struct class in the type annotation of the field ``name``, or None."""
-    types = [field.type for field in msgspec.structs.fields(cls) if field.encode_name == name]
-    while types and not (isinstance(types[0], type) and issubclass(types[0], Struct)):
-        # Search depth first: replace the first type by its arguments, such as ``list[X]`` by ``X``.
-        types[:1] = get_args(types[0])
-    return types[0] if types else None
+    pending_hints = [field.type for field in msgspec.structs.fields(cls) if field.encode_name == name]
+    while pending_hints:
+        hint = pending_hints.pop(0)
+        if isinstance(hint, type) and issubclass(hint, Struct):
+            return hint
+        # Search depth first: after ``list[X]``, try ``X``.
+        pending_hints = [*get_args(hint), *pending_hints]
+    return None
 
 
 def describe_fields(cls: type[Struct]) -> str:

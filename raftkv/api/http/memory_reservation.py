@@ -1,16 +1,15 @@
 """Per-request memory accounting for all APIs. The node-wide limit, the byte budget, is in ``budget.py``.
 
-A request accounts for memory in three ways:
+Memory that is already in use counts towards the byte budget. ``charge_to_user`` also counts it towards a
+user's share, and raises at either limit. ``add_received_bytes`` and ``add_response_bytes`` never fail.
 
-- ``add_received_bytes`` and ``add_response_bytes`` *count* memory in use towards the budget. They never fail.
-- ``charge_bytes`` *charges* memory in use to both the budget and a user's share of it. It raises if either is
-  exhausted.
-- Large reads *reserve* memory from a pool before they use it, and wait for it in FIFO order (decision 72).
+Memory that a large read is about to use is *reserved* from a pool, in FIFO order (decision 72). For example,
+to list 4 MiB of keys while the pool has only 1 MiB free:
 
-A handler calls ``MemoryReservation.reserve`` as soon as it knows that it needs a lot of memory, and before it
-has changed anything. If too little is available, ``MemoryUnavailable`` unwinds the handler, which frees the
-data that it has read. The server then waits for the memory and calls the handler again. Streams instead wait
-between events.
+- The handler calls ``reserve`` as soon as it knows the size, and before it has changed anything.
+- ``MemoryUnavailable`` unwinds the handler, which frees the data that it has read.
+- The server waits for the 4 MiB in ``wait_and_reserve``. (A stream calls this itself, between events.)
+- The server calls the handler again. The request now holds the 4 MiB, so ``reserve`` succeeds.
 
 Invariants:
 
@@ -73,7 +72,7 @@ class MemoryReservation:
         self._pool = budget.group_pool if is_forwarded else budget.client_pool
 
     def release(self) -> None:
-        """Release all reserved, charged and counted memory, once the response has been sent or abandoned."""
+        """Release all of the request's memory, reserved or in use, once the response is sent or abandoned."""
         if self.reserved_bytes:
             self.resize_reservation(0)
         if self._charged_bytes:
@@ -95,7 +94,7 @@ class MemoryReservation:
         self._charged_bytes += size_bytes
 
     def release_charged_bytes(self) -> None:
-        """Release all bytes charged by ``charge_bytes``."""
+        """Release all bytes charged by ``charge_to_user``."""
         if self._charged_bytes:
             self.budget.release(self._charged_user, self._charged_bytes)
             self._charged_bytes = 0
@@ -166,6 +165,6 @@ class MemoryReservation:
         self._pool.wake_waiters()
 
     def release_reservation(self) -> None:
-        """Release only the reserved memory. Unlike ``release``, this keeps the charged and counted bytes."""
+        """Release the reserved memory. Memory that is in use still counts, until ``release``."""
         if self.reserved_bytes:
             self.resize_reservation(0)

@@ -15,7 +15,7 @@ private networks. Two checks restrict access to the members' own pages and expli
   neither header, and aren't restricted.
 
 Over plain HTTP to another machine, browsers omit both headers from a GET for an image, a script or a link.
-``response.build_content_headers`` prevents pages from reading those responses.
+``response.build_raw_value_headers`` prevents pages from reading those responses.
 """
 
 from __future__ import annotations
@@ -86,9 +86,10 @@ class OriginCheck:
         header_host = hosts[0] if hosts else ""
         host = http.url.raw_authority if is_absolute else header_host
         self._check_host(host)
-        if is_cross_site(headers, host) and not (
-            self._is_origin_allowed(headers.get("Origin")) or _is_dashboard_navigation(http)
-        ):
+        is_forbidden_site = is_cross_site(headers, host) and not self._is_origin_allowed(
+            headers.get("Origin")
+        )
+        if is_forbidden_site and not _is_dashboard_navigation(http):
             raise _cross_site_error(headers.get("Origin"))
         if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
             self._check_group_headers(headers, http.path)
@@ -97,8 +98,8 @@ class OriginCheck:
         service = self._service
         requested_id = headers.get(CLUSTER_HEADER, service.cluster_id)
         if requested_id != service.cluster_id and not self._sharding.has_group(requested_id):
-            # The clusters that this one was restored from or has replaced. Any other id may belong to a group
-            # that this node doesn't know about yet.
+            # This cluster was restored from these clusters, or has replaced them, so they are certainly
+            # wrong. Any other id may belong to a group that this node doesn't know about yet.
             previous_ids = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
             if requested_id not in previous_ids:
                 self._require_caught_up_once()
@@ -125,14 +126,17 @@ class OriginCheck:
         if not receiver.matches(local_group):
             raise WrongCluster(f"this node belongs to {local_group}, not to {str(receiver)[:200]}")
 
+        if FORWARDED_HEADER not in headers:
+            return
         # The members of one cluster forward ``/v1/activity`` to each other even in an unsharded store, which
         # has no shard table to check the sender against.
-        if FORWARDED_HEADER in headers and not (path == "/v1/activity" and sender.matches(local_group)):
-            try:
-                self._sharding.check_sender(sender)
-            except GroupNotInStore:
-                self._require_caught_up_once()
-                raise
+        if path == "/v1/activity" and sender.matches(local_group):
+            return
+        try:
+            self._sharding.check_sender(sender)
+        except GroupNotInStore:
+            self._require_caught_up_once()
+            raise
 
     def _require_caught_up_once(self) -> None:
         """Raise ``NoQuorum`` if this node hasn't caught up with a leader since it started.
@@ -146,14 +150,14 @@ class OriginCheck:
 
     def _check_host(self, host: str) -> None:
         """Reject ``host`` unless it is an IP address, a private or allowed name, or a member's name."""
-        name = _parse_hostname(host)
-        if name is None:
+        hostname = _parse_hostname(host)
+        if hostname is None:
             raise BadRequest(f"the Host header isn't HOST or HOST:PORT: {host[:100]!r}")
         if (
-            _is_ip_or_private_name(name)
-            or name in self._hosts
+            _is_ip_or_private_name(hostname)
+            or hostname in self._hosts
             or WILDCARD in self._hosts
-            or name.endswith(self._domains)
+            or hostname.endswith(self._domains)
         ):
             return
         service = self._service
@@ -163,10 +167,10 @@ class OriginCheck:
         member_hosts = {
             _parse_hostname(address.rpartition("://")[2].rstrip("/")) for address in addresses if address
         }
-        if name not in member_hosts:
+        if hostname not in member_hosts:
             raise UnknownHost(
-                f"the host name {name[:100]!r} isn't allowed. To let clients use it, start the node with "
-                f"--allow-host {name[:100]}"
+                f"the host name {hostname[:100]!r} isn't allowed. To let clients use it, start the node with "
+                f"--allow-host {hostname[:100]}"
             )
 
     def _is_origin_allowed(self, origin: str | None) -> bool:

@@ -1,10 +1,14 @@
 """Request statistics for ``raftkv top`` (the sources of load) and ``raftkv slow`` (recent slow requests).
 
-- For most requests, the only overhead is ``RequestStats.sample_request``. A lightly loaded node counts every
-  request. A busy node counts a sample, and gives each sampled request a *weight*: the number of requests that
-  it represents.
-- Memory is bounded: names are truncated, and only the most frequent ones are retained.
-- The statistics contain user names and keys, so only administrators may see them.
+A lightly loaded node counts every request. A busy node counts a sample, so for most requests, the only
+overhead is ``RequestStats.sample_request``. The *gap* is the number of requests from one sample to the next,
+and a sample's *weight* is the number of requests that it represents.
+
+For example, after 450 requests in a 5-second bucket, the mean gap is 1 + 450 // 50 = 10, so the next gap is
+drawn from 1 to 19. If it is 7, six requests are skipped, and the seventh is counted with weight 7.
+
+Requests are counted by user, client address and key prefix. To bound memory, these *names* are truncated, and
+only the most frequent ones are retained. They are sensitive, so only administrators may see the statistics.
 """
 
 from __future__ import annotations
@@ -39,11 +43,13 @@ _SLOW_REQUESTS_PER_S = 5
 _BUCKET_S = 5
 _BUCKET_COUNT = 12
 
-# The sample gap is the number of requests from one sample to the next. Its mean grows by one for every
-# ``_REQUESTS_PER_STEP`` requests in a bucket, up to ``_MAX_MEAN_GAP``. A gap ends early after ``_MAX_GAP_S``.
-_REQUESTS_PER_STEP = 50
+# Each time that a bucket has seen this many more requests, the mean gap grows by one.
+_REQUESTS_PER_GAP_INCREMENT = 50
 _MAX_MEAN_GAP = 100
+# After this long without a sample, the next request is sampled regardless of the gap.
 _MAX_GAP_S = 1.0
+# The weight of a request that isn't sampled, and is recorded only because it is slow.
+_UNSAMPLED_WEIGHT = 0
 
 # The number of names (of users, clients or key prefixes) reported per dimension. A bucket holds up to twice
 # as many.
@@ -87,9 +93,8 @@ class _TimeBucket:
 
     Attributes:
         number: The interval's start on the event loop's clock, divided by ``_BUCKET_S``.
-        seen_requests: All requests, including unreported ones such as forwarded requests. Sets the sampling
-            rate.
-        requests: The requests that are reported in the statistics.
+        total_requests: The number of all requests, which sets the sampling rate.
+        reported_requests: The number shown in the statistics. It excludes forwarded requests, for example.
     """
 
     def __init__(self, number: int) -> None:
@@ -137,17 +142,18 @@ class RequestStats:
     def sample_request(self, started_s: float) -> int | None:
         """Decide whether to sample a finished request, which arrived at ``perf_counter`` time ``started_s``.
 
-        Returns the weight to pass to ``record_request``: positive if the request is sampled, or 0 if it is
-        only slow. Returns None if it is neither, so there is nothing to record.
+        Returns the weight to pass to ``record_request``, or None if the request is neither sampled nor slow.
         """
         now_s = perf_counter()
         self._requests_until_sample -= 1
-        if self._requests_until_sample and now_s < self._sample_deadline_s:
-            return None if now_s - started_s < SLOW_THRESHOLD_S else 0
+        is_within_gap = self._requests_until_sample != 0
+        if is_within_gap and now_s < self._sample_deadline_s:
+            is_slow = now_s - started_s >= SLOW_THRESHOLD_S
+            return _UNSAMPLED_WEIGHT if is_slow else None
 
-        # If the deadline passed before the gap was used up, a burst has ended. Use weight 1, so that the tail
-        # of the burst isn't attributed to this request.
-        weight = 1 if self._requests_until_sample else self._sample_gap
+        # If the deadline passed within the gap, a burst has ended. The skipped requests belong to that burst,
+        # so this request represents only itself.
+        weight = 1 if is_within_gap else self._sample_gap
         self._sample_deadline_s = now_s + _MAX_GAP_S
         self._schedule_next_sample(weight)
         return weight
@@ -160,12 +166,13 @@ class RequestStats:
         bucket = self._buckets[-1]
         number = _current_bucket_number()
         if bucket.number != number:
-            self._previous_bucket_requests = bucket.seen_requests if bucket.number == number - 1 else 0
+            is_adjacent = bucket.number == number - 1
+            self._previous_bucket_requests = bucket.seen_requests if is_adjacent else 0
             bucket = _TimeBucket(number)
             self._buckets.append(bucket)
         bucket.seen_requests += weight
         load = max(bucket.seen_requests, self._previous_bucket_requests)
-        mean_gap = min(1 + load // _REQUESTS_PER_STEP, _MAX_MEAN_GAP)
+        mean_gap = min(1 + load // _REQUESTS_PER_GAP_INCREMENT, _MAX_MEAN_GAP)
         # Uniformly distributed around ``mean_gap``.
         self._sample_gap = self._requests_until_sample = self._random.randrange(1, 2 * mean_gap)
 
@@ -201,13 +208,14 @@ class RequestStats:
         record_as_slow = (
             not is_long_running and duration_s >= SLOW_THRESHOLD_S and self._admit_slow_request(duration_s)
         )
-        if not (weight or record_as_slow):
+        is_sampled = weight != _UNSAMPLED_WEIGHT
+        if not (is_sampled or record_as_slow):
             return
         session = None if record.database is None else record.database.session
         user = _NO_NAME if session is None else session.user
         client = self._resolve_client_address(address, forwarded_for) or _NO_NAME
         keys = [_format_key(raw_key) for raw_key in _iter_request_keys(record, key)]
-        if weight:
+        if is_sampled:
             self._count_request(user, client, keys, weight)
         if record_as_slow:
             end_time = datetime.fromtimestamp(time(), UTC).isoformat(timespec="milliseconds")
@@ -250,7 +258,8 @@ class RequestStats:
         bucket.requests += weight
         bucket.add("users", user, weight)
         bucket.add("clients", client, weight)
-        for prefix in dict.fromkeys(prefix for key in keys for prefix in _extract_prefixes(key)):
+        unique_prefixes = dict.fromkeys(prefix for key in keys for prefix in _extract_prefixes(key))
+        for prefix in unique_prefixes:
             bucket.add("prefixes", prefix, weight)
 
     def _admit_slow_request(self, duration_s: float) -> bool:
@@ -271,24 +280,27 @@ class RequestStats:
     def _compute_phases_ms(self, record: AuditRecord, ended_s: float, last_phase: str) -> dict[str, int]:
         """Return the duration of each phase that took at least 1 ms, longest first.
 
-        ``last_phase`` names the time after the phases in ``record``. Event loop stalls are subtracted from
-        the phases that they overlap, and reported as a separate ``busy`` phase.
+        ``last_phase`` names the time after the phases in ``record``. Event loop stalls are reported
+        separately: a commit of 300 ms that includes a stall of 200 ms gives ``{"busy": 200, "commit": 100}``.
         """
         spent_s = defaultdict[str, float](float)
         phase_start_s = record.started_s
         for phase, phase_end_s in (*record.phases, (last_phase, ended_s)):
-            overlaps_s = (
-                min(stall_end_s, phase_end_s) - max(stall_start_s, phase_start_s)
-                for stall_start_s, stall_end_s in self._loop_stalls
-            )
-            busy_s = min(
-                sum(overlap_s for overlap_s in overlaps_s if overlap_s > 0), phase_end_s - phase_start_s
-            )
-            spent_s["busy"] += busy_s
-            spent_s[phase] += phase_end_s - phase_start_s - busy_s
+            stalled_s = self._measure_stalled_s(phase_start_s, phase_end_s)
+            spent_s["busy"] += stalled_s
+            spent_s[phase] += phase_end_s - phase_start_s - stalled_s
             phase_start_s = phase_end_s
         longest_first = sorted(spent_s.items(), key=lambda pair: -pair[1])
         return {phase: round(duration_s * 1000) for phase, duration_s in longest_first if duration_s >= 0.001}
+
+    def _measure_stalled_s(self, start_s: float, end_s: float) -> float:
+        """Return how long the event loop was blocked between ``start_s`` and ``end_s``."""
+        overlaps_s = (
+            min(stall_end_s, end_s) - max(stall_start_s, start_s)
+            for stall_start_s, stall_end_s in self._loop_stalls
+        )
+        stalled_s = sum(overlap_s for overlap_s in overlaps_s if overlap_s > 0)
+        return min(stalled_s, end_s - start_s)
 
 
 def _current_bucket_number() -> int:
@@ -324,4 +336,6 @@ def _extract_prefixes(key: str) -> Iterable[str]:
     A key without a prefix is counted under ``_NO_PREFIX`` and under its own name.
     """
     segments = _KEY_SEGMENT.findall(key)[:_MAX_PREFIX_DEPTH]
-    return accumulate(segments) if segments else (_NO_PREFIX, key.strip("\0") or _NO_PREFIX)
+    if segments:
+        return accumulate(segments)
+    return _NO_PREFIX, key.strip("\0") or _NO_PREFIX

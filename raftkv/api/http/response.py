@@ -61,17 +61,17 @@ AnyResponse = Response | web.StreamResponse
 
 
 def build_store_headers(
-    service: UnprivilegedNode, revision: int, content_type: str | None, freshness: ReadFreshness | None = None
+    node: UnprivilegedNode, revision: int, content_type: str | None, freshness: ReadFreshness | None = None
 ) -> Headers:
     """Return the headers common to all responses about the store.
 
-    ``service`` is the local node, and ``revision`` is the store's revision. Content-Type is omitted if
-    ``content_type`` is None. Only reads have a ``freshness``: their consistency level and staleness.
+    ``revision`` is the store's revision. Content-Type is omitted if ``content_type`` is None. Only reads have
+    a ``freshness``: their consistency level and staleness.
     """
-    headers = {"Raftkv-Revision": str(revision), "Raftkv-Node": service.node_id}
+    headers = {"Raftkv-Revision": str(revision), "Raftkv-Node": node.node_id}
     if content_type is not None:
         headers["Content-Type"] = content_type
-    leader = service.leader
+    leader = node.leader
     if leader is not None:
         headers["Raftkv-Leader"] = leader
     if freshness is not None:
@@ -84,9 +84,9 @@ def build_store_headers(
 # -- keys and values ---------------------------------------------------------------------------------------
 
 
-def key_not_found_error(service: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
+def key_not_found_error(node: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
     """Return the error for a missing key. It carries a read's headers, because a miss can be stale too."""
-    headers = build_store_headers(service, revision, "application/json", freshness)
+    headers = build_store_headers(node, revision, "application/json", freshness)
     return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)
 
 
@@ -191,7 +191,7 @@ def error_response(error: RaftkvError) -> Response:
     headers = {**error.headers, "Content-Type": PROBLEM_JSON, "Cache-Control": "no-cache"}
     if error.retry_after_ms is not None:
         # Round up to whole seconds.
-        headers["Retry-After"] = str(-(-error.retry_after_ms // 1000))
+        headers["Retry-After"] = str((error.retry_after_ms + 999) // 1000)
     if error.status == HTTPStatus.UNAUTHORIZED:
         headers.setdefault("WWW-Authenticate", AUTH_CHALLENGE)
     if isinstance(error, ShardMoved):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from heapq import merge
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -46,6 +46,14 @@ class TargetGroup(ApiDocument):
     labels: dict[str, str]
 
 
+class _TargetListing(NamedTuple):
+    """The targets that one Raft cluster of the store contributes."""
+
+    targets: list[TargetGroup]
+    # Set only for the local cluster.
+    revision: int = 0
+
+
 _RETURNS_TARGETS = response_spec(
     "A target for each running instance", {"type": "array", "items": TargetGroup}
 )
@@ -55,23 +63,22 @@ _RETURNS_TARGETS = response_spec(
 async def list_all_targets(request: Request) -> AnyResponse:
     """List the instances of all services for Prometheus' `http_sd_configs`."""
 
-    # In a sharded store, each Raft group contributes a (targets, revision) pair. The local pair comes first,
-    # and only its revision is used.
-    async def read_local_targets() -> tuple[list[TargetGroup], int]:
+    async def read_local_targets() -> _TargetListing:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
         page = await read_page(request, view, None)
         rows = [(key, item.value) for key, item in page.items]
-        return await _build_target_groups(request, rows, page.size_bytes), view.revision
+        return _TargetListing(await _build_target_groups(request, rows, page.size_bytes), view.revision)
 
-    def parse_remote_targets(response: Any) -> tuple[list[TargetGroup], int]:
-        return msgspec.convert(response, list[TargetGroup]), 0
+    def parse_remote_targets(response: Any) -> _TargetListing:
+        return _TargetListing(msgspec.convert(response, list[TargetGroup]))
 
-    parts = await gather_from_groups(request, read_local_targets, parse_remote_targets)
+    listings = await gather_from_groups(request, read_local_targets, parse_remote_targets)
     merged = merge(
-        *(targets for targets, _ in parts), key=lambda target: target.labels[f"{_LABEL_PREFIX}service"]
+        *(listing.targets for listing in listings),
+        key=lambda target: target.labels[f"{_LABEL_PREFIX}service"],
     )
-    _, revision = parts[0]
-    return await _respond_with_targets(request, await TimeSlicer().collect(merged), revision)
+    local_listing = listings[0]
+    return await _respond_with_targets(request, await TimeSlicer().collect(merged), local_listing.revision)
 
 
 @routes.add("GET /v1/prometheus/services/{name}", SERVICE_NAME, *READ_PARAMS, returns=_RETURNS_TARGETS)

@@ -8,7 +8,7 @@ Because a shard may move during the read, the read is retried until every shard 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 from raftkv.api.http.parameters import CONSISTENCY, MAX_STALENESS, MIN_REVISION
@@ -42,13 +42,7 @@ async def gather_from_groups(
         if request.database.sharding.shards is None:
             return [local_part]
 
-    # Each group numbers its revisions independently, so replace ``min_revision`` with a read of the current
-    # state, which includes that revision whichever group it came from.
-    if request[MIN_REVISION]:
-        request.override_param(MIN_REVISION, None)
-        if request[CONSISTENCY] == "stale":
-            request.override_param(CONSISTENCY, None)
-            request.override_param(MAX_STALENESS, None)
+    _replace_min_revision_with_fresh_read(request)
     backoff = RetryBackoff(request.deadline)
     while True:
         freshness = await request.ensure_fresh()
@@ -59,16 +53,14 @@ async def gather_from_groups(
             if request.is_forwarded:
                 request.exchange.extra_headers[SERVED_SHARDS_HEADER] = layout.serving.hex()
                 return [local_part]
-            responses, failure = await _query_other_groups(
+            responses, owner_error = await _query_other_groups(
                 request, include_empty_groups=backoff.failed_attempts > 0
             )
 
-            # Each group reports one byte per shard, which is 1 if the group serves that shard.
             remote_serving = [
                 bytes.fromhex(headers[SERVED_SHARDS_HEADER.lower()]) for _, headers in responses
             ]
-            serving_counts = list(map(sum, zip(layout.serving, *remote_serving, strict=True)))
-            if serving_counts == [1] * SHARDS:
+            if is_each_shard_served_once([layout.serving, *remote_serving]):
                 # A stale read reports the staleness of its stalest part.
                 if freshness.staleness_ms is not None:
                     remote_staleness_ms = [float(headers["raftkv-staleness-ms"]) for _, headers in responses]
@@ -76,12 +68,35 @@ async def gather_from_groups(
                         staleness_ms=max([freshness.staleness_ms, *remote_staleness_ms])
                     )
                 return [local_part, *(parse_remote(document) for document, _ in responses)]
-            if failure is not None:
-                raise failure
+            if owner_error is not None:
+                raise owner_error
         if not await backoff.wait_before_retry():
             raise NoQuorum(
                 "no group currently serves some of the keys: shards are moving", retry_after_ms=100
             )
+
+
+def is_each_shard_served_once(serving_by_group: Sequence[Sequence[int]]) -> bool:
+    """Return whether exactly one group serves each shard.
+
+    Each group reports one byte per shard, which is 1 if it serves that shard. With three shards, [1, 0, 0]
+    and [0, 1, 1] would pass. [1, 0, 0] and [0, 0, 1] would not, because the second shard is missing.
+    """
+    group_counts = [sum(shard_flags) for shard_flags in zip(*serving_by_group, strict=True)]
+    return len(group_counts) == SHARDS and set(group_counts) == {1}
+
+
+def _replace_min_revision_with_fresh_read(request: Request) -> None:
+    """Make a request that has ``min_revision`` read the current state instead.
+
+    Each group numbers its revisions independently. The current state includes the requested revision,
+    whichever group it came from.
+    """
+    if request[MIN_REVISION]:
+        request.override_param(MIN_REVISION, None)
+        if request[CONSISTENCY] == "stale":
+            request.override_param(CONSISTENCY, None)
+            request.override_param(MAX_STALENESS, None)
 
 
 async def _query_other_groups(
@@ -104,12 +119,12 @@ async def _query_other_groups(
     ]
     calls = (request.context.forwarder.call_group(request, name) for name in names)
     responses: list[Any] = []
-    failure = None
+    owner_error = None
     for name, result in zip(names, await asyncio.gather(*calls, return_exceptions=True), strict=True):
         if not isinstance(result, BaseException):
             responses.append(result)
         elif not isinstance(result, RaftkvError):
             raise result
         elif name in owners and not isinstance(result, ShardMoved):
-            failure = result
-    return responses, failure
+            owner_error = result
+    return responses, owner_error
