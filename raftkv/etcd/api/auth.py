@@ -28,8 +28,11 @@ from raftkv.state_machine.store.row import to_client_key
 _AUTH_SERVICE = "etcdserverpb.Auth"
 _READ = frozenset({Action.READ, Action.WATCH})
 _WRITE = frozenset({Action.WRITE})
-# Keyed by etcd's ``permType``: 0 is READ, 1 is WRITE and 2 is READWRITE.
-_ACTIONS_BY_PERM_TYPE = dict(enumerate([_READ, _WRITE, _READ | _WRITE]))
+# The values of etcd's ``permType``.
+_PERM_READ = 0
+_PERM_WRITE = 1
+_PERM_READ_WRITE = 2
+_ACTIONS_BY_PERM_TYPE = {_PERM_READ: _READ, _PERM_WRITE: _WRITE, _PERM_READ_WRITE: _READ | _WRITE}
 _ADMIN_PERMISSION = Permission(frozenset({Action.ADMIN}))
 
 
@@ -40,9 +43,9 @@ async def authenticate(call: EtcdCall, request: Message) -> Fields:
     if not database.accounts.auth_required:
         raise failed_precondition_error("authentication is not enabled")
     try:
-        source = call.connection.client, request.name
+        address_and_user = call.connection.client, request.name
         token, call.database = await call.context.authenticator.log_in(
-            source, request.password, call.context.timeout_s
+            address_and_user, request.password, call.context.timeout_s
         )
     except Unauthenticated:
         raise invalid_argument_error("authentication failed, invalid user ID or password") from None
@@ -63,7 +66,6 @@ async def enable_auth(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthDisable", "auth/disable")
 async def disable_auth(call: EtcdCall, request: Message) -> Fields:
-    # ``root_digests`` holds the hashes of the tokens in ``--root-token-file``.
     if call.database.accounts.root_digests:
         raise GrpcError(
             StatusCode.FAILED_PRECONDITION, "raftkv: first restart the nodes without --root-token-file"
@@ -94,7 +96,10 @@ def _get_calling_user(call: EtcdCall) -> User | None:
 
 
 def _reject_root_removal(call: EtcdCall, *names: str) -> None:
-    """Reject a removal if authentication is enabled and all the user and role ``names`` are root."""
+    """While authentication is enabled, protect the root user, the root role, and root's grant of that role.
+
+    ``names`` is the user or role to delete, or else the user and the role to revoke from that user.
+    """
     if call.database.accounts.auth_required and set(names) == {ROOT}:
         raise invalid_argument_error("invalid auth management")
 
@@ -310,11 +315,11 @@ def _permissions_except_range(role: Role | None, message: Message) -> list[Permi
 def _permission_to_fields(permission: Permission) -> Fields:
     actions, start, end = permission
     if actions <= _READ:
-        perm_type = 0  # READ
+        perm_type = _PERM_READ
     elif actions == _WRITE:
-        perm_type = 1  # WRITE
+        perm_type = _PERM_WRITE
     else:
-        perm_type = 2  # READWRITE
+        perm_type = _PERM_READ_WRITE
 
     key = to_client_key(start)
     if end == start + b"\0":

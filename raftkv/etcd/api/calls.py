@@ -8,14 +8,18 @@ The same handler serves both JSON and gRPC. It is registered with a decorator::
 A client-streaming handler gets no ``request`` argument, and calls ``receive`` instead. A server-streaming
 handler calls ``send``, and returns None.
 
-Terms:
+The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
+call's ``reservation`` tracks its share. For example, a read of 2 MiB goes through these stages:
 
-- The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``).
-- A call's ``reservation`` tracks its share of that budget: the memory that it uses (``received_bytes`` and
-  ``response_bytes``), and the memory that it has *reserved* in advance for a large read. If a handler can't
-  reserve memory, it raises ``MemoryUnavailable``, and the server retries it later.
-- A large response message is encoded in *chunks*, and written in *parts* of one or more chunks.
-- A stream is *paused* while it may wait indefinitely for a client that isn't reading. See ``EtcdCall.pause``.
+- The handler *reserves* memory in advance. If there is none, it raises ``MemoryUnavailable``, and the server
+  retries the handler later.
+- The handler *counts* the memory that the response really uses (``count_response_memory``).
+- The response is encoded in *chunks*, say 8 of 256 KiB, so that other calls can run in between.
+- The chunks are written in 4 *parts* of 512 KiB. After each part, the call waits for the client to read it.
+- The server releases the call's memory.
+
+A client that stops reading normally times out. A long-running stream can be *paused* instead, and then waits
+indefinitely: see ``EtcdCall.pause_if_memory_allows``.
 """
 
 from __future__ import annotations
@@ -49,14 +53,14 @@ from raftkv.state_machine.commands.etcd import EtcdOperation
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
 # As in etcd, transports accept this much more than ``--max-request-bytes``, so that a slightly oversized
-# request gets the clearer error from ``check_write_size``.
+# request gets the clearer error from ``check_write_request_size``.
 _REQUEST_SIZE_MARGIN_BYTES = 512 << 10
 
 # Maximum size of a streamed request, excluding its ``key`` and ``range_end``.
 _MAX_STREAM_FIELDS_BYTES = 4 << 10
 # Memory overhead of a queued request, in addition to its own bytes.
 _MESSAGE_OVERHEAD_BYTES = 64
-# The threshold for a large response, instead of ``MAX_UNRESERVED_BYTES``, if the client has unread responses.
+# If a client has unread responses, its next response already counts as large above this size.
 _SLOW_READER_RESPONSE_BYTES = 4 << 10
 
 # A large message is sent in parts of about this size, waiting for the client to read each part.
@@ -100,7 +104,7 @@ class RpcMethod:
     is_long_running: bool = False
     is_probe: bool = False
     has_large_request: bool = False
-    # Small requests don't count towards the byte budget.
+    # Whether the requests are limited to ``max_stream_message_bytes``, and so exempt from the byte budget.
     has_small_requests: bool = field(init=False)
     # The call type, named as in Go's gRPC metrics.
     grpc_type: str = field(init=False)
@@ -188,6 +192,8 @@ class EtcdCall:
     ``finish``.
     """
 
+    # -- Set by the transport --
+
     codec: MessageCodec
     # The client's authentication token; empty if it has sent none.
     token = ""
@@ -199,6 +205,9 @@ class EtcdCall:
     is_compressed = False
     # Whether the client has sent its last request.
     is_half_closed = False
+
+    # -- Set while the call is admitted and handled --
+
     # The size of the most recently popped request.
     request_bytes = 0
     # The parsed operation, for the audit log.
@@ -207,12 +216,10 @@ class EtcdCall:
     audit_query = ""
     # The usage limiter of the call's user; None if that user has no limits.
     usage: UsageLimiter | None = None
-    # Whether the user's rate limit is delaying requests. See ``admit_requests``.
+    # Whether the user's rate limit is delaying requests.
     is_throttled = False
-    # The limit on the size of this stream's queued requests. The server lowers it for anonymous and
-    # rate-limited clients.
+    # The server lowers this limit for anonymous and rate-limited clients.
     max_waiting_bytes = _MAX_WAITING_BYTES
-    # The error with which the call was aborted.
     failure: RaftkvError | None = None
     # The task that runs the handler; None before it starts and after it finishes.
     task: asyncio.Task[Any] | None = None
@@ -224,6 +231,9 @@ class EtcdCall:
     barrier: asyncio.Future[None] | None = None
     # The database with the permissions of the call's user. Unset until the user is known.
     database: Database
+
+    # -- The state of the response --
+
     # Whether a response message is partly sent. If so, only the rest of that message may follow.
     is_mid_message = False
     # When the write in progress started, by the event loop's clock; ``inf`` if there is none.
@@ -234,7 +244,7 @@ class EtcdCall:
     paused_bytes = 0
     # Whether the stream has ever been paused. A watch then keeps its messages small.
     was_paused = False
-    # The size of the reservation that ``pause`` released, to be reacquired when the stream resumes.
+    # The reserved memory that the stream released when it was paused. It is reacquired on resuming.
     _suspended_reservation_bytes = 0
     _peeked_request: Message | None = None
     _row_tracker: RowMemoryTracker | None = None
@@ -253,7 +263,7 @@ class EtcdCall:
 
     @property
     def deadline(self) -> float:
-        """The deadline for an operation that starts now. It is recomputed on every access."""
+        """The deadline for an operation that starts now."""
         return self.context.time() + self.context.timeout_s
 
     def make_header(self, revision: int = 0) -> Fields:
@@ -274,7 +284,8 @@ class EtcdCall:
         """
         database = self.context.database
         is_anonymous = self.database.session is None
-        return (is_anonymous and database.accounts.auth_required) or database.sharding.shards is not None
+        lacks_credentials = is_anonymous and database.accounts.auth_required
+        return lacks_credentials or database.sharding.shards is not None
 
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
         """Record the call in the audit log, if enabled, and in ``RequestStats``.
@@ -285,16 +296,16 @@ class EtcdCall:
         stats = self.context.request_metrics.stats
         method = self.method
         # The number of requests that this one represents in the sampled statistics; None to skip it.
-        weight = stats.sample_request(self.started_s)
-        if (audit is not None or weight is not None) and not method.is_probe:
+        sample_weight = stats.sample_request(self.started_s)
+        if (audit is not None or sample_weight is not None) and not method.is_probe:
             record = self._make_audit_record(error)
             status = 200 if error is None else error.status
             if audit is not None:
                 audit.write(record, status, error)
-            if weight is not None:
+            if sample_weight is not None:
                 stats.record_request(
                     record,
-                    weight,
+                    sample_weight,
                     address=self.connection.client,
                     forwarded_for=self.forwarded_for.decode("latin-1"),
                     request=method.grpc_path,
@@ -374,7 +385,7 @@ class EtcdCall:
                 self.abort(
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
                 )
-            elif self.paused_bytes:
+            elif self.is_paused:
                 # Recompute the paused stream's size, which includes its queued requests.
                 self.pause()
         self.wake()
@@ -393,12 +404,12 @@ class EtcdCall:
         return self._waiter
 
     async def receive_batch(self, max_count: int) -> list[Message]:
-        """Wait for requests, and return as many as ``admit_requests`` allows, or [] at the end of stream."""
-        while not (admitted := self.admit_requests(min(max_count, len(self.requests)))):
+        """Wait for requests, and return as many as the rate limit allows, or [] at the end of the stream."""
+        while not (admitted_count := self.admit_requests(min(max_count, len(self.requests)))):
             if self.is_half_closed and not self.requests:
                 return []
             await self.wait()
-        return [self.pop_request() for _ in range(admitted)]
+        return [self.pop_request() for _ in range(admitted_count)]
 
     async def receive(self) -> Message | None:
         """Wait for the next request and return it, or None if there are no more."""
@@ -437,7 +448,7 @@ class EtcdCall:
     def decompress(self, request: bytes) -> bytes:
         """Decompress a request. The result may be at most ``max_message_bytes`` long.
 
-        A transport that sets ``is_compressed`` must implement this.
+        A transport that sets ``uses_compression`` must implement this.
         """
         raise NotImplementedError
 
@@ -460,13 +471,14 @@ class EtcdCall:
             return max_count
         if self.is_throttled:
             return 0
-        for admitted in range(max_count):
+        for admitted_count in range(max_count):
             try:
                 count_request(self.usage, self.connection)
             except UserLimitExceeded as error:
                 self.is_throttled = True
-                asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._unthrottle)
-                return admitted
+                retry_after_ms = error.retry_after_ms or 1000
+                asyncio.get_running_loop().call_later(retry_after_ms / 1000, self._unthrottle)
+                return admitted_count
         return max_count
 
     def _unthrottle(self) -> None:
@@ -519,9 +531,10 @@ class EtcdCall:
 
     @property
     def _is_response_large(self) -> bool:
-        return self.reservation.response_bytes > (
+        threshold_bytes = (
             _SLOW_READER_RESPONSE_BYTES if self.connection.unread_bytes else MAX_UNRESERVED_BYTES
         )
+        return self.reservation.response_bytes > threshold_bytes
 
     def release_memory(self) -> None:
         """Release all of the call's memory. Call this when the call has finished."""
@@ -557,9 +570,9 @@ class EtcdCall:
         budget_bytes = self.context.limits.max_buffer_bytes
         response_bytes = self.reservation.response_bytes
         node_has_capacity = self.context.budget.used_bytes < budget_bytes // 2
-        if response_bytes <= MAX_UNRESERVED_BYTES or (
-            node_has_capacity and response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
-        ):
+        is_small_response = response_bytes <= MAX_UNRESERVED_BYTES
+        is_within_share = response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
+        if is_small_response or (node_has_capacity and is_within_share):
             self.count_response_memory(item_count=0, size_bytes=len(data))
             return data
         # Count only the overhead of the ``DeferredChunk``.
@@ -571,7 +584,7 @@ class EtcdCall:
         await self.send_encoded(await self.encode_response(response))
 
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
-        """Call ``write``, and then stop counting the message against the byte budget."""
+        """Write an encoded message, and then stop counting it against the byte budget."""
         await self.write(chunks)
         self.reservation.add_response_bytes(-self.reservation.response_bytes)
 
@@ -591,10 +604,10 @@ class EtcdCall:
                 await slicer.maybe_yield()
             part.append(bytes(chunk))
             part_bytes += len(chunk)
-        await self._write_pausable_part(part, 0)
+        await self._write_pausable_part(part, remaining_bytes=0)
 
     async def _write_pausable_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
-        """Call ``write_part``, and undo any ``pause`` that the server applied while the write was blocked."""
+        """Write one part, and then resume the stream if the server paused it during the write."""
         self.writing_since_s = self.context.time()
         try:
             await self.write_part(chunks, remaining_bytes)
@@ -606,6 +619,10 @@ class EtcdCall:
             self.paused_bytes = 0
             self._suspended_reservation_bytes = 0
 
+    @property
+    def is_paused(self) -> bool:
+        return self.paused_bytes > 0
+
     def pause(self) -> None:
         """Let the blocked write wait indefinitely, if the stream fits in the memory for paused streams.
 
@@ -616,11 +633,12 @@ class EtcdCall:
         """
         budget = self.context.budget
         sending_bytes = max(self.unsent_bytes, self.reservation.response_bytes)
-        size_bytes = sending_bytes + self.reservation.received_bytes + OUTPUT_BUFFER_BYTES
-        other_bytes = budget.paused_bytes - self.paused_bytes
-        self.paused_bytes = size_bytes if other_bytes + size_bytes <= budget.max_paused_bytes else 0
-        budget.paused_bytes = other_bytes + self.paused_bytes
-        if self.paused_bytes:
+        stream_bytes = sending_bytes + self.reservation.received_bytes + OUTPUT_BUFFER_BYTES
+        other_streams_bytes = budget.paused_bytes - self.paused_bytes
+        fits = other_streams_bytes + stream_bytes <= budget.max_paused_bytes
+        self.paused_bytes = stream_bytes if fits else 0
+        budget.paused_bytes = other_streams_bytes + self.paused_bytes
+        if self.is_paused:
             self.was_paused = True
             self._suspended_reservation_bytes = max(
                 self._suspended_reservation_bytes, self.reservation.reserved_bytes
@@ -637,7 +655,7 @@ class EtcdCall:
     def finish(self, response: list[bytes], error: GrpcError | None) -> None:
         """Complete the call with an encoded ``response`` or an ``error``.
 
-        ``response`` is empty if there is an error, or if the response was already sent with ``write``.
+        ``response`` is empty if there is an error, or if ``write_message`` has already sent the response.
         """
         raise NotImplementedError
 

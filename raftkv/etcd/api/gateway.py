@@ -40,6 +40,8 @@ _HEALTH_TIMEOUT_S = 1.0
 
 # Maximum number of bytes to read from a request stream per event loop iteration.
 _READ_BYTES = 8 << 10
+# A JSON body may be this many times as large as its message, because base64 enlarges keys and values.
+_JSON_SIZE_FACTOR = 2
 
 
 class JsonGateway:
@@ -50,64 +52,66 @@ class JsonGateway:
         self._origin_check = port.origin_check
 
     async def handle(self, exchange: HttpExchange) -> web.StreamResponse:
-        http = exchange.http
+        http_request = exchange.http
         path = exchange.http.rel_url.raw_path
         try:
-            self._origin_check.check(http)
-            if http.method == "POST":
-                check_body_media_type(http.headers)
+            self._origin_check.check(http_request)
+            if http_request.method == "POST":
+                check_body_media_type(http_request.headers)
         except RaftkvError as error:
             grpc_error = to_grpc_error(error)
             exchange.error = grpc_error
             return _make_error_response(grpc_error)
-        if http.method == "OPTIONS":
-            return self._origin_check.handle_preflight(http.headers).to_aiohttp()
+        if http_request.method == "OPTIONS":
+            return self._origin_check.handle_preflight(http_request.headers).to_aiohttp()
         if path in ("/version", "/health"):
-            # Exclude probes from the audit log.
             exchange.audit_record.is_written = True
-            if http.method not in ("GET", "HEAD"):
+            if http_request.method not in ("GET", "HEAD"):
                 return _make_text_response(405, Allow="GET")
-            return await self._handle_probe(http)
+            return await self._handle_probe(http_request)
         # Redirect a path with repeated slashes, or a bare ``/v3`` or ``/v3beta``, to its canonical form.
         if "//" in path or path.count("/") == 1:
             canonical_path = re.sub("/+", "/", path) if "//" in path else f"{path}/"
             return web.Response(headers={"Location": canonical_path}, status=301)
         if (method := JSON_METHODS.get(path)) is None:
             return _make_text_response(404)
-        is_websocket = method.server_streaming and http.headers.get("Upgrade", "").lower() == "websocket"
-        if http.method != ("GET" if is_websocket else "POST"):
+        is_websocket = (
+            method.server_streaming and http_request.headers.get("Upgrade", "").lower() == "websocket"
+        )
+        if http_request.method != ("GET" if is_websocket else "POST"):
             return _make_text_response(405, Allow="POST")
 
-        # Suppress the HTTP audit record, because the call writes its own.
+        # The call writes its own audit record.
         exchange.audit_record.is_written = True
         call_class = _WebSocketCall if is_websocket else _HttpCall
         return await call_class(self.server, method, exchange).serve()
 
-    async def _handle_probe(self, http: web.BaseRequest) -> web.Response:
+    async def _handle_probe(self, http_request: web.BaseRequest) -> web.Response:
         """Respond to ``/version`` or ``/health``."""
-        if http.path == "/version":
+        if http_request.path == "/version":
             versions = {
                 "etcdserver": ETCD_VERSION,
                 "etcdcluster": ETCD_CLUSTER_VERSION,
                 "storage": ETCD_CLUSTER_VERSION,
             }
             return web.Response(headers=_JSON_HEADERS, body=msgspec.json.encode(versions))
-        # Why the node is unhealthy; empty if it is healthy.
-        reason = ""
+        unhealthy_reason = ""
         context = self.server.context
         try:
-            if http.query.get("serializable") != "true":
+            if http_request.query.get("serializable") != "true":
                 await context.service.read_barrier(context.time() + _HEALTH_TIMEOUT_S)
-                reason = "RAFT LOG STUCK" if context.service.is_log_stuck else ""
+                unhealthy_reason = "RAFT LOG STUCK" if context.service.is_log_stuck else ""
         except TimedOut:
-            reason = "RAFT MEMBER BEHIND"
+            unhealthy_reason = "RAFT MEMBER BEHIND"
         except RaftkvError:
-            reason = "RAFT NO LEADER"
+            unhealthy_reason = "RAFT NO LEADER"
         for _, alarm_type in context.database.etcd.alarms:
-            if ALARM_NAMES[alarm_type] not in http.query.getall("exclude", ()):
-                reason = f"ALARM {ALARM_NAMES[alarm_type]}"
-        body = msgspec.json.encode({"health": "false" if reason else "true", "reason": reason})
-        if reason:
+            if ALARM_NAMES[alarm_type] not in http_request.query.getall("exclude", ()):
+                unhealthy_reason = f"ALARM {ALARM_NAMES[alarm_type]}"
+        body = msgspec.json.encode(
+            {"health": "false" if unhealthy_reason else "true", "reason": unhealthy_reason}
+        )
+        if unhealthy_reason:
             return web.Response(headers=_JSON_HEADERS, body=body + b"\n", status=503)
         return web.Response(headers=_JSON_HEADERS, body=body)
 
@@ -128,7 +132,8 @@ class _HttpCall(EtcdCall):
         self._server = server
         self._exchange = exchange
         self._http_request = http
-        # The streamed response, once ``write_part`` has started it. Otherwise, ``_response`` has the body.
+        # None until ``write_part`` starts streaming. A call that never streams responds with
+        # ``_buffered_body``.
         self._stream: web.StreamResponse | None = None
         self._response: list[bytes] = []
         self._error: GrpcError | None = None
@@ -199,6 +204,7 @@ class _HttpCall(EtcdCall):
             self.abort(RaftkvError("internal error; the node's log has the details", outcome=Outcome.UNKNOWN))
 
     async def _read_requests(self) -> None:
+        """Read the body and queue its requests: each JSON object of a stream, or else the whole body."""
         http = self._http_request
         splitter = JsonStreamSplitter()
         is_stream = self.method.client_streaming
@@ -215,8 +221,7 @@ class _HttpCall(EtcdCall):
                 await asyncio.sleep(0)
             else:
                 splitter.buffer += chunk
-            # The body may be twice as large as a message, because base64 enlarges its keys and values.
-            if len(splitter.buffer) > 2 * self.max_message_bytes:
+            if len(splitter.buffer) > _JSON_SIZE_FACTOR * self.max_message_bytes:
                 body_bytes = http.content_length or len(splitter.buffer)
                 base64_decoded_bytes = body_bytes * 3 // 4
                 raise message_too_large_error(base64_decoded_bytes, self.max_message_bytes)
@@ -233,13 +238,12 @@ class _HttpCall(EtcdCall):
         await super().write(
             [b'{"result":', *chunks, self._message_suffix] if self.method.server_streaming else chunks
         )
-        # Restore the flag, which ``pause`` may have changed during the write.
+        # Restore the flag, which ``pause_if_memory_allows`` may have changed during the write.
         self.connection.may_pause = self.method.is_long_running
 
     def pause(self) -> None:
-        """Let a blocked write wait for the client indefinitely, if there is enough memory for that."""
         super().pause()
-        self.connection.may_pause = self.paused_bytes > 0
+        self.connection.may_pause = self.is_paused
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain."""
@@ -269,8 +273,7 @@ class _WebSocketCall(_HttpCall):
     _message_suffix = b"}"
 
     async def serve(self) -> web.StreamResponse:
-        # The body may be twice as large as a message, because base64 enlarges its keys and values.
-        max_bytes = 2 * self.max_message_bytes
+        max_bytes = _JSON_SIZE_FACTOR * self.max_message_bytes
         self._socket = web.WebSocketResponse(max_msg_size=max_bytes, compress=False, timeout=1.0)
         if not is_websocket_handshake(self._http_request, self._socket):
             return _make_text_response(400)
@@ -316,8 +319,9 @@ def _make_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> byt
     # A length byte of 126 or 127 means that the real length follows in 2 or 8 bytes.
     if size_bytes < 126:
         return bytes([flags, size_bytes])
-    marker, width = (126, 2) if size_bytes < 1 << 16 else (127, 8)
-    return bytes([flags, marker]) + size_bytes.to_bytes(width)
+    if size_bytes < 1 << 16:
+        return bytes([flags, 126]) + size_bytes.to_bytes(2)
+    return bytes([flags, 127]) + size_bytes.to_bytes(8)
 
 
 def _make_error_response(error: GrpcError) -> web.Response:

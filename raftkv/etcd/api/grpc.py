@@ -119,11 +119,17 @@ class GrpcConnection(asyncio.Protocol):
         # If there is a backlog, ``_resume_processing_input`` is already scheduled to process it.
         has_backlog = bool(self._receive_buffer)
         self._receive_buffer += data
-        if not has_backlog and self._process_input():
+        if has_backlog:
+            return
+        has_more_input = self._process_input()
+        if has_more_input:
             self.transport.pause_reading()
 
     def _resume_processing_input(self) -> None:
-        if self.transport is not None and not self._process_input() and not self.transport.is_closing():
+        if self.transport is None:
+            return
+        has_more_input = self._process_input()
+        if not has_more_input and not self.transport.is_closing():
             self.transport.resume_reading()
 
     def _process_input(self) -> bool:
@@ -318,27 +324,27 @@ class _GrpcCall(EtcdCall):
 
     def _split_messages(self, data: bytes | bytearray) -> None:
         """Queue each complete message in ``data`` as a request, and keep the rest in ``_partial_message``."""
-        offset = 0
-        while len(data) - offset >= _MESSAGE_PREFIX.size and not self.is_half_closed:
-            is_compressed, size_bytes = _MESSAGE_PREFIX.unpack_from(data, offset)
+        consumed_bytes = 0
+        while len(data) - consumed_bytes >= _MESSAGE_PREFIX.size and not self.is_half_closed:
+            is_compressed, size_bytes = _MESSAGE_PREFIX.unpack_from(data, consumed_bytes)
             if is_compressed and not self.is_compressed:
                 raise GrpcError(
                     StatusCode.UNIMPLEMENTED, "grpc: this compression isn't supported: use gzip, or none"
                 )
             if size_bytes > self.max_message_bytes:
                 raise message_too_large_error(size_bytes, self.max_message_bytes)
-            start = offset + _MESSAGE_PREFIX.size
+            start = consumed_bytes + _MESSAGE_PREFIX.size
             end = start + size_bytes
             if end > len(data):
                 break
             request_class = _GzippedRequest if is_compressed else bytes
             self.feed_request(request_class(data[start:end]))
-            offset = end
+            consumed_bytes = end
             # Unless the client streams, its first message is also its last.
             self.is_half_closed = not self.method.client_streaming
         # Avoid a copy if ``data`` already is ``_partial_message``, and none of it was consumed.
-        if offset or self._partial_message is None:
-            self._partial_message = bytearray(data[offset:]) if offset < len(data) else None
+        if consumed_bytes or self._partial_message is None:
+            self._partial_message = bytearray(data[consumed_bytes:]) if consumed_bytes < len(data) else None
         if len(data) > _CALL_BYTES:
             self._charge_request_memory(len(data))
 
@@ -413,15 +419,13 @@ class _GrpcCall(EtcdCall):
         """Wait until the client has read enough that fewer than ``queued_bytes`` remain on this stream.
 
         A stalled stream is reset after the stall timeout, or earlier if other calls need its memory. The
-        connection's other streams are unaffected. A stream with nonzero ``paused_bytes`` is exempt: the
-        server has allowed it to wait indefinitely (``EtcdCall.pause``).
+        connection's other streams are unaffected. If the server has paused the stream, it waits indefinitely.
         """
         http2 = self.connection.http2
         limits = self.context.limits
         budget = self.context.budget
-        stall_timeout_s = (
-            limits.max_watch_stall_ms if self.method.is_long_running else limits.max_stall_ms
-        ) / 1000
+        stall_timeout_ms = limits.max_watch_stall_ms if self.method.is_long_running else limits.max_stall_ms
+        stall_timeout_s = stall_timeout_ms / 1000
         deadline = self.context.time() + stall_timeout_s
         while True:
             with suppress(TimeoutError):
@@ -429,10 +433,9 @@ class _GrpcCall(EtcdCall):
                     while http2.queued_body_size(self.stream_id) >= queued_bytes:
                         await self.wait()
                     return
-            blocks_other_calls = budget.is_exhausted or (
-                budget.has_waiters and self.reservation.reserved_bytes > 0
-            )
-            if not self.paused_bytes and (blocks_other_calls or self.context.time() >= deadline):
+            holds_awaited_memory = budget.has_waiters and self.reservation.reserved_bytes > 0
+            blocks_other_calls = budget.is_exhausted or holds_awaited_memory
+            if not self.is_paused and (blocks_other_calls or self.context.time() >= deadline):
                 # etcd's Go client resumes the stream after this error code.
                 http2.reset_stream(self.stream_id, ngh2.ErrorCode.INTERNAL_ERROR)
                 self.connection.flush_soon()

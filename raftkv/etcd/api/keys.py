@@ -48,6 +48,8 @@ from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, KeyItem, RangeCol
 from raftkv.state_machine.store.row import to_stored_key
 
 KeyRange = tuple[bytes, bytes | None]
+# The keys that an operation or a branch may put, and the ranges that it may delete.
+_WriteSet = tuple[set[bytes], list[KeyRange]]
 
 # The limit for a whole transaction. etcd allows 128 operations per list, and more in nested transactions.
 MAX_OPERATIONS = 5_000
@@ -57,22 +59,19 @@ _STALE = Consistency("stale")
 
 # The next three tables are keyed by the numeric values of etcd's protobuf enums.
 _SORT_OPTIONS = {(int(order), int(target)): (order, target) for order in SortOrder for target in SortTarget}
-_RELATIONS = dict(
-    enumerate(
-        [CompareOperator.EQUAL, CompareOperator.GREATER, CompareOperator.LESS, CompareOperator.NOT_EQUAL]
-    )
-)
-_TARGETS = dict(
-    enumerate(
-        [
-            CompareTarget.VERSION,
-            CompareTarget.CREATE_REVISION,
-            CompareTarget.MOD_REVISION,
-            CompareTarget.VALUE,
-            CompareTarget.LEASE,
-        ]
-    )
-)
+_RELATIONS = {
+    0: CompareOperator.EQUAL,
+    1: CompareOperator.GREATER,
+    2: CompareOperator.LESS,
+    3: CompareOperator.NOT_EQUAL,
+}
+_TARGETS = {
+    0: CompareTarget.VERSION,
+    1: CompareTarget.CREATE_REVISION,
+    2: CompareTarget.MOD_REVISION,
+    3: CompareTarget.VALUE,
+    4: CompareTarget.LEASE,
+}
 # For each target, the field of etcd's ``Compare`` message that holds the operand.
 _OPERANDS = {target: target.name.lower() for target in _TARGETS.values()}
 
@@ -89,10 +88,10 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
         result = await call.database.etcd.read_range(query, call.get_row_tracker())
         kvs = await _build_kvs_field(call, result.items)
     else:
-        # There is at most one item. Count that one item and its value against the byte budget.
+        # The result has at most one item.
         for key, item in result.items:
             call.reservation.reserve(len(item.value))
-            call.count_response_memory_or_fail(1, len(item.value))
+            call.count_response_memory_or_fail(item_count=1, size_bytes=len(item.value))
             kvs = [make_key_value(key, item)]
     return {
         "header": call.make_header(result.revision),
@@ -163,7 +162,8 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
             await pause_if_large(call.request_bytes)
         result = await apply_write(call, operation, parser.adds_bytes)
     else:
-        await _wait_for_consistency(call, is_serializable=parser.serializable_flags == {True})
+        is_serializable = parser.has_serializable_read and not parser.has_linearizable_read
+        await _wait_for_consistency(call, is_serializable=is_serializable)
         result = await call.database.etcd.read_txn(operation, call.get_row_tracker())
     return await _build_response(call, operation, result, call.make_header(result.revision))
 
@@ -173,8 +173,10 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     database.etcd.require_admin()
     await database.service.read_barrier(call.deadline)
-    # ``oldest_revision`` is 0 if nothing was compacted yet. Revision 0 is then accepted too.
-    if request.revision <= (database.etcd.oldest_revision or -1):
+    # ``oldest_revision`` is 0 if nothing was compacted yet.
+    compacted_revision = database.etcd.oldest_revision
+    min_revision = compacted_revision + 1 if compacted_revision else 0
+    if request.revision < min_revision:
         raise RevisionCompacted("the revision is already compacted")
     result: CompactResult = await database.execute(Compact(request.revision), deadline=call.deadline)
     return {"header": call.make_header(result.revision)}
@@ -221,8 +223,8 @@ async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
         # A ``RangeCollector`` holds the items in pages, which only refer to the store's keys and values.
         if isinstance(items, RangeCollector):
             sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.pages())
-            # The items are converted page by page, so not all are counted. Two pages are enough to make the
-            # response count as large, so that it is encoded in chunks.
+            # Count the overhead of at most two pages of items, because they are converted page by page. Two
+            # pages are enough for the response to be treated as large, and so encoded in chunks.
             call.count_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
         else:
             call.count_response_memory(len(items), sum(map(_pair_size_bytes, items)))
@@ -233,7 +235,6 @@ def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable
     """Wait until a read may run: a stale read if ``is_serializable``, and otherwise a linearizable one."""
     if is_serializable:
         return call.database.wait_until_fresh(_STALE, call.deadline)
-    # ``call.barrier`` is set if the call has already shared a read barrier with a batch of reads.
     return call.barrier or call.context.service.read_barrier(call.deadline)
 
 
@@ -248,10 +249,12 @@ def parse_key_range(key: bytes, range_end: bytes) -> KeyRange:
     if not key:
         raise invalid_argument_error("key is not provided")
     # A stored key differs from the client's key only if it starts with a NUL byte, which is escaped.
-    start = key if key[0] else to_stored_key(key)
+    start = to_stored_key(key) if key[0] == 0 else key
     if not range_end:
         return start, start + b"\0"
-    return start, None if range_end == b"\0" else max(start, to_stored_key(range_end))
+    if range_end == b"\0":
+        return start, None
+    return start, max(start, to_stored_key(range_end))
 
 
 def parse_writable_key(call: EtcdCall, key: bytes) -> bytes:
@@ -303,20 +306,24 @@ def _parse_delete_request(request: Message) -> EtcdDelete:
 def _parse_compare(compare: Message) -> Compare:
     start, end = parse_key_range(compare.key, compare.range_end)
     target = _TARGETS.get(compare.target)
-    relation = _RELATIONS.get(compare.result)
-    if target is None or relation is None:
-        # In etcd, an unknown target compares as equal, and an unknown operator (``result``) is always true.
-        # The comparison is therefore constant: false for GREATER, LESS and NOT_EQUAL (1, 2, 3), and otherwise
-        # true. Express that by comparing the version with -1, which is below every version.
-        relation = CompareOperator.LESS if compare.result in (1, 2, 3) else CompareOperator.GREATER
-        return Compare(start, CompareTarget.VERSION, relation, -1)
+    operator = _RELATIONS.get(compare.result)
+    if target is None or operator is None:
+        # In etcd, an unknown operator is always true, and an unknown target compares as equal.
+        is_true = operator is None or operator is CompareOperator.EQUAL
+        return _make_constant_compare(start, is_true=is_true)
 
     # In a ``Compare``, an end of None means a single key, and b"" means no upper bound.
     if end == start + b"\0":
         end = None
     elif end is None:
         end = b""
-    return Compare(start, target, relation, getattr(compare, _OPERANDS[target]), end)
+    return Compare(start, target, operator, getattr(compare, _OPERANDS[target]), end)
+
+
+def _make_constant_compare(key: bytes, *, is_true: bool) -> Compare:
+    """Build ``version > -1``, which is always true, or ``version < -1``, which is always false."""
+    operator = CompareOperator.GREATER if is_true else CompareOperator.LESS
+    return Compare(key, CompareTarget.VERSION, operator, -1)
 
 
 class _TxnParser:
@@ -328,8 +335,8 @@ class _TxnParser:
         self.write_count = 0
         self.adds_bytes = 0
         self._operation_count = 0
-        # The distinct values of ``serializable`` among the transaction's range requests.
-        self.serializable_flags: set[bool] = set()
+        self.has_serializable_read = False
+        self.has_linearizable_read = False
 
     async def parse_txn(self, request: Message, depth: int = 0) -> EtcdTxn:
         compares = request.compare
@@ -367,20 +374,22 @@ class _TxnParser:
                 return _parse_delete_request(request.request_delete_range)
             case "request_range":
                 query = request.request_range
-                self.serializable_flags.add(query.serializable)
+                if query.serializable:
+                    self.has_serializable_read = True
+                else:
+                    self.has_linearizable_read = True
                 return _parse_range_request(query)
             case _:
                 raise invalid_argument_error("key not found")
 
 
-async def _check_write_conflicts(
-    branch: Sequence[EtcdOperation], slicer: TimeSlicer
-) -> tuple[set[bytes], list[KeyRange]]:
-    """Raise an error if one operation in a branch puts a key that another operation puts or deletes.
+async def _check_write_conflicts(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
+    """Return a branch's write set. Raise if one operation puts a key that another puts or deletes.
 
-    Returns the branch's *write set*: the keys that it may put, and the ranges that it may delete.
+    For example, ``[put b, delete a..c]`` conflicts. ``[txn(then: put b, else: delete a..c)]`` doesn't,
+    because both writes belong to one operation, and only one of them runs.
     """
-    write_sets: list[tuple[set[bytes], list[KeyRange]]] = []
+    write_sets: list[_WriteSet] = []
     for operation in branch:
         match operation:
             case EtcdPut():
@@ -401,9 +410,10 @@ async def _check_write_conflicts(
         return write_sets[0]
     all_puts = sorted(key for keys, _ in write_sets for key in keys)
     has_conflict = len(set(all_puts)) < len(all_puts)
-    for keys, deleted_ranges in write_sets:
-        # A deleted range conflicts if it covers more puts than those of its own operation.
-        operation_puts = sorted(keys)
+    for put_keys, deleted_ranges in write_sets:
+        # If a deleted range covers more of ``all_puts`` than of ``operation_puts``, then it covers another
+        # operation's put.
+        operation_puts = sorted(put_keys)
         has_conflict |= any(
             _count_keys_in_range(all_puts, *key_range) > _count_keys_in_range(operation_puts, *key_range)
             for key_range in deleted_ranges
@@ -439,7 +449,7 @@ async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any,
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     items = result.items
     # Count the response's own overhead as one item without data.
-    call.count_response_memory(1, 0)
+    call.count_response_memory(item_count=1, size_bytes=0)
     kvs = await _build_kvs_field(call, items) if items else None
     match operation:
         case EtcdPut():

@@ -1,8 +1,14 @@
 """Handlers for etcd's ``Lock`` and ``Election`` services.
 
 Each candidate creates the key ``NAME/LEASE``. These keys form a wait queue, ordered by creation revision, and
-the oldest key holds the lock or leads the election. The recipes in etcd's client libraries use the same keys,
-so mutual exclusion also holds between those recipes and these services.
+the oldest key holds the lock or leads the election. For example::
+
+    jobs/7a  created at revision 10  holds the lock "jobs"
+    jobs/3f  created at revision 12  watches jobs/7a
+    jobs/c1  created at revision 15  watches jobs/3f
+
+The recipes in etcd's client libraries use the same keys, so mutual exclusion also holds between those recipes
+and these services.
 
 ``call.database`` checks the caller's permissions. Cleanup uses ``call.context.database``, which doesn't.
 """
@@ -11,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -47,6 +54,13 @@ from raftkv.state_machine.store.row import Item, to_client_key, without_value
 # TTL of the lease that is granted to a candidate without one. That lease is never renewed.
 _DEFAULT_TTL_MS = 60_000
 _RETRY_S = 0.2
+
+
+class _LeaderVersion(NamedTuple):
+    """Identifies an election's leader and its value, without holding the value, which may be large."""
+
+    key: bytes
+    mod_revision: int
 
 
 @rpc_method("v3lockpb.Lock.Lock", "lock/lock", is_long_running=True)
@@ -90,9 +104,7 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
 @rpc_method("v3electionpb.Election.Resign", "election/resign")
 async def resign(call: EtcdCall, request: Message) -> Fields:
     key, create_revision = _parse_leader_key(call, request)
-    result = await apply_write(
-        call, _guard_by_create_revision(key, create_revision, _make_key_delete(key)), adds_bytes=0
-    )
+    result = await apply_write(call, _make_guarded_delete(key, create_revision), adds_bytes=0)
     return {"header": call.make_header(result.revision)}
 
 
@@ -116,20 +128,20 @@ async def observe(call: EtcdCall, request: Message) -> None:
     """
     await call.database.service.read_barrier(call.deadline)
     query = _make_candidates_query(call, request.name)
-    # The (key, ``mod_revision``) of the leader that was sent last; None while there is no leader.
-    leader = None
+    # The leader that was sent last; None while there is no leader.
+    leader: _LeaderVersion | None = None
     while not call.has_stale_admission:
         with _open_watch(call, query.start, query.end) as watch, suppress(CompactedError, RevisionCompacted):
             leader = await _send_leader_if_changed(call, query, leader)
             while not call.has_stale_admission:
                 changes, has_more = watch.pull_changes()
-                read_revision = 0
+                last_read_revision = 0
                 slicer = TimeSlicer()
                 for revision, key, _, _ in changes:
-                    may_affect_leader = leader is None or key == leader[0]
+                    may_affect_leader = leader is None or key == leader.key
                     # Read the leader at most once per revision.
-                    if revision > read_revision and may_affect_leader:
-                        read_revision = revision
+                    if revision > last_read_revision and may_affect_leader:
+                        last_read_revision = revision
                         leader = await _send_leader_if_changed(
                             call, replace(query, revision=revision), leader
                         )
@@ -149,8 +161,8 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
     """
     query = _make_candidates_query(call, name)
 
-    # ``open_range`` checks the read permission: a user who isn't allowed to watch the queue must not join it.
-    call.database.open_range(query.start, query.end)
+    # A user who isn't allowed to watch the queue must not join it.
+    _require_read_access(call, query)
     has_client_lease = bool(lease)
     if not has_client_lease:
         # ``lease=0`` requests a random id.
@@ -175,20 +187,25 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
             if not has_client_lease:
                 # Revoking the lease deletes the key.
                 await call.context.database.execute(Revoke(lease), deadline=call.deadline)
-            elif holder := await _leave_queue_unless_first(call, query, key):
+            elif holder_item := await _leave_queue_unless_first(call, query, key):
                 # The key wasn't deleted, because it holds the lock by now.
                 if call.context.request_metrics.is_draining:
-                    # The node is shutting down. Recheck the permission and report success, because an error
-                    # would hide from the client that it holds the lock.
-                    call.database.open_range(query.start, query.end)
-                    return key, holder
-                has_written_key = not enqueue_result.succeeded
-                if isinstance(error, PermissionDenied) and has_written_key:
+                    # The node is shutting down. Report success, because an error would hide from the client
+                    # that it holds the lock.
+                    _require_read_access(call, query)
+                    return key, holder_item
+                was_already_enqueued = enqueue_result.succeeded
+                if isinstance(error, PermissionDenied) and not was_already_enqueued:
                     # The user has lost the permission to unlock, so delete the key if this call created it.
                     # An older key stays, because an earlier call may have acquired the lock with it.
-                    delete = _guard_by_create_revision(key, enqueue_result.revision, _make_key_delete(key))
+                    delete = _make_guarded_delete(key, create_revision=enqueue_result.revision)
                     await call.context.database.etcd.write(delete, call.deadline)
         raise
+
+
+def _require_read_access(call: EtcdCall, query: EtcdRange) -> None:
+    """Raise an error if the caller can't open the query's range for reading."""
+    call.database.open_range(query.start, query.end)
 
 
 def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
@@ -196,12 +213,11 @@ def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
 
     The put is in the failure branch, so ``succeeded`` means that nothing was written.
     """
-    target, operand = (CompareTarget.EXISTS, 1) if value is None else (CompareTarget.VALUE, value)
-    return EtcdTxn(
-        compares=[Compare(key, target, CompareOperator.EQUAL, operand)],
-        then=[],
-        otherwise=[EtcdPut(key, value or b"", lease)],
-    )
+    if value is None:
+        is_enqueued = Compare(key, CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
+    else:
+        is_enqueued = Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, value)
+    return EtcdTxn(compares=[is_enqueued], then=[], otherwise=[EtcdPut(key, value or b"", lease)])
 
 
 async def _leave_queue_unless_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
@@ -219,10 +235,12 @@ async def _leave_queue_unless_first(call: EtcdCall, query: EtcdRange, key: bytes
             item.create_revision - 1,
             query.end,
         )
-        delete = _guard_by_create_revision(key, item.create_revision, _make_key_delete(key))
+        delete = _make_guarded_delete(key, item.create_revision)
         await database.etcd.write(EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.deadline)
-    remaining = database.get_local(key)
-    return remaining if item and remaining and remaining.create_revision == item.create_revision else None
+    item_after = database.get_local(key)
+    if item and item_after and item_after.create_revision == item.create_revision:
+        return item_after
+    return None
 
 
 async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> KeyItem:
@@ -236,14 +254,14 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
         stored = database.get_local(candidate_key)
         return None if stored is None else without_value(stored)
 
-    while (candidate := get_metadata(key)) is not None:
+    while (candidate_item := get_metadata(key)) is not None:
         predecessor_query = replace(
-            query, order=SortOrder.DESCEND, max_create=candidate.create_revision - 1, keys_only=True
+            query, order=SortOrder.DESCEND, max_create=candidate_item.create_revision - 1, keys_only=True
         )
         if (predecessor := await _read_first_key(call, predecessor_query)) is None:
             # Confirm with the Raft leader, because the key's lease may have expired or been revoked.
-            if await _try_read_barrier(call) and get_metadata(key) == candidate:
-                return key, candidate
+            if await _try_read_barrier(call) and get_metadata(key) == candidate_item:
+                return key, candidate_item
             continue
         predecessor_key, predecessor_item = predecessor
         with (
@@ -252,7 +270,7 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
         ):
             predecessor_watch.set_wake_callback(call.wake)
             candidate_watch.set_wake_callback(call.wake)
-            while get_metadata(predecessor_key) == predecessor_item and get_metadata(key) == candidate:
+            while get_metadata(predecessor_key) == predecessor_item and get_metadata(key) == candidate_item:
                 await call.wait()
                 predecessor_watch.skip_pending()
                 candidate_watch.skip_pending()
@@ -273,16 +291,13 @@ async def _try_read_barrier(call: EtcdCall) -> bool:
 
 
 async def _send_leader_if_changed(
-    call: EtcdCall, query: EtcdRange, last_sent: tuple[bytes, int] | None
-) -> tuple[bytes, int] | None:
-    """Send the election's leader, unless its (key, ``mod_revision``) equals ``last_sent``.
-
-    Return that pair, or None if there is no leader. The value isn't retained, because it may be large.
-    """
+    call: EtcdCall, query: EtcdRange, last_sent: _LeaderVersion | None
+) -> _LeaderVersion | None:
+    """Send the election's leader unless it equals ``last_sent``. Return it, or None if there is none."""
     try:
         while (leader := await _read_first_key(call, query)) is not None:
             key, item = leader
-            current = (key, item.mod_revision)
+            current = _LeaderVersion(key, item.mod_revision)
             size_bytes = len(item.value)
             if current == last_sent:
                 return current
@@ -322,13 +337,14 @@ def _parse_leader_key(call: EtcdCall, request: Message) -> tuple[bytes, int]:
     return parse_writable_key(call, request.leader.key), request.leader.rev
 
 
-def _guard_by_create_revision(key: bytes, revision: int, operation: EtcdOperation) -> EtcdTxn:
+def _guard_by_create_revision(key: bytes, create_revision: int, operation: EtcdOperation) -> EtcdTxn:
+    """Build a transaction that runs ``operation`` only if ``key`` was created at ``create_revision``."""
     return EtcdTxn(
-        compares=[Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, revision)],
+        compares=[Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, create_revision)],
         then=[operation],
         otherwise=[],
     )
 
 
-def _make_key_delete(key: bytes) -> EtcdDelete:
-    return EtcdDelete(key, key + b"\0")
+def _make_guarded_delete(key: bytes, create_revision: int) -> EtcdTxn:
+    return _guard_by_create_revision(key, create_revision, EtcdDelete(key, key + b"\0"))

@@ -160,11 +160,11 @@ async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
         revision = revision or snapshot.revision
         # NB: etcd omits a key's pre-compaction version if the key has changed since, unless the store has no
         # keys at ``revision``.
-        is_pruned = snapshot.compact_revision > 0 and await snapshot.has_keys_at(revision)
+        omit_replaced = snapshot.compact_revision > 0 and await snapshot.has_keys_at(revision)
         checksum = google_crc32c.value(snapshot_file.KEY_BUCKET)
         extend = google_crc32c.extend
         for revision_key, value in snapshot_file.encode_key_bucket(
-            snapshot.iter_versions(revision, omit_replaced=is_pruned)
+            snapshot.iter_versions(revision, omit_replaced=omit_replaced)
         ):
             checksum = extend(checksum, revision_key + value)
             if slicer.should_yield:
@@ -185,7 +185,7 @@ async def stream_snapshot(call: EtcdCall, request: Message) -> None:
         slicer = TimeSlicer()
         # TTLs are rounded up to whole seconds.
         leases = await slicer.collect(
-            (lease_id, -(-state.ttl_ms // 1000)) for lease_id, state in snapshot.leases
+            (lease_id, (state.ttl_ms + 999) // 1000) for lease_id, state in snapshot.leases
         )
         writer = snapshot_file.make_snapshot_writer(
             lambda: snapshot.iter_versions(snapshot.revision), snapshot.compact_revision, leases

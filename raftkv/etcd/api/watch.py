@@ -113,7 +113,6 @@ class _WatchSubscription:
     id: int
     # The source of the changes. Its ``position`` is the revision up to which they have been pulled.
     watch: Watch
-    # The event types to omit.
     filters: set[int]
     with_previous: bool
     with_progress: bool
@@ -154,7 +153,8 @@ class _WatchStream:
     async def run(self) -> None:
         call = self._call
         while True:
-            if not (self._ready_ids or (call.requests and not call.is_throttled)):
+            has_runnable_requests = bool(call.requests) and not call.is_throttled
+            if not self._ready_ids and not has_runnable_requests:
                 await call.wait()
                 self._slicer = TimeSlicer()
             if admitted_count := call.admit_requests(min(len(call.requests), _MAX_REQUESTS)):
@@ -174,7 +174,6 @@ class _WatchStream:
         terminate the stream's other watches.
         """
         context = self._call.context
-        # ``is_leaderless`` means a long time without a leader. Even then, try if a leader is known by now.
         if not context.is_leaderless or context.service.leader is not None:
             with suppress(RaftkvError):
                 await self._call.database.service.read_barrier(self._call.deadline)
@@ -204,12 +203,12 @@ class _WatchStream:
         watch would delay the others.
         """
         revision = self._call.database.revision
-        watches = list(self._watches.values())
+        subscriptions = list(self._watches.values())
 
         # A watch that was resumed from another node may be ahead of this node, and its client must not see
         # the revision go backwards.
-        is_node_behind = any(subscription.watch.position > revision for subscription in watches)
-        for subscription in watches:
+        is_node_behind = any(subscription.watch.position > revision for subscription in subscriptions)
+        for subscription in subscriptions:
             while subscription.id in self._watches and subscription.watch.position < revision:
                 await self._deliver_changes(subscription, until=revision)
                 if subscription.blocked_since_s is not None:
@@ -222,32 +221,22 @@ class _WatchStream:
         call = self._call
         database = self._call.database
         key = request.key or b"\0"
-        # In etcd, an empty ``range_end`` selects a single key, and a NUL byte means no upper bound.
-        if request.range_end not in (b"", b"\0") and request.range_end <= key:
-            return await call.send(_make_rejection_response(call, "mvcc: watcher range is empty"))
-        if request.watch_id and self._is_id_in_use(request.watch_id):
-            return await call.send(
-                _make_rejection_response(call, "mvcc: duplicate watch ID provided on the WatchStream")
-            )
-        # ``range_end`` may be one byte longer, so that it can lie just past the longest key.
-        if max(len(key), len(request.range_end) - 1) > call.context.limits.max_key_bytes:
-            return await call.send(
-                _make_rejection_response(call, "raftkv: the key is longer than --max-key-bytes")
-            )
+        if reason := self._find_rejection_reason(request, key):
+            return await call.send(_make_rejection_response(call, reason))
         key_range = parse_key_range(key, request.range_end)
         start_revision = request.start_revision
         call.operation = EtcdRange(*key_range)
         compact_revision = database.etcd.client_compact_revision
         try:
             database.check_watch_limit(call.context.limits.max_watches)
-            # etcd's ``start_revision`` is inclusive, and 0 means "from now on". ``database.watch`` starts
-            # *after* a revision, or now if given None. etcd also lets a watch start exactly at the compacted
-            # revision, whose changes are stored separately.
             initial_changes = None
-            if 0 < start_revision == compact_revision:
+            if start_revision > 0 and start_revision == compact_revision:
+                # etcd lets a watch start at the compacted revision, whose changes are stored separately.
                 initial_changes = database.etcd.get_changes_at_compaction(*key_range)
-            if not start_revision:
-                after_revision = None
+
+            # etcd's ``start_revision`` is inclusive, but ``database.watch`` starts *after* a revision.
+            if start_revision == 0:
+                after_revision = None  # From now on.
             elif initial_changes is None:
                 after_revision = max(0, start_revision - 1)
             else:
@@ -258,11 +247,11 @@ class _WatchStream:
             return await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_text))
         call.record_audit_and_stats()
         watch_id = request.watch_id or self._allocate_watch_id()
-        filters = {_PUT, _DELETE}.intersection(request.filters)
+        excluded_types = {_PUT, _DELETE}.intersection(request.filters)
         subscription = _WatchSubscription(
             id=watch_id,
             watch=database_watch,
-            filters=filters,
+            filters=excluded_types,
             with_previous=request.prev_kv,
             with_progress=request.progress_notify,
             allows_fragments=request.fragment,
@@ -274,6 +263,18 @@ class _WatchStream:
         await call.send({"header": call.make_header(), "watch_id": subscription.id, "created": True})
         if initial_changes:
             await self._deliver_changes(subscription)
+        return None
+
+    def _find_rejection_reason(self, request: Message, key: bytes) -> str | None:
+        """Return why a request to create a watch is invalid, or None if it is valid."""
+        # In etcd, an empty ``range_end`` selects a single key, and a NUL byte means no upper bound.
+        if request.range_end not in (b"", b"\0") and request.range_end <= key:
+            return "mvcc: watcher range is empty"
+        if request.watch_id and self._is_id_in_use(request.watch_id):
+            return "mvcc: duplicate watch ID provided on the WatchStream"
+        # ``range_end`` may be one byte longer, so that it can lie just past the longest key.
+        if max(len(key), len(request.range_end) - 1) > self._call.context.limits.max_key_bytes:
+            return "raftkv: the key is longer than --max-key-bytes"
         return None
 
     def _is_id_in_use(self, watch_id: int) -> bool:
@@ -326,28 +327,15 @@ class _WatchStream:
         try:
             changes, has_more = database_watch.pull_changes(until)
 
-            # Pull more to fill the message, unless the stream was ever paused for a slow client. Then its
-            # messages stay small, so that it holds little memory if it is paused again.
-            for _ in range(0 if call.was_paused else _MAX_PULLS):
+            # Pull more to fill the message. A stream that was ever paused keeps its messages small instead,
+            # so that it holds little memory if it is paused again.
+            max_extra_pulls = 0 if call.was_paused else _MAX_PULLS
+            for _ in range(max_extra_pulls):
                 if has_more and len(changes) < _MAX_REVISIONS:
                     next_changes, has_more = database_watch.pull_changes(until)
                     changes += next_changes
         except CompactedError as error:
-            # Report the oldest revision from which the client can restart the watch: the compacted revision
-            # (``error.oldest``) if its own changes are still available, otherwise the next one.
-            is_in_memory = (
-                call.database.etcd.get_changes_at_compaction(database_watch.start, database_watch.end)
-                is not None
-            )
-            restart_revision = (
-                error.oldest
-                if is_in_memory or database_watch.can_resume_from_archive(error.oldest)
-                else error.oldest + 1
-            )
-            self._compacted_ids.append(subscription.id)
-            return await self._cancel_watch(
-                subscription, call.make_header() | {"revision": 0}, compact_revision=restart_revision
-            )
+            return await self._cancel_compacted_watch(subscription, error.oldest)
         except (PermissionDenied, Unauthenticated) as error:
             return await self._cancel_watch(
                 subscription, call.make_header(), cancel_reason=to_grpc_error(error).go_error_text
@@ -365,6 +353,24 @@ class _WatchStream:
                 await call.send({"header": call.make_header(), "watch_id": subscription.id})
         return None
 
+    async def _cancel_compacted_watch(self, subscription: _WatchSubscription, compact_revision: int) -> None:
+        """Cancel a watch, and report the oldest revision from which the client can restart it.
+
+        After a compaction at 100, that is 100 if that revision's changes are still available, or else 101.
+        """
+        call = self._call
+        database_watch = subscription.watch
+        is_in_memory = (
+            call.database.etcd.get_changes_at_compaction(database_watch.start, database_watch.end) is not None
+        )
+        if is_in_memory or database_watch.can_resume_from_archive(compact_revision):
+            restart_revision = compact_revision
+        else:
+            restart_revision = compact_revision + 1
+        self._compacted_ids.append(subscription.id)
+        header = call.make_header() | {"revision": 0}
+        await self._cancel_watch(subscription, header, compact_revision=restart_revision)
+
     def _schedule_archive_retry(self, subscription: _WatchSubscription, error: TimedOut) -> None:
         """Schedule another archive read for this watch, without blocking the stream's other watches.
 
@@ -380,86 +386,107 @@ class _WatchStream:
             subscription.retry_timer.cancel()
         subscription.retry_timer = loop.call_later(_ARCHIVE_RETRY_S, self._wake_watch, subscription.id)
 
-    async def _send_changes(
-        self, subscription: _WatchSubscription, changes: Sequence[Change], position: int
-    ) -> None:
-        """Filter and send ``changes``, which must be complete up to revision ``position``.
-
-        A revision is split across messages only if the client accepts fragments.
-        """
+    async def _wait_for_cpu_and_memory(self, changes: Sequence[Change], *, with_previous: bool) -> None:
+        """Set the call's ``unsent_bytes``, and wait until the node can afford to send ``changes``."""
         call = self._call
-        filters = subscription.filters
-        with_previous = subscription.with_previous
         context = call.context
 
-        # Before sending a large batch, wait for CPU time and for memory. Only the first changes are measured:
-        # if there are more, the sample alone already exceeds all three thresholds below.
-        sample = changes[: LARGE_BYTES // _EVENT_OVERHEAD_BYTES + 1]
+        # Measure only the first changes. A full sample already exceeds all three thresholds below.
+        max_sample_count = LARGE_BYTES // _EVENT_OVERHEAD_BYTES + 1
+        sample = changes[:max_sample_count]
         sample_bytes = sum(map(_estimate_event_bytes, sample))
         call.unsent_bytes = sample_bytes * len(changes) // max(1, len(sample))
+
         if sample_bytes > LARGE_BYTES:
             await wait_for_time_slice()
-        if (
-            sample_bytes > MAX_UNRESERVED_BYTES
-            and _event_cache_key(call, changes[0], with_previous) not in context.event_cache
-        ):
-            await call.reservation.wait_and_reserve(min(sample_bytes, PAGE_BYTES))
+        if sample_bytes > MAX_UNRESERVED_BYTES:
+            is_already_encoded = _event_cache_key(call, changes[0], with_previous) in context.event_cache
+            if not is_already_encoded:
+                await call.reservation.wait_and_reserve(min(sample_bytes, PAGE_BYTES))
         while sample_bytes > _BUDGET_EXEMPT_BYTES and context.budget.is_exhausted:
             await asyncio.sleep(_POLL_S)
             await wait_for_time_slice()
-        # Group the events into messages.
-        max_fragment_bytes = (
-            context.limits.max_request_bytes if subscription.allows_fragments else float("inf")
-        )
+
+    async def _send_changes(
+        self, subscription: _WatchSubscription, changes: Sequence[Change], through_revision: int
+    ) -> None:
+        """Filter ``changes``, which must be complete up to ``through_revision``, and send them in messages.
+
+        A full message ends only between revisions. For example, if revisions 7, 8 and 9 have 600 KiB each,
+        the messages are [7, 8] and [9]. If the client accepts *fragments*, a message also ends before it
+        exceeds ``--max-request-bytes``, even within a revision.
+        """
+        excluded_types = subscription.filters
+        with_previous = subscription.with_previous
+        await self._wait_for_cpu_and_memory(changes, with_previous=with_previous)
+        limits = self._call.context.limits
+        max_fragment_bytes = limits.max_request_bytes if subscription.allows_fragments else float("inf")
+
+        # The message that is being filled.
         events: list[Change] = []
-        last_revision = revision_count = size_bytes = 0
+        message_bytes = 0
+        revision_count = 0
+        last_revision = 0
         for change in changes:
             if self._slicer.should_yield:
                 await self._slicer.maybe_yield()
             revision, key, _, new_row = change
-            if (_DELETE if new_row is None else _PUT) in filters:
+            event_type = _DELETE if new_row is None else _PUT
+            if event_type in excluded_types:
                 continue
+
             event_bytes = _estimate_event_bytes(change, with_previous=with_previous)
-            is_full = revision != last_revision and (
-                revision_count == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES
-            )
-            if is_full or (events and size_bytes + event_bytes > max_fragment_bytes):
+            is_new_revision = revision != last_revision
+            is_full = revision_count == _MAX_REVISIONS or message_bytes >= _MESSAGE_BYTES
+            exceeds_fragment = message_bytes + event_bytes > max_fragment_bytes
+            if (is_new_revision and is_full) or (events and exceeds_fragment):
                 header_revision = last_revision if revision_count < _MAX_REVISIONS else _CURRENT_REVISION
                 await self._send_event_message(
-                    subscription, events, header_revision, is_fragment=revision == last_revision
+                    subscription, events, header_revision, is_fragment=not is_new_revision
                 )
                 events = []
                 revision_count = 0
-                size_bytes = 0
-            # As in etcd, omit the previous value at the compacted revision.
-            events.append(
-                change if revision > subscription.compact_revision else (revision, key, None, new_row)
-            )
-            if revision != last_revision:
+                message_bytes = 0
+
+            if revision > subscription.compact_revision:
+                events.append(change)
+            else:
+                # As in etcd, omit the previous value at the compacted revision.
+                events.append((revision, key, None, new_row))
+            if is_new_revision:
                 revision_count += 1
             last_revision = revision
-            size_bytes += event_bytes
+            message_bytes += event_bytes
         if events:
-            await self._send_event_message(subscription, events, position, is_fragment=False)
+            await self._send_event_message(subscription, events, through_revision, is_fragment=False)
 
     async def _send_event_message(
-        self, subscription: _WatchSubscription, events: list[Change], revision: int, *, is_fragment: bool
+        self,
+        subscription: _WatchSubscription,
+        events: list[Change],
+        header_revision: int,
+        *,
+        is_fragment: bool,
     ) -> None:
-        """Send one message. ``revision`` goes into its header, and may be ``_CURRENT_REVISION``.
+        """Send ``events`` as one message.
 
-        NB: npm's etcd3 client resumes after the header's revision, so it misses events if the header is ahead
-        of them. That is only allowed where etcd does the same: in a message of ``_MAX_REVISIONS`` revisions.
+        NB: npm's etcd3 client resumes after ``header_revision``, so a header that is ahead of the events
+        makes it miss some. Pass ``_CURRENT_REVISION`` only where etcd does so too: for a message of
+        ``_MAX_MESSAGE_REVISIONS`` revisions.
         """
         subscription.is_idle = False
         call = self._call
-        fields = {"header": call.make_header(revision), "watch_id": subscription.id, "fragment": is_fragment}
+        fields = {
+            "header": call.make_header(header_revision),
+            "watch_id": subscription.id,
+            "fragment": is_fragment,
+        }
         with_previous = subscription.with_previous
         call.count_response_memory(item_count=1, size_bytes=_REFERENCE_BYTES * len(events))
+        batches = split_into_batches(events, partial(_estimate_event_bytes, with_previous=with_previous))
         chunks = await self._slicer.collect(
             call.make_chunk(partial(_encode_events, call, tuple(batch), with_previous=with_previous))
-            for batch in split_into_batches(
-                events, partial(_estimate_event_bytes, with_previous=with_previous)
-            )
+            for batch in batches
         )
         await call.send_encoded(
             call.codec.encode_with_elements(call.method.response_type, fields, "events", chunks)
@@ -468,23 +495,23 @@ class _WatchStream:
 
 def _estimate_event_bytes(change: Change, *, with_previous: bool = True) -> int:
     """Return an upper bound on the size of a change's event."""
-    _, key, old, new = change
-    previous_bytes = len(old or b"") if with_previous else 0
+    _, key, old_row, new_row = change
+    previous_bytes = len(old_row or b"") if with_previous else 0
     # The key appears twice: with the new value, and with the previous one.
-    return 2 * len(key) + previous_bytes + len(new or b"") + _EVENT_OVERHEAD_BYTES
+    return 2 * len(key) + previous_bytes + len(new_row or b"") + _EVENT_OVERHEAD_BYTES
 
 
 def _event_cache_key(call: EtcdCall, change: Change, with_previous: bool) -> Hashable:
     """Return the key for a change in the event cache, which all streams share."""
-    revision, key, old, _ = change
-    omits_previous = old is None or not with_previous
+    revision, key, old_row, _ = change
+    omits_previous = old_row is None or not with_previous
     return type(call.codec), revision, key, omits_previous
 
 
 def _encode_events(call: EtcdCall, changes: Sequence[Change], *, with_previous: bool) -> bytes:
     events = []
-    for revision, key, old, new in changes:
-        change = revision, key, old if with_previous else None, new
+    for revision, key, old_row, new_row in changes:
+        change = revision, key, old_row if with_previous else None, new_row
         cache_key = _event_cache_key(call, change, with_previous)
         events.append(
             call.context.event_cache.get_or_create(
@@ -495,10 +522,10 @@ def _encode_events(call: EtcdCall, changes: Sequence[Change], *, with_previous: 
 
 
 def _encode_event(call: EtcdCall, change: Change) -> bytes:
-    revision, key, old, new = change
+    revision, key, old_row, new_row = change
     event: Fields = {"type": _DELETE, "kv": {"key": to_client_key(key), "mod_revision": revision}}
-    if new is not None:
+    if new_row is not None:
         # ``_PUT`` is the default type.
-        event = {"kv": make_key_value(key, unpack_item(new))}
-    event["prev_kv"] = None if old is None else make_key_value(key, unpack_item(old))
+        event = {"kv": make_key_value(key, unpack_item(new_row))}
+    event["prev_kv"] = None if old_row is None else make_key_value(key, unpack_item(old_row))
     return call.codec.encode_element(call.method.response_type, "events", event)

@@ -1,25 +1,30 @@
 """Reader and writer for the file format of bbolt, etcd's storage engine.
 
-A file contains named *buckets*, each a B+ tree of pages. A page starts with a header, followed by 16-byte
-elements that point to their keys and values. Large content continues in overflow pages. Pages 0 and 1 are
-meta pages. They point to the root tree, whose values are the buckets.
+A file contains named *buckets*, each a B+ tree of pages. Pages 0 and 1 are meta pages. They point to the root
+tree, whose values are the buckets.
+
+A page starts with a header, followed by 16-byte *elements* that point to their keys and values. Large content
+continues in overflow pages. For example, this leaf page holds a=xy and b=z::
+
+    byte  0  header: 2 elements
+    byte 16  element: key offset 32 (byte 16 + 32 = 48), key size 1, value size 2
+    byte 32  element: key offset 19 (byte 32 + 19 = 51), key size 1, value size 1
+    byte 48  axybz
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from struct import Struct
-from typing import Any
+from typing import Any, NamedTuple
 
 KeyValuePair = tuple[bytes, bytes]
 
 # Page id, page type, element count, overflow page count.
 _PAGE_HEADER = Struct("<QHHI")
 
-# Magic, version, page size, flags, root page, sequence, free list page, page count, transaction id.
+# The fields of ``_MetaPage``.
 _META = Struct("<IIIIQQQQQ")
-_META_PAGE_SIZE_INDEX = 2
-_META_TRANSACTION_ID_INDEX = 8
 _CHECKSUM_BYTES = 8
 _PAGE_ID_BYTES = 8
 
@@ -52,6 +57,24 @@ _FREE_LIST_PAGE = 2
 _FIRST_TREE_PAGE = 3
 
 
+class _MetaPage(NamedTuple):
+    magic: int
+    version: int
+    page_bytes: int
+    flags: int
+    root_page: int
+    sequence: int
+    free_list_page: int
+    page_count: int
+    transaction_id: int
+
+
+class _LeafPage(NamedTuple):
+    # The buffer that contains the page: the whole file, or the value of an inline bucket.
+    data: Any
+    element_offsets: range
+
+
 class BoltReader:
     """Reads a bbolt file from bytes or an ``mmap``.
 
@@ -63,25 +86,25 @@ class BoltReader:
         self._data = data
         first_meta = self._read_meta_page(0)
         # The second meta page's offset is the page size, which must be guessed if the first is invalid.
-        page_sizes = [first_meta[_META_PAGE_SIZE_INDEX]] if first_meta else _POSSIBLE_PAGE_SIZES
+        page_sizes = [first_meta.page_bytes] if first_meta else _POSSIBLE_PAGE_SIZES
         metas = list(filter(None, [first_meta, *map(self._read_meta_page, page_sizes)]))
         if not metas:
             raise ValueError("it isn't a snapshot of etcd")
-        # The meta page with the highest transaction id is the current one.
-        current_meta = max(metas, key=lambda meta: meta[_META_TRANSACTION_ID_INDEX])
-        _, _, self._page_bytes, _, root, _, _, page_count, _ = current_meta
-        if page_count * self._page_bytes > len(data):
+        current_meta = max(metas, key=lambda meta: meta.transaction_id)
+        self._page_bytes = current_meta.page_bytes
+        if current_meta.page_count * self._page_bytes > len(data):
             raise ValueError("it is incomplete")
-        self._buckets = dict(self._iter_leaf_pairs(self._iter_leaves(data, root * self._page_bytes, set())))
+        root_offset = current_meta.root_page * self._page_bytes
+        self._buckets = dict(self._iter_leaf_pairs(self._iter_leaves(data, root_offset, seen=set())))
 
-    def _read_meta_page(self, offset: int) -> tuple[int, ...] | None:
-        """Return the ``_META`` fields of the page at ``offset``, or None if it isn't a valid meta page."""
+    def _read_meta_page(self, offset: int) -> _MetaPage | None:
+        """Return the meta page at ``offset``, or None if there is no valid one."""
         start = offset + _PAGE_HEADER.size
         raw = self._data[start : start + _META.size + _CHECKSUM_BYTES]
         if raw[_META.size :] != _fnv1a_checksum(raw[: _META.size]):
             return None
-        meta = _META.unpack_from(raw)
-        return meta if meta[:2] == (_MAGIC, _VERSION) else None
+        meta = _MetaPage(*_META.unpack_from(raw))
+        return meta if meta.magic == _MAGIC and meta.version == _VERSION else None
 
     def __contains__(self, bucket: bytes) -> bool:
         return bucket in self._buckets
@@ -91,49 +114,46 @@ class BoltReader:
         return self._iter_leaf_pairs(self._iter_bucket_leaves(bucket))
 
     def count_keys(self, bucket: bytes) -> int:
-        return sum(len(elements) for _, elements in self._iter_bucket_leaves(bucket))
+        return sum(len(leaf.element_offsets) for leaf in self._iter_bucket_leaves(bucket))
 
-    def _iter_bucket_leaves(self, bucket: bytes) -> Iterator[tuple[Any, range]]:
+    def _iter_bucket_leaves(self, bucket: bytes) -> Iterator[_LeafPage]:
         if (value := self._buckets.get(bucket)) is None:
             return iter(())
-        if root := int.from_bytes(value[:_PAGE_ID_BYTES], "little"):
-            return self._iter_leaves(self._data, root * self._page_bytes, set())
+        if root_page := int.from_bytes(value[:_PAGE_ID_BYTES], "little"):
+            return self._iter_leaves(self._data, root_page * self._page_bytes, set())
         # An inline bucket: its only page is part of the value.
         return self._iter_leaves(value, _BUCKET_HEADER.size, set())
 
-    def _iter_leaves(
-        self, data: Any, offset: int, seen: set[int], depth: int = 0
-    ) -> Iterator[tuple[Any, range]]:
-        """Yield (buffer, element offsets) for each leaf of the subtree whose root page is at ``offset``.
+    def _iter_leaves(self, data: Any, offset: int, seen: set[int], depth: int = 0) -> Iterator[_LeafPage]:
+        """Yield each leaf of the subtree whose root page is at ``offset``.
 
         ``data`` is the file, or the value of an inline bucket. ``seen`` has page offsets, to detect cycles.
         """
         if offset in seen or depth > _MAX_DEPTH or offset + _PAGE_HEADER.size > len(data):
             raise ValueError("its pages don't form a tree")
         seen.add(offset)
-        _, page_type, count, _ = _PAGE_HEADER.unpack_from(data, offset)
+        _, page_type, element_count, _ = _PAGE_HEADER.unpack_from(data, offset)
         # Branch elements have the same size as leaf elements.
-        elements = range(
-            offset + _PAGE_HEADER.size,
-            offset + _PAGE_HEADER.size + count * _LEAF_ELEMENT.size,
-            _LEAF_ELEMENT.size,
-        )
-        if page_type not in (_TYPE_LEAF, _TYPE_BRANCH) or elements.stop > len(data):
+        elements_start = offset + _PAGE_HEADER.size
+        elements_end = elements_start + element_count * _LEAF_ELEMENT.size
+        element_offsets = range(elements_start, elements_end, _LEAF_ELEMENT.size)
+        if page_type not in (_TYPE_LEAF, _TYPE_BRANCH) or elements_end > len(data):
             raise ValueError(f"the page at byte {offset} is corrupt")
         if page_type == _TYPE_LEAF:
-            yield data, elements
+            yield _LeafPage(data, element_offsets)
             return
-        for element in elements:
-            _, _, child_page = _BRANCH_ELEMENT.unpack_from(data, element)
+        for element_offset in element_offsets:
+            _, _, child_page = _BRANCH_ELEMENT.unpack_from(data, element_offset)
             child_offset = child_page * self._page_bytes
             yield from self._iter_leaves(self._data, child_offset, seen, depth + 1)
 
-    def _iter_leaf_pairs(self, leaves: Iterable[tuple[Any, range]]) -> Iterator[KeyValuePair]:
-        for data, elements in leaves:
-            for element in elements:
-                _, offset, key_bytes, value_bytes = _LEAF_ELEMENT.unpack_from(data, element)
-                value_start = element + offset + key_bytes
-                yield data[element + offset : value_start], data[value_start : value_start + value_bytes]
+    def _iter_leaf_pairs(self, leaves: Iterable[_LeafPage]) -> Iterator[KeyValuePair]:
+        for data, element_offsets in leaves:
+            for element_offset in element_offsets:
+                _, key_offset, key_bytes, value_bytes = _LEAF_ELEMENT.unpack_from(data, element_offset)
+                key_start = element_offset + key_offset
+                value_start = key_start + key_bytes
+                yield data[key_start:value_start], data[value_start : value_start + value_bytes]
 
 
 class BoltWriter:
@@ -156,26 +176,27 @@ class BoltWriter:
     def lay_out_pages(self) -> Iterator[bytes]:
         """Yield the pages of all trees, and record the file's size and root page."""
         self._page_count = _FIRST_TREE_PAGE
-        roots = []
+        bucket_headers = []
         for name, get_pairs in sorted(self._buckets.items()):
-            root = yield from self._build_tree(get_pairs(), has_buckets=False)
-            roots.append((name, _BUCKET_HEADER.pack(root, 0)))
-        self._root_page = yield from self._build_tree(roots, has_buckets=True)
+            root_page = yield from self._build_tree(get_pairs(), has_buckets=False)
+            bucket_headers.append((name, _BUCKET_HEADER.pack(root_page, 0)))
+        self._root_page = yield from self._build_tree(bucket_headers, has_buckets=True)
 
     def iter_pages(self) -> Iterator[bytes]:
         """Yield all pages of the file. ``lay_out_pages`` must have been exhausted before."""
         for page_id in (0, 1):
-            meta = _META.pack(
-                _MAGIC,
-                _VERSION,
-                PAGE_BYTES,
-                0,  # flags
-                self._root_page,
-                0,  # sequence
-                _FREE_LIST_PAGE,
-                self._page_count,
-                page_id,  # doubles as the transaction id
+            meta_page = _MetaPage(
+                magic=_MAGIC,
+                version=_VERSION,
+                page_bytes=PAGE_BYTES,
+                flags=0,
+                root_page=self._root_page,
+                sequence=0,
+                free_list_page=_FREE_LIST_PAGE,
+                page_count=self._page_count,
+                transaction_id=page_id,
             )
+            meta = _META.pack(*meta_page)
             yield _encode_page(page_id, _TYPE_META, count=0, content=meta + _fnv1a_checksum(meta))
         yield _encode_page(_FREE_LIST_PAGE, _TYPE_FREE_LIST, count=0, content=b"")
         yield from self.lay_out_pages()
@@ -228,25 +249,24 @@ def _split_into_pages(pairs: Iterable[KeyValuePair]) -> Iterator[list[KeyValuePa
 def _encode_page_body(pairs: list[KeyValuePair], page_type: int, *, has_buckets: bool) -> bytes:
     elements = []
     data = []
-    offset = len(pairs) * _LEAF_ELEMENT.size
+    key_offset = len(pairs) * _LEAF_ELEMENT.size
     for key, value in pairs:
         if page_type == _TYPE_LEAF:
-            elements.append(_LEAF_ELEMENT.pack(has_buckets, offset, len(key), len(value)))
+            elements.append(_LEAF_ELEMENT.pack(has_buckets, key_offset, len(key), len(value)))
             data.append(key + value)
         else:
-            elements.append(_BRANCH_ELEMENT.pack(offset, len(key), int.from_bytes(value, "little")))
+            elements.append(_BRANCH_ELEMENT.pack(key_offset, len(key), int.from_bytes(value, "little")))
             data.append(key)
         # A key's offset is relative to its element, and the next element starts one element size later.
-        offset += len(data[-1]) - _LEAF_ELEMENT.size
+        key_offset += len(data[-1]) - _LEAF_ELEMENT.size
     return b"".join(elements + data)
 
 
 def _encode_page(page_id: int, page_type: int, count: int, content: bytes) -> bytes:
     """Add the header for ``count`` elements to ``content``, and pad the result to whole pages."""
-    overflow = (_PAGE_HEADER.size + len(content) - 1) // PAGE_BYTES
-    return (_PAGE_HEADER.pack(page_id, page_type, count, overflow) + content).ljust(
-        (overflow + 1) * PAGE_BYTES, b"\0"
-    )
+    overflow_page_count = (_PAGE_HEADER.size + len(content) - 1) // PAGE_BYTES
+    header = _PAGE_HEADER.pack(page_id, page_type, count, overflow_page_count)
+    return (header + content).ljust((1 + overflow_page_count) * PAGE_BYTES, b"\0")
 
 
 def _fnv1a_checksum(data: bytes) -> bytes:

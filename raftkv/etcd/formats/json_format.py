@@ -72,8 +72,7 @@ class JsonCodec:
 
     def decode(self, descriptor: Descriptor, data: bytes) -> Message:
         """Decode the first JSON value in ``data``, ignoring the rest. Empty input is an empty message."""
-        # Estimate the number of values by counting commas and opening brackets.
-        if len(data) > _MAX_VALUES and len(data) - len(data.translate(None, b",[{")) > _MAX_VALUES:
+        if len(data) > _MAX_VALUES and _estimate_value_count(data) > _MAX_VALUES:
             raise ValueError("etcdserver: request is too large")
         try:
             try:
@@ -102,12 +101,10 @@ class JsonCodec:
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
         for field_index, (name, value) in enumerate(present):
             field = descriptor.fields_by_name[name]
-            write = _get_field_writers(descriptor)[name]
-            yield b'%b"%b":%b' % (
-                b"," if field_index else b"",
-                name.encode(),
-                b"[" if field.is_repeated else b"",
-            )
+            to_json = _get_field_writers(descriptor)[name]
+            comma = b"," if field_index else b""
+            opening_bracket = b"[" if field.is_repeated else b""
+            yield b'%b"%b":%b' % (comma, name.encode(), opening_bracket)
             if is_nested_response(field, value):
                 # The responses within a transaction may each be large, so they are chunked too.
                 for index, response in enumerate(value if field.is_repeated else [value]):
@@ -115,11 +112,11 @@ class JsonCodec:
                     yield from self.encode_chunks(field.message_type, response, make_chunk)
             elif field.is_repeated:
                 repeated = LazyRepeatedField.from_values(value)
-                for index, part in enumerate(repeated.parts):
+                for index, batch in enumerate(repeated.parts):
                     yield b"," if index else b""
-                    yield make_chunk(partial(_encode_repeated_part, write, repeated, part))
+                    yield make_chunk(partial(_encode_repeated_part, to_json, repeated, batch))
             else:
-                yield msgspec.json.encode(write(value))
+                yield msgspec.json.encode(to_json(value))
             yield b"]" if field.is_repeated else b""
         yield b"}"
 
@@ -168,18 +165,18 @@ class JsonStreamSplitter:
         self._scan_offset = len(self.buffer)
 
 
-# -- writing -----------------------------------------------------------------------------------------------
+# -- encoding ----------------------------------------------------------------------------------------------
 
 
-def _encode_repeated_part(write: Converter, repeated: LazyRepeatedField, part: Any) -> bytes:
+def _encode_repeated_part(to_json: Converter, repeated: LazyRepeatedField, batch: Any) -> bytes:
     """Encode one batch of a repeated field's elements, without the enclosing brackets."""
-    return msgspec.json.encode(write(repeated.convert(part)))[1:-1]
+    return msgspec.json.encode(to_json(repeated.convert(batch)))[1:-1]
 
 
 def _write_message(descriptor: Descriptor, fields: Fields) -> dict[str, Any]:
     """Convert a message to JSON-ready values. Zero values are omitted, except for empty nested messages."""
-    writers = _get_field_writers(descriptor)
-    return {name: writers[name](value) for name, value in fields.items() if value or type(value) is dict}
+    encoders = _get_field_writers(descriptor)
+    return {name: encoders[name](value) for name, value in fields.items() if value or type(value) is dict}
 
 
 @cache
@@ -209,7 +206,12 @@ def _wrap_if_repeated(field: Descriptor, convert: Converter) -> Converter:
     return lambda values: [convert(value) for value in _expect_type(list, "[]json.RawMessage", values)]
 
 
-# -- reading -----------------------------------------------------------------------------------------------
+# -- decoding ----------------------------------------------------------------------------------------------
+
+
+def _estimate_value_count(data: bytes) -> int:
+    """Estimate the number of JSON values by counting commas and opening brackets."""
+    return len(data) - len(data.translate(None, b",[{"))
 
 
 def _parse_first_value(text: str) -> Any:
@@ -221,11 +223,15 @@ def _parse_first_value(text: str) -> Any:
             raise ValueError("unexpected EOF") from None
         position = error.pos
         context = next(
-            (go for python, go in _GO_SYNTAX_ERRORS.items() if error.msg.startswith(python)),
+            (
+                go_wording
+                for python_prefix, go_wording in _GO_SYNTAX_ERRORS.items()
+                if error.msg.startswith(python_prefix)
+            ),
             "in string literal",
         )
         if error.msg == "Expecting value":
-            # For a misspelled literal, Python points at its start, but Go at the first wrong character.
+            # For a misspelled literal such as "trux", Python points at the "t", but Go at the "x".
             for word in ("null", "true", "false"):
                 matched_length = max(
                     size for size in range(len(word)) if text.startswith(word[:size], error.pos)
@@ -241,11 +247,11 @@ def _parse_first_value(text: str) -> Any:
 def _read_message(descriptor: Descriptor, document: Any) -> Fields:
     if document is None:
         return {}
-    readers = _get_field_readers(descriptor)
+    decoders = _get_field_readers(descriptor)
     fields = {}
     for name, value in _expect_type(dict, "map[string]json.RawMessage", document).items():
-        if value is not None and (reader := readers.get(name)):
-            field_name, convert = reader
+        if value is not None and (decoder := decoders.get(name)):
+            field_name, convert = decoder
             fields[field_name] = convert(value)
     return fields
 
@@ -311,9 +317,11 @@ def _to_int_if_exact(literal: _FloatLiteral) -> int | _FloatLiteral:
     """Return ``literal`` as an int if it is a whole number of at most 20 digits, otherwise unchanged."""
     with suppress(InvalidOperation):
         number = Decimal(literal)
+        if number.is_zero():
+            return 0
         # ``adjusted`` is the exponent of the leading digit. No 64-bit integer has more than 20 digits.
-        if not number or (0 <= number.adjusted() < 20 and number == int(number)):
-            return int(number) if number else 0
+        if 0 <= number.adjusted() < 20 and number == int(number):
+            return int(number)
     return literal
 
 
@@ -339,19 +347,31 @@ def _read_bytes(value: Any) -> bytes:
     # The string isn't strict base64. Like Go, ignore line breaks.
     if "\n" in value or "\r" in value:
         return _read_bytes(value.replace("\n", "").replace("\r", ""))
-    # Also accept the URL-safe alphabet and missing padding.
-    standard = value if "+" in value or "/" in value else value.replace("-", "+").replace("_", "/")
     with suppress(ValueError):
-        return binascii.a2b_base64(
-            standard if "=" in standard else standard + "=" * (-len(standard) % 4), strict_mode=True
-        )
-    # The input is invalid. Find the position that Go would report, which is normally the first character
-    # outside the alphabet.
-    position = len(value) - len(value.lstrip(_BASE64_ALPHABET))
-    if position == len(value):
-        # The last group of four characters is incomplete: report its start.
-        position -= position % 4
-    elif value[position] == "=" and position % 4 >= 2:
-        # Padding may start here: report the end of its group.
-        position = min(len(value), position + 4 - position % 4)
+        return binascii.a2b_base64(_to_standard_base64(value), strict_mode=True)
+    position = _find_base64_error_position(value)
     raise ValueError(f"illegal base64 data at input byte {position}")
+
+
+def _to_standard_base64(text: str) -> str:
+    """Translate the URL-safe alphabet, and add missing padding: ``-_8`` becomes ``+/8=``."""
+    if "+" not in text and "/" not in text:
+        text = text.replace("-", "+").replace("_", "/")
+    if "=" not in text:
+        text += "=" * (-len(text) % 4)
+    return text
+
+
+def _find_base64_error_position(text: str) -> int:
+    """Return the position that Go reports: normally, that of the first character outside the alphabet."""
+    position = len(text) - len(text.lstrip(_BASE64_ALPHABET))
+    # Base64 consists of groups of four characters.
+    index_in_group = position % 4
+    group_start = position - index_in_group
+    if position == len(text):
+        # The last group is incomplete.
+        return group_start
+    if text[position] == "=" and index_in_group >= 2:
+        # Padding may start here, so report the end of its group.
+        return min(len(text), group_start + 4)
+    return position

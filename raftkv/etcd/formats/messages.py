@@ -110,8 +110,7 @@ ChunkFactory = Callable[[Callable[[], bytes]], Chunk]
 class LazyRepeatedField:
     """A large repeated field that is converted and encoded in batches.
 
-    Each of the ``parts`` is the raw data of one batch. ``convert`` turns it into a non-empty list of
-    elements.
+    ``to_elements`` turns the raw data of one batch into a non-empty list of elements.
     """
 
     parts: Iterable[Any]
@@ -203,33 +202,35 @@ class ProtobufCodec:
         """Encode each field as a separate message. Protobuf merges concatenated messages into one."""
         for name, value in fields.items():
             field = descriptor.fields_by_name[name]
-            if not is_nested_response(field, value):
-                if field.is_repeated:
-                    repeated = LazyRepeatedField.from_values(value)
-                    for part in repeated.parts:
-                        yield make_chunk(
-                            partial(self._encode_repeated_part, descriptor, name, repeated, part)
-                        )
-                else:
-                    yield self.encode(descriptor, {name: value})
-                continue
-            for response in value if field.is_repeated else [value]:
-                # A nested message is prefixed with its length, so its chunks must be collected first.
-                # Meanwhile, empty chunks let the caller yield to the event loop.
-                nested_chunks = []
-                for chunk in self.encode_chunks(field.message_type, response, make_chunk):
-                    # NB: drop empty chunks, or their number would double with each nesting level.
-                    if chunk:
-                        nested_chunks.append(chunk)
-                    yield b""
-                tag = field.number << 3 | _LENGTH_DELIMITED
-                yield _encode_varint(tag) + _encode_varint(sum(map(len, nested_chunks)))
-                yield from nested_chunks
+            if is_nested_response(field, value):
+                for response in value if field.is_repeated else [value]:
+                    yield from self._encode_nested_response(field, response, make_chunk)
+            elif field.is_repeated:
+                repeated = LazyRepeatedField.from_values(value)
+                for batch in repeated.parts:
+                    yield make_chunk(partial(self._encode_repeated_part, descriptor, name, repeated, batch))
+            else:
+                yield self.encode(descriptor, {name: value})
+
+    def _encode_nested_response(
+        self, field: Descriptor, response: Fields, make_chunk: ChunkFactory
+    ) -> Iterator[Chunk]:
+        # A nested message is prefixed with its length, so its chunks must be collected first. Meanwhile,
+        # empty chunks let the caller yield to the event loop.
+        nested_chunks = []
+        for chunk in self.encode_chunks(field.message_type, response, make_chunk):
+            # NB: drop empty chunks, or their number would double with each nesting level.
+            if chunk:
+                nested_chunks.append(chunk)
+            yield b""
+        tag = (field.number << 3) | _LENGTH_DELIMITED
+        yield _encode_varint(tag) + _encode_varint(sum(map(len, nested_chunks)))
+        yield from nested_chunks
 
     def _encode_repeated_part(
-        self, descriptor: Descriptor, name: str, repeated: LazyRepeatedField, part: Any
+        self, descriptor: Descriptor, name: str, repeated: LazyRepeatedField, batch: Any
     ) -> bytes:
-        return self.encode(descriptor, {name: repeated.convert(part)})
+        return self.encode(descriptor, {name: repeated.convert(batch)})
 
     def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
         return self.encode(descriptor, {name: [fields]})
@@ -268,4 +269,7 @@ def _element_size_bytes(value: Any) -> int:
 
 
 def _encode_varint(number: int) -> bytes:
-    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _encode_varint(number >> 7)
+    """Encode 7 bits per byte, lowest first. A byte's top bit means that more follow: 300 is ``AC 02``."""
+    if number < 0x80:
+        return bytes([number])
+    return bytes([(number & 0x7F) | 0x80]) + _encode_varint(number >> 7)

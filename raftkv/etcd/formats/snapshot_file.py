@@ -32,10 +32,11 @@ _REVISION_NUMBER_BYTES = 8
 _DIGEST_BYTES = 32
 # Every bbolt page size is a multiple of this.
 _PAGE_ALIGNMENT_BYTES = 512
-# ``encode_key_bucket`` replaces its reused message for a larger row, and about once per this many versions.
+# ``encode_key_bucket`` reuses one message object. It creates a new one for each large row, and about once per
+# ``_MESSAGE_REUSE_COUNT`` versions.
 _LARGE_ROW_BYTES = 512
 _MESSAGE_REUSE_COUNT = 256
-# Keys in the ``meta`` bucket. Their values have the ``_REVISION`` format.
+# Keys in the ``meta`` bucket. Their values have the ``_REVISION_KEY`` format.
 _COMPACT_REVISION_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
 # The buckets that are written without any entries.
 _EMPTY_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")

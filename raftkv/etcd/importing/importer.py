@@ -145,8 +145,9 @@ class EtcdImporter:
         # closed.
         self._accounts_snapshot = snapshot
         # Repeat until all data from any interrupted import has been removed.
-        while self._send_part(BeginImport()):
-            pass
+        has_more = True
+        while has_more:
+            has_more = self._send_part(BeginImport())
         self._warn_if_less_protected(snapshot, source)
         self._compact(snapshot.compact_revision)
         self._sync_leases(snapshot.leases)
@@ -223,18 +224,17 @@ class EtcdImporter:
     def follow_changes(self, source: EtcdSource, cutover: threading.Event) -> None:
         """Copy etcd's changes continuously until ``cutover`` is set, and then catch up one last time."""
         changes = ChangeQueue(_MAX_QUEUED_REVISIONS)
-        # The message about the latest poll of etcd, or "" if it succeeded. It is reported only when it
-        # changes.
-        failure = ""
+        # The message about the latest poll of etcd, if that failed. It is reported only when it changes.
+        failure: str | None = None
         threading.Thread(target=_watch_source, args=(source, self.revision, changes), daemon=True).start()
         while not cutover.is_set():
-            next_check_at_s = time.monotonic() + _CHECK_INTERVAL_S
-            while time.monotonic() < next_check_at_s and not cutover.is_set():
+            next_poll_at_s = time.monotonic() + _CHECK_INTERVAL_S
+            while time.monotonic() < next_poll_at_s and not cutover.is_set():
                 self._import_queued_changes(changes)
             previous_failure = failure
             try:
                 self._sync_compaction_and_leases(source)
-                failure = ""
+                failure = None
             except EtcdSourceError as error:
                 failure = f"{error}. Retrying."
             if failure != previous_failure:
@@ -341,36 +341,40 @@ class EtcdImporter:
 def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int, bytes, bytes | None]]]:
     """Group key versions into import parts, each a list of (revision, key, row).
 
-    A revision is split only if it doesn't fit into one part.
+    A revision is split only if it doesn't fit into one part. For example, suppose that a part holds 4
+    changes, or 8 of a single revision. Revisions with 1, 2, 3 and 10 changes then give parts of 1 + 2, 3, 8
+    and 2.
     """
     part: list[tuple[int, bytes, bytes | None]] = []
 
-    # ``complete_count`` and ``complete_bytes`` measure the prefix of ``part`` that has complete revisions.
-    size_bytes = complete_count = complete_bytes = 0
+    part_bytes = 0
+    # The length and size of the prefix of ``part`` that consists of complete revisions.
+    complete_count = 0
+    complete_bytes = 0
     for revision, _, key, row in versions:
         if not key:
             raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
         if part and part[-1][0] != revision:
             # A new revision starts, so all earlier ones are complete.
             complete_count = len(part)
-            complete_bytes = size_bytes
+            complete_bytes = part_bytes
         change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
         # If this change doesn't fit, emit the complete revisions. If it still doesn't, split its revision.
-        while part and (
-            len(part) >= (_MAX_PART_CHANGES if complete_count else _MAX_SINGLE_REVISION_CHANGES)
-            or size_bytes + change_bytes > _MAX_PART_BYTES
-        ):
+        while part:
+            max_changes = _MAX_PART_CHANGES if complete_count else _MAX_SINGLE_REVISION_CHANGES
+            if len(part) < max_changes and part_bytes + change_bytes <= _MAX_PART_BYTES:
+                break
             if complete_count:
                 yield part[:complete_count]
                 part = part[complete_count:]
-                size_bytes -= complete_bytes
+                part_bytes -= complete_bytes
             else:
                 yield part[:]
                 part = []
-                size_bytes = 0
+                part_bytes = 0
             complete_count = 0
         part.append((revision, to_stored_key(key), row))
-        size_bytes += change_bytes
+        part_bytes += change_bytes
     if part:
         yield part
 

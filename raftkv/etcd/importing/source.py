@@ -17,8 +17,12 @@ _CODEC = ProtobufCodec()
 # gRPC status codes.
 _OUT_OF_RANGE = 11
 _UNAUTHENTICATED = 16
-# The type of a watch event.
+# The code of an ``EtcdSourceError`` that has no gRPC status, for example because etcd didn't respond.
+_NO_STATUS = 0
+
 _DELETE = 1
+# Protobuf's default, in a response that doesn't include the cluster's id.
+_NO_CLUSTER_ID = 0
 
 
 class EtcdSource:
@@ -31,16 +35,15 @@ class EtcdSource:
         self._tls = TlsContextLoader(tls)
         self._credentials = {"name": user, "password": password} if user else None
         self._token = ""
-        # 0 until a response has included the id.
-        self._cluster_id = 0
+        self._cluster_id = _NO_CLUSTER_ID
 
     def fetch_revision(self, at: int = 0) -> int:
-        """Return etcd's current revision. If ``at`` is given, fail unless that revision is readable."""
+        """Return etcd's current revision. Fail if ``read_at_revision`` is given and isn't readable."""
         # The key is arbitrary: only the response header is needed.
         return int(self._call_unary("KV.Range", key=b"\0", revision=at).header.revision)
 
-    def find_compact_revision(self, low: int, high: int) -> int:
-        """Find the revision of etcd's last compaction, by binary search between ``low`` and ``high``."""
+    def find_compact_revision(self, min_revision: int, max_revision: int) -> int:
+        """Binary-search for the oldest readable revision, which is that of etcd's last compaction."""
 
         def is_readable(revision: int) -> bool:
             try:
@@ -50,17 +53,20 @@ class EtcdSource:
                     raise
                 return False
 
-        return low if is_readable(low) else low + bisect_left(range(low, high), True, key=is_readable)
+        if is_readable(min_revision):
+            return min_revision
+        compacted_count = bisect_left(range(min_revision, max_revision), True, key=is_readable)
+        return min_revision + compacted_count
 
     def fetch_lease_ttls(self, cached: dict[int, int]) -> dict[int, int]:
         """Return the TTLs in seconds, by lease id. Those in ``cached``, an earlier result, are reused."""
-        ttls = {
-            lease.ID: cached.get(lease.ID)
-            or self._call_unary("Lease.LeaseTimeToLive", ID=lease.ID).grantedTTL
-            for lease in self._call_unary("Lease.LeaseLeases").leases
-        }
-        # A TTL of 0 means that the lease has ended since it was listed.
-        return {lease: ttl for lease, ttl in ttls.items() if ttl}
+        ttls = {}
+        for lease in self._call_unary("Lease.LeaseLeases").leases:
+            ttl_s = cached.get(lease.ID) or self._call_unary("Lease.LeaseTimeToLive", ID=lease.ID).grantedTTL
+            # A TTL of 0 means that the lease has ended since it was listed.
+            if ttl_s:
+                ttls[lease.ID] = ttl_s
+        return ttls
 
     @property
     def uses_tls(self) -> bool:
@@ -74,9 +80,9 @@ class EtcdSource:
             tls_without_certificate = TlsSettings(self._tls_settings.ca)
             EtcdSource(self._urls[:1], tls_without_certificate, user="", password="").fetch_revision()
         except EtcdSourceError as error:
-            # Without a certificate, etcd aborts the TLS handshake (code 0: no response). If the source is
-            # itself a raftkv cluster, it rejects the call instead.
-            return error.code in (0, _UNAUTHENTICATED)
+            # Without a certificate, etcd aborts the TLS handshake. If the source is itself a raftkv cluster,
+            # it rejects the call instead.
+            return error.code in (_NO_STATUS, _UNAUTHENTICATED)
         return False
 
     def has_accounts(self) -> bool:
@@ -105,19 +111,14 @@ class EtcdSource:
             for revision, events in groupby(message.events, key=lambda event: event.kv.mod_revision):
                 if revision > after_revision:
                     yield [
-                        (
-                            revision,
-                            sub_revision,
-                            event.kv.key,
-                            None if event.type == _DELETE else key_value_to_row(event.kv, sub_revision),
-                        )
+                        _event_to_key_version(event, revision, sub_revision)
                         for sub_revision, event in enumerate(events)
                     ]
 
     def _call_unary(self, method: str, **request: Any) -> Message:
         """Make a unary call. After a failure, move on to the next member and authenticate again."""
         # Try each member, and then the first one again, whose only problem may have been an expired token.
-        for tries_left in range(len(self._urls), -1, -1):
+        for retries_left in range(len(self._urls), -1, -1):
             try:
                 if self._credentials and not self._token:
                     (login,) = self._call_streaming("Auth.Authenticate", self._credentials)
@@ -125,7 +126,7 @@ class EtcdSource:
                 (response,) = self._call_streaming(method, request)
                 return response
             except EtcdSourceError as error:
-                if error.code == _OUT_OF_RANGE or not tries_left:
+                if error.code == _OUT_OF_RANGE or not retries_left:
                     raise
                 self._token, self._urls = "", [*self._urls[1:], self._urls[0]]
         raise AssertionError("the last try raises")
@@ -154,7 +155,14 @@ class EtcdSource:
             raise EtcdSourceError(f"{url} doesn't respond like etcd over gRPC. {hint}") from None
 
     def _check_cluster_id(self, url: str, cluster_id: int) -> None:
-        """Remember the first cluster id, and reject any other. 0 means that the response has no id."""
-        self._cluster_id = self._cluster_id or cluster_id
-        if cluster_id not in (0, self._cluster_id):
+        """Remember the first cluster id that a response includes, and reject any other."""
+        if self._cluster_id == _NO_CLUSTER_ID:
+            self._cluster_id = cluster_id
+        if cluster_id not in (_NO_CLUSTER_ID, self._cluster_id):
             raise EtcdSourceError(f"{url} doesn't belong to the cluster that is being imported")
+
+
+def _event_to_key_version(event: Message, revision: int, sub_revision: int) -> KeyVersion:
+    """Convert a watch event. ``sub_revision`` is its position among the events of its revision."""
+    row = None if event.type == _DELETE else key_value_to_row(event.kv, sub_revision)
+    return revision, sub_revision, event.kv.key, row
