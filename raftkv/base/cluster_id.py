@@ -81,4 +81,4 @@ class ClusterIdTracker:
             for listener in self.switch_listeners.copy():
                 listener()
         # Retry if the client is now pinned to the rejecting cluster, even if another request switched it.
-        return cluster_id == self.id != requested_id
+        return self.id == cluster_id and self.id != requested_id

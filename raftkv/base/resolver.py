@@ -44,21 +44,21 @@ def start_lookup(host: str, port: int, *, family: int = 0, flags: int = 0) -> as
     loop = asyncio.get_running_loop()
     lookup: asyncio.Future[list[Any]] = loop.create_future()
 
-    def complete(call: Future[Any]) -> None:
+    def copy_result(thread_future: Future[Any]) -> None:
         if lookup.cancelled():
             return
-        if (error := call.exception()) is not None:
+        if (error := thread_future.exception()) is not None:
             lookup.set_exception(error)
         else:
-            lookup.set_result(call.result())
+            lookup.set_result(thread_future.result())
 
-    def notify_loop(call: Future[Any]) -> None:
+    def notify_loop(thread_future: Future[Any]) -> None:
         # The loop may be closed by now, which ``asyncio.wrap_future`` would log as an error.
         with suppress(RuntimeError):
-            loop.call_soon_threadsafe(complete, call)
+            loop.call_soon_threadsafe(copy_result, thread_future)
 
-    call = run_in_daemon_thread(socket.getaddrinfo, host, port, family, socket.SOCK_STREAM, 0, flags)
-    call.add_done_callback(notify_loop)
+    thread_future = run_in_daemon_thread(socket.getaddrinfo, host, port, family, socket.SOCK_STREAM, 0, flags)
+    thread_future.add_done_callback(notify_loop)
     return lookup
 
 
@@ -82,7 +82,9 @@ class _CacheEntry:
     async def resolve(self, timeout_s: float | None) -> list[Any]:
         """Return fresh addresses, or the cached ones if the lookup is slow.
 
-        ``timeout_s`` only applies if nothing is cached.
+        For example, if the lookup in flight started 0.2 s ago, this waits another 0.3 s (until
+        ``SLOW_LOOKUP_S``), and then returns the cached addresses. If nothing is cached, it waits for
+        ``timeout_s`` instead, and then raises ``socket.gaierror``.
         """
         now_s = asyncio.get_running_loop().time()
         lookup = self._lookup or self._start_lookup()
@@ -113,26 +115,39 @@ class _CacheEntry:
         self._lookup = None
         self._addresses = [] if lookup.exception() else lookup.result()
         self._expires_at_s = now_s + CACHE_TTL_S
-        if now_s < self._slow_at_s:
+        was_fast = now_s < self._slow_at_s
+        if was_fast:
             self._has_warned = False
 
 
-# Each event loop's entries, keyed by (host, port, address family).
-_caches = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[str, int, int], _CacheEntry]]()
+# One event loop's entries, keyed by (host, port, address family).
+_Cache = dict[tuple[str, int, int], _CacheEntry]
+_caches = WeakKeyDictionary[asyncio.AbstractEventLoop, _Cache]()
 
 
 def _get_cache_entry(host: str, port: int, family: int) -> _CacheEntry:
     loop = asyncio.get_running_loop()
     cache = _caches.setdefault(loop, {})
-    if (host, port, family) not in cache:
-        for key in [key for key, entry in cache.items() if entry.is_unused(loop.time())]:
-            del cache[key]
-        # An unfinished lookup refers to its loop, so a weak key alone wouldn't free that loop.
-        for reference in _caches.keyrefs():
-            if (other_loop := reference()) is not None and other_loop.is_closed():
-                _caches.pop(other_loop, None)
-        cache[host, port, family] = _CacheEntry(host, port, family)
-    return cache[host, port, family]
+    key = (host, port, family)
+    if key not in cache:
+        _evict_expired_entries(cache, loop)
+        _drop_closed_loop_caches()
+        cache[key] = _CacheEntry(host, port, family)
+    return cache[key]
+
+
+def _evict_expired_entries(cache: _Cache, loop: asyncio.AbstractEventLoop) -> None:
+    expired_keys = [key for key, entry in cache.items() if entry.is_unused(loop.time())]
+    for key in expired_keys:
+        del cache[key]
+
+
+def _drop_closed_loop_caches() -> None:
+    # An unfinished lookup refers to its loop, so a weak key alone wouldn't free that loop.
+    for loop_ref in _caches.keyrefs():
+        loop = loop_ref()
+        if loop is not None and loop.is_closed():
+            _caches.pop(loop, None)
 
 
 class SharedResolver(AbstractResolver):

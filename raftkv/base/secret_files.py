@@ -34,7 +34,7 @@ class ReloadableSecret(ABC, Generic[T]):
         self._paths = paths
         # The files' contents when ``current`` was loaded, and at the latest poll.
         self._loaded_contents = self._polled_contents = self._read_files()
-        # The last logged error, so that retries don't log it again.
+        # Retries don't log the same error again.
         self._last_error = ""
         self._reload_requested = asyncio.Event()
         self.current = self._load()

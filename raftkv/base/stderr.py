@@ -32,8 +32,8 @@ _EXIT_WAIT_S = 1.0
 _EXIT_TAIL_LINES = 10
 
 
-def _format_dropped_warning(lines: int) -> str:
-    return f"Warning: {format_count(lines, 'line')} dropped, because stderr wasn't read in time"
+def _format_dropped_warning(line_count: int) -> str:
+    return f"Warning: {format_count(line_count, 'line')} dropped, because stderr wasn't read in time"
 
 
 def install_nonblocking_stderr(describe_dropped: Callable[[int], str] = _format_dropped_warning) -> None:
@@ -42,7 +42,10 @@ def install_nonblocking_stderr(describe_dropped: Callable[[int], str] = _format_
     ``describe_dropped`` formats the notice about a number of dropped lines, without a trailing newline.
     """
     stream = sys.__stderr__
-    if stream is None or sys.stderr is not stream or stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+    if stream is None or sys.stderr is not stream:
+        return
+    is_regular_file = stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
+    if is_regular_file:
         return
     writer = BackgroundLineWriter(stream.fileno(), describe_dropped)
     sys.stderr = io.TextIOWrapper(writer, "utf-8", "backslashreplace", line_buffering=True)
@@ -66,7 +69,6 @@ class BackgroundLineWriter(io.RawIOBase):
         # Whether ``flush_at_exit`` has run, after which writes bypass the thread.
         self._is_finished = False
 
-        # Whether waiting for the reader at exit has timed out.
         self._has_timed_out = False
         self._condition = threading.Condition()
         self._thread = threading.Thread(target=self._write_loop, name="raftkv-stderr", daemon=True)
@@ -115,7 +117,8 @@ class BackgroundLineWriter(io.RawIOBase):
                 _, writable_fds, _ = select.select([], [self._fd], [], _EXIT_WAIT_S)
                 if writable_fds:
                     # A writable pipe accepts ``PIPE_BUF`` bytes without blocking.
-                    data = data[os.write(self._fd, data[: select.PIPE_BUF]) :]
+                    written_bytes = os.write(self._fd, data[: select.PIPE_BUF])
+                    data = data[written_bytes:]
                 else:
                     self._has_timed_out = True
 
@@ -153,7 +156,8 @@ class BackgroundLineWriter(io.RawIOBase):
     def _write_all(self, data: bytes) -> None:
         while data:
             try:
-                data = data[os.write(self._fd, data) :]
+                written_bytes = os.write(self._fd, data)
+                data = data[written_bytes:]
             except BlockingIOError:
                 # Another process has made the descriptor non-blocking.
                 select.select([], [self._fd], [])

@@ -68,7 +68,8 @@ def format_ranges(numbers: Sequence[int]) -> str:
     ranges: list[list[int]] = []
     for number in numbers:
         if ranges and ranges[-1][-1] == number - 1:
-            ranges[-1][1:] = [number]
+            first = ranges[-1][0]
+            ranges[-1] = [first, number]
         else:
             ranges.append([number])
     return ", ".join("-".join(map(str, bounds)) for bounds in ranges)
