@@ -8,8 +8,8 @@ handled in these steps:
 3. In the child, ``reset_if_forked`` calls ``after_fork`` on each registered ``ForkListener``. The listeners
    discard the parent's threads and state, and pass shared sockets to ``detach_inherited_sockets``. Later
    calls open new connections.
-4. ``reset_if_forked`` then runs the ``call_after_fork`` callbacks. One of them restarts the views (the live
-   local copies of keys that ``client.view`` creates).
+4. ``reset_if_forked`` then runs the callbacks from ``register_fork_callback``. One of them restarts the views
+   (the live local copies of keys that ``client.view`` creates).
 
 A C program such as uWSGI can fork without running Python's fork hooks, so every use of a client or view also
 starts with ``reset_if_forked``. That check can't detect a process cloned from a VM's memory snapshot, which

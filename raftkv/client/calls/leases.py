@@ -1,4 +1,12 @@
-"""Kept leases: leases that the client renews in the background, and monitors for loss."""
+"""Kept leases: leases that the client renews in the background, and monitors for loss.
+
+For example, a lease with a TTL of 9 s is requested at time 0. Its first renewal is sent at 3 s, and confirmed
+at 4 s. Times count from the send, so the lease is now valid until 12 s, and the next renewal is due at 6 s.
+Unless another renewal is confirmed by 12 s, the lease is lost.
+
+A restore or a recovery gives the cluster a new id. When the client adopts that id (a *cluster switch*), its
+existing leases are lost too.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +42,6 @@ _RENEWALS_PER_TTL = 3
 _MIN_RETRY_DELAY_S = 0.05
 # A rejected renewal is retried less often, because a person has to fix the cause.
 _REJECTION_RETRIES_PER_TTL = 10
-# The loss reason after a "cluster switch": the client has adopted the new cluster id that a restore or a
-# recovery created.
 _CLUSTER_SWITCHED = "the cluster was restored from a backup or recovered"
 
 
@@ -96,11 +102,11 @@ class AsyncKeptLease(BackgroundService):
         self._get_abandon_reason = get_abandon_reason
         self.ttl_s = to_seconds(ttl)
         self._lease: int | None = None
-        # The id of the cluster that granted the lease.
+        # Empty until the grant.
         self._cluster_id = ""
-        # The send time of the grant or of the last confirmed renewal.
+        # The grant counts as the first renewal.
         self._renewed_at: Instant | None = None
-        # Whether the lease was stopped or marked as lost. ``_changed`` is notified when this becomes true.
+        # Whether the lease was stopped or marked as lost.
         self._has_ended = False
         self._changed = Notifier(self._runtime)
         self._loss_reason = ""
@@ -152,7 +158,11 @@ class AsyncKeptLease(BackgroundService):
 
     @property
     def _has_switched_cluster(self) -> bool:
-        return bool(self._cluster_id) and self._client._known_cluster.id not in ("", self._cluster_id)
+        """Whether the client now uses a different cluster than the one that granted the lease."""
+        if not self._cluster_id:
+            return False
+        current_cluster_id = self._client._known_cluster.id
+        return bool(current_cluster_id) and current_cluster_id != self._cluster_id
 
     def check(self) -> None:
         """Check that the lease is still valid, without sending a request.
@@ -188,10 +198,9 @@ class AsyncKeptLease(BackgroundService):
 
         # The event loop that renewed the lease has exited, so just wait for the lease to expire.
         remaining_s = max(0.0, self.renewed_until - time.monotonic())
-        await suspend_aware_sleep(
-            self._runtime, remaining_s if timeout_s is None else min(remaining_s, timeout_s)
-        )
-        return timeout_s is None or remaining_s <= timeout_s
+        sleep_s = remaining_s if timeout_s is None else min(remaining_s, timeout_s)
+        await suspend_aware_sleep(self._runtime, sleep_s)
+        return sleep_s >= remaining_s
 
     async def start(self, *, timeout: Duration | None = None) -> None:
         """Obtain the lease and start renewing it. Entering the context manager also does this.
@@ -203,7 +212,7 @@ class AsyncKeptLease(BackgroundService):
             RaftkvError: The lease wasn't granted. See the client's ``grant`` for the reasons.
         """
         if self._has_ended:
-            # After a cluster switch, the previous lease's renewal may still be scheduled.
+            # This is a restart. If a cluster switch ended the previous lease, its renewal task may still run.
             await super().stop()
         self._has_ended = False
         self._tracked_tokens = frozenset()
@@ -212,12 +221,13 @@ class AsyncKeptLease(BackgroundService):
         # lease.
         cluster = self._client._known_cluster
         while True:
-            id_before_grant = cluster.id  # "" if the grant is the client's first request
+            cluster_id_before_grant = cluster.id
+            is_first_contact = not cluster_id_before_grant
             lease, sent_at = await self._grant(timeout)
-            if id_before_grant in ("", cluster.id):
+            if is_first_contact or cluster.id == cluster_id_before_grant:
                 break
         self._lease = lease
-        self._cluster_id = id_before_grant or cluster.id
+        self._cluster_id = cluster.id if is_first_contact else cluster_id_before_grant
 
         # A slow grant uses up much of the TTL, so renew immediately. This happens if one node hung and
         # another granted the lease later.
@@ -291,18 +301,18 @@ class AsyncKeptLease(BackgroundService):
         self._task = task
         listeners = self._client._known_cluster.switch_listeners
 
-        def check_cluster_switch() -> None:
+        def mark_lost_if_switched() -> None:
             # Waiters in another event loop or in the parent process can't be woken from here.
             if self._has_switched_cluster and self._runtime.owns_task(task):
                 self._mark_lost(_CLUSTER_SWITCHED)
 
         def clean_up(_: object) -> None:
-            listeners.pop(check_cluster_switch, None)
+            listeners.pop(mark_lost_if_switched, None)
             retry_state.clear()
 
-        listeners[check_cluster_switch] = None  # the dict serves as an ordered set
+        listeners[mark_lost_if_switched] = None  # the dict serves as an ordered set
         task.add_done_callback(clean_up)
-        check_cluster_switch()
+        mark_lost_if_switched()
 
     def _next_renewal_delay(self, delay_s: float | None = None) -> StepDelay:
         """Return the delay before the next renewal: ``delay_s`` if given, otherwise the regular interval.
@@ -317,25 +327,26 @@ class AsyncKeptLease(BackgroundService):
             delay_s = last_sent_at + self.ttl_s / _RENEWALS_PER_TTL - now
         remaining_s = self.valid_until - now
 
-        # The runtime may queue this renewal behind others with the same ``pool_key``, until ``max_delay_s``.
-        # Renewals share a pool only if they go to the same group and have a similar TTL, because they then
-        # fail over from an unresponsive node equally fast.
+        # The runtime may queue renewals with the same ``pool_key`` behind each other, for up to
+        # ``max_delay_s``. The key combines the Raft group and the approximate TTL, so that all renewals in
+        # one queue fail over from an unresponsive node equally fast.
         group = self._client._get_lease_group(self.id)
-        ttl_bucket = int(self.ttl_s).bit_length()  # one bucket per power of two
+        ttl_bucket = int(self.ttl_s).bit_length()  # 4-7 s, 8-15 s, and so on
         return StepDelay(
             delay_s=max(0.0, min(delay_s, remaining_s)), max_delay_s=remaining_s, pool_key=(group, ttl_bucket)
         )
 
     async def _renew(self, lease: int, retry_state: RetryState) -> StepDelay | None:
         """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
+        loss_reason: str | None
         loss_reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._get_abandon_reason()
         if loss_reason:
             self._mark_lost(loss_reason)
             return None
         sent_at = Instant()
 
-        # The response lists the fencing tokens of the lease's locks and service registrations, but may lack
-        # any that are added while the renewal is in flight. So decide before sending what to check it for.
+        # Capture both before sending. A lock or service registration that is added while the renewal is in
+        # flight may be missing from the response, and must not be mistaken for a removed one.
         tracked_tokens = self._tracked_tokens
         on_renewal = self._on_renewal
         try:
@@ -351,19 +362,26 @@ class AsyncKeptLease(BackgroundService):
             # The client was closed.
             loss_reason = f"the lease can't be renewed: {error}"
         else:
-            if self._has_switched_cluster:
-                loss_reason = _CLUSTER_SWITCHED
-            elif renewal.fencing_tokens is not None and tracked_tokens.difference(renewal.fencing_tokens):
-                # The lease no longer holds a lock or leadership that was passed to ``track_lock``.
-                loss_reason = "its entry was removed by a forced release or resignation"
-            else:
-                retry_state.record_success()
-                self._renewed_at = sent_at
-                self._last_rejection = None
-                if on_renewal is not None:
-                    await on_renewal(renewal)
-                return self._next_renewal_delay()
-        self._mark_lost(loss_reason)
+            loss_reason = self._find_loss_reason(renewal, tracked_tokens)
+        if loss_reason:
+            self._mark_lost(loss_reason)
+            return None
+
+        retry_state.record_success()
+        self._renewed_at = sent_at
+        self._last_rejection = None
+        if on_renewal is not None:
+            await on_renewal(renewal)
+        return self._next_renewal_delay()
+
+    def _find_loss_reason(self, renewal: LeaseInfo, tracked_tokens: frozenset[int]) -> str | None:
+        """Return why the lease counts as lost although ``renewal`` succeeded, or None if it is valid."""
+        if self._has_switched_cluster:
+            return _CLUSTER_SWITCHED
+        held_tokens = renewal.fencing_tokens
+        if held_tokens is not None and not tracked_tokens.issubset(held_tokens):
+            # The lease no longer holds a lock or leadership that was passed to ``track_lock``.
+            return "its entry was removed by a forced release or resignation"
         return None
 
     def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepDelay:
@@ -402,10 +420,10 @@ class AsyncKeptLease(BackgroundService):
 
 async def run_unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
     """Run ``call`` in this task and return its result, or abort it and return None if ``lease`` is lost."""
-    # The timeout has no deadline, and only serves as a cancel scope: it is triggered when the lease ends.
+    # The timeout has no deadline. It expires, and so aborts ``call``, only when the lease ends.
     with suppress(TimeoutError):
-        async with lease._runtime.timeout(None) as timeout:
-            with lease._changed.subscribe(lambda: expire_now(timeout)):
+        async with lease._runtime.timeout(None) as cancel_scope:
+            with lease._changed.subscribe(lambda: expire_now(cancel_scope)):
                 if not lease._has_ended:
                     result = await call()
 

@@ -1,12 +1,19 @@
 """Client-side watches: streams of changes to a key, prefix or range.
 
-Changes are delivered in order and exactly once, even if nodes fail. They pass through a chain of generators,
-in which a *group* holds the events of one revision:
+Changes are delivered in order and exactly once, even if nodes fail. Each change is an ``Event``. A *batch*
+is a tuple of all events of one revision. An empty batch is a progress report from the node.
 
-1. ``stream_events`` yields groups of server-sent events.
-2. ``_decode_groups`` parses each group into changes (``Event``). A progress report becomes an empty group.
-3. ``_iter_groups`` puts back the first group, if ``start`` has consumed it.
-4. ``_iter_events`` flattens the groups into single changes. ``together`` skips this step.
+``AsyncWatch`` passes them through a chain of generators::
+
+    stream_events()           raw server-sent events, grouped by revision
+      -> _decoded_batches     parsed into batches; ``start`` may prefetch the first one
+      -> _batches             the prefetched batch, followed by the rest
+      -> _events              single events, for ``async for`` and ``poll``
+         or _tracked_batches  whole batches, for ``together``
+
+The watch's ``revision`` counts only fully delivered batches. Suppose that a transaction at revision 7 writes
+the keys a and b. After the event for a, ``revision`` is 6, so a watch that resumes from ``revision + 1``
+doesn't miss b. After the event for b, it is 7.
 """
 
 from __future__ import annotations
@@ -60,7 +67,7 @@ class AsyncWatch:
         self._runtime = executor.runtime
         self._iterate = iterate
         start_query = build_query(**{"from": from_revision})
-        # Whether the starting point is fixed, by ``from_revision`` or by the first group received.
+        # Whether the starting point is fixed, by ``from_revision`` or by the first batch received.
         self._has_start_revision = from_revision is not None
         # The first query parameter is the watched key, prefix or range bound.
         _, watched_key = query[0]
@@ -70,18 +77,18 @@ class AsyncWatch:
         )
         self._decoded_groups = self._decode_groups(self._open_stream())
 
-        # The first group of events, if ``start`` has already received it.
+        # Holds at most one batch: the first, if ``start`` has already received it.
         self._prefetched: list[tuple[Event, ...]] = []
 
-        # The most recently received changes, and the value of ``revision`` once they are all delivered.
+        # The most recently received batch. Once it is delivered, ``revision`` becomes ``_received_revision``.
         self._latest_events: tuple[Event, ...] = ()
         self._latest_revision = self.revision
 
-        # Code that passes an item from either generator to the application must call ``_mark_delivered``.
+        # Whoever passes an item from these two generators to the application must call ``_mark_delivered``.
         self._groups = self._iter_groups()
         self._changes = self._iter_events()
 
-        # The source of ``together``.
+        # Like ``_batches``, but calls ``_mark_delivered`` itself.
         self._delivered_groups = self._track_delivery(self._groups)
 
         # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost.
@@ -100,35 +107,40 @@ class AsyncWatch:
             await self._open(timeout)
 
     async def _open(self, timeout: Duration | None) -> None:
-        """Open the stream, and wait until a node has accepted the watch."""
+        """Open the stream, and wait for the first batch, which shows that a node has accepted the watch."""
         if timeout is not None:
             # Generators are lazy, so the stream that this replaces hasn't connected yet.
             self._decoded_groups = self._decode_groups(self._open_stream(timeout=timeout))
         self._prefetched.append(await anext(self._decoded_groups))
 
-    async def _decode_groups(self, groups: AsyncGenerator[EventGroup]) -> AsyncGenerator[tuple[Event, ...]]:
-        async with aclosing(groups):
-            async for group in groups:
+    async def _decode_groups(
+        self, raw_batches: AsyncGenerator[EventGroup]
+    ) -> AsyncGenerator[tuple[Event, ...]]:
+        """Parse each raw batch, make it the current batch, and yield it."""
+        async with aclosing(raw_batches):
+            async for raw_batch in raw_batches:
                 self._has_start_revision = True
                 events: list[Event] = []
-                for count, raw_event in enumerate(group.events, start=1):
+                for count, raw_event in enumerate(raw_batch.events, start=1):
                     if raw_event.name in (PUT, DELETE):
                         events.append(_parse_event(raw_event))
                     if count % _EVENTS_PER_YIELD == 0:
                         await self._runtime.sleep(0)
-                group_revision = group.events[-1].data.get("revision")
-                if isinstance(group_revision, int):
-                    self._latest_revision = max(self._latest_revision, group_revision)
+                batch_revision = raw_batch.events[-1].data.get("revision")
+                if isinstance(batch_revision, int):
+                    self._latest_revision = max(self._latest_revision, batch_revision)
                 self._latest_events = tuple(events)
 
-                # A group is read only after all earlier changes were delivered, so ``revision`` can advance.
+                # This generator resumes only after all earlier batches were delivered. So the application has
+                # seen every change before this batch, and an empty batch leaves nothing to deliver.
                 delivered_revision = events[0].revision - 1 if events else self._latest_revision
                 self.revision = max(self.revision, delivered_revision)
                 yield self._latest_events
 
     def _mark_delivered(self, item: object) -> None:
-        """Advance ``revision`` if delivering ``item`` (an event or event group) completes a revision."""
-        if self._latest_events and (item is self._latest_events or item is self._latest_events[-1]):
+        """Advance ``revision`` if ``item`` is the whole current batch, or its last event."""
+        batch = self._latest_events
+        if batch and (item is batch or item is batch[-1]):
             self.revision = self._latest_revision
 
     async def _track_delivery(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
@@ -159,6 +171,7 @@ class AsyncWatch:
         return self._iterate(self._next_event)
 
     async def _next_event(self) -> Event:
+        """Deliver the next event. If ``poll`` has started a task to read it, take that task's result."""
         if self._poll_task is None:
             event = await anext(self._changes, None)
         else:
@@ -192,8 +205,10 @@ class AsyncWatch:
         poll_task = self._poll_task or self._runtime.spawn(receive())
         self._poll_task = poll_task
         await wait_for_task(self._runtime, poll_task, timeout_s)
+        if not poll_task.done():
+            return None
         try:
-            return await self._next_event() if poll_task.done() else None
+            return await self._next_event()
         except StopAsyncIteration:
             raise RuntimeError("this watch has ended: it was closed, or already raised an error") from None
 

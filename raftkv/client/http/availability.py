@@ -38,7 +38,6 @@ class AvailabilityTracker:
         # The latest error of each long-running operation, such as a watch, that is currently failing. The
         # operations add and remove their own entries.
         self.background_errors: dict[RetryState, RaftkvError] = {}
-        # Why the cluster is unavailable, for the log.
         self._reason = ""
         # Whether the credentials were ever accepted, and whether they have stopped working since.
         self._was_accepted = False
@@ -77,14 +76,13 @@ class AvailabilityTracker:
             )
         self.record_response()
 
-    def record_unavailable(self, reason: str, response_count: int) -> None:
+    def record_unavailable(self, reason: str, response_count_at_failure: int) -> None:
         """Record that a call can't reach the cluster.
 
-        ``response_count`` is the value of ``self.response_count`` when the call first failed. If other calls
-        have received responses since then, the state doesn't change, because either only part of the store is
-        unavailable or only this request is too slow.
+        The state doesn't change if other calls have received responses since this call first failed. In that
+        case, either only part of the store is unavailable, or only this request is too slow.
         """
-        if response_count == self.response_count:
+        if response_count_at_failure == self.response_count:
             self._reason = reason
             self._set_state(ConnectionState.DISCONNECTED)
 

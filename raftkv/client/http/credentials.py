@@ -50,7 +50,7 @@ class Credentials:
         self._token_source: Callable[[], Sequence[str]] | None = None
         self._tokens: Sequence[str] = ()
         self._previous_tokens: Sequence[str] = ()
-        # The header for static credentials. Empty if there are none.
+        # Empty if there are no static credentials.
         self._headers: Mapping[str, str] = {}
         if token is None and user is None:
             token_file = os.environ.get(TOKEN_FILE_VARIABLE, "")

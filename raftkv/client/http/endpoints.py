@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from copy import copy
 from functools import lru_cache
+from typing import NamedTuple
 from urllib.parse import quote, urlsplit
 
 from raftkv.client.http.transport import (
@@ -54,6 +55,13 @@ def split_endpoint(endpoint: str) -> tuple[str, str]:
     return origin, endpoint[len(origin) :].rstrip("/")
 
 
+class _Failure(NamedTuple):
+    """An endpoint's last error. The error itself would keep the request alive through its traceback."""
+
+    reason: str
+    error_type: type[Exception]
+
+
 class EndpointPool:
     """The configured endpoints, followed by the discovered ones. Calls use ``current`` until it fails.
 
@@ -71,8 +79,7 @@ class EndpointPool:
         self.current = self.all[0]
         # The endpoints at which a node has ever responded.
         self._responded: set[str] = set()
-        # The message and type of the last error, for each failing endpoint.
-        self._failures: dict[str, tuple[str, type[Exception]]] = {}
+        self._failures: dict[str, _Failure] = {}
 
     def __len__(self) -> int:
         return len(self.all)
@@ -82,8 +89,7 @@ class EndpointPool:
         self._failures.pop(endpoint, None)
 
     def record_failure(self, endpoint: str, error: RequestNotSent | NoResponse) -> None:
-        # The error itself isn't stored, because its traceback would keep the request alive.
-        self._failures[endpoint] = str(error), type(error)
+        self._failures[endpoint] = _Failure(str(error), type(error))
 
     def is_confirmed_node(self, endpoint: str) -> bool:
         """Return whether a raftkv node responded to the last request to ``endpoint``."""
@@ -91,8 +97,8 @@ class EndpointPool:
 
     def is_non_node(self, endpoint: str) -> bool:
         """Return whether the last response from ``endpoint`` came from a server other than a raftkv node."""
-        _, error_type = self._failures.get(endpoint, ("", None))
-        return error_type is NonNodeResponse
+        failure = self._failures.get(endpoint)
+        return failure is not None and failure.error_type is NonNodeResponse
 
     def fail_over_from(self, endpoint: str) -> None:
         """Advance ``current`` past ``endpoint``, unless another task has already done so."""
@@ -113,7 +119,7 @@ class EndpointPool:
         """
         failures = self._failures.copy()
         bad_endpoints = [
-            endpoint for endpoint, (_, error_type) in failures.items() if issubclass(error_type, BadEndpoint)
+            endpoint for endpoint, failure in failures.items() if issubclass(failure.error_type, BadEndpoint)
         ]
         return not self._responded and {*bad_endpoints, *non_node_endpoints}.issuperset(self.all)
 
@@ -123,7 +129,7 @@ class EndpointPool:
 
         TLS errors come first, because they show that a node is running.
         """
-        by_failure: dict[tuple[str, type[Exception]], list[str]] = {}
+        by_failure: dict[_Failure, list[str]] = {}
         for endpoint in self.all:
             if failure := self._failures.get(endpoint):
                 by_failure.setdefault(failure, []).append(endpoint)

@@ -203,8 +203,8 @@ class RequestExecutor:
         """Call ``send`` for each attempt, and return the first successful result.
 
         ``send`` returns a ``RaftkvError`` instead of raising it. A write that may have been applied is
-        retried only within ``retry_s`` of the first attempt. ``discard`` cleans up results that arrive too
-        late, and may be called twice for the same result.
+        retried only within ``resend_window_s`` of the first attempt. ``discard`` cleans up results that
+        arrive too late, and may be called twice for the same result.
         """
         call = RetryingCall(self.sender, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard)
         result = await call.run()
@@ -219,7 +219,7 @@ class RequestExecutor:
         ``timeout`` limits the wait for the response to start, and ``stall_s`` the wait for each chunk.
         """
 
-        async def start_download(attempt: RequestAttempt) -> StreamingDownload | RaftkvError:
+        async def attempt_download(attempt: RequestAttempt) -> StreamingDownload | RaftkvError:
             endpoint = attempt.endpoint
             try:
                 response = await self.sender.open_stream(
@@ -237,7 +237,7 @@ class RequestExecutor:
 
         timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
         return await self.run_with_retries(
-            request, timeout_s, start_download, discard=lambda download: download.response.close()
+            request, timeout_s, attempt_download, discard=lambda download: download.response.close()
         )
 
 

@@ -6,9 +6,16 @@ applied. This module does no I/O.
 - An error that every node would return (400, 404, 409, 412 ...) is raised immediately.
 - A response from a server other than a raftkv node (``InvalidResponse``) is a failure of that endpoint,
   regardless of its status.
-- The outcome is ``unknown`` if any node may have received the write, unless the error proves that no attempt
-  succeeded. An error that is stored under the idempotency key does, because every attempt gets it.
 - An error with the outcome ``applied`` is raised immediately, regardless of what other attempts reported.
+- The outcome is ``unknown`` if any node may have received the write, unless the error proves that no attempt
+  succeeded.
+
+For example, a write with an idempotency key times out on node A, and is resent to node B:
+
+- B responds with 412, a failed condition. The cluster stores that result under the idempotency key, so the
+  attempt on A can't have a different one. The write wasn't applied.
+- B responds with 413, because the body exceeds its size limit. A may have a higher limit, so the outcome is
+  unknown.
 """
 
 from __future__ import annotations
@@ -58,8 +65,8 @@ _RANK_THIS_CLUSTER = 2
 class FailureTracker:
     """The errors collected from the attempts of one call.
 
-    Pass each error to ``record_outcome``, and then to ``record_or_raise`` unless the same node is retried
-    immediately. In all methods, ``running`` is the number of attempts still in flight.
+    Pass each error to ``normalize_and_record_outcome``, and then to ``record_or_raise_if_final`` unless the
+    same node is retried immediately.
     """
 
     def __init__(self, request: Request) -> None:
@@ -68,9 +75,7 @@ class FailureTracker:
         self._unknown_outcome_error: RaftkvError | None = None
         # The most informative error response so far. It is more useful than a later connection failure.
         self._best_response_error: RaftkvError | None = None
-        # A summary of why each endpoint failed.
         self._reasons = ""
-        # The endpoints that belong to other clusters.
         self._other_clusters: set[str] = set()
         # The non-retryable statuses returned by servers that aren't raftkv nodes, by endpoint.
         self._non_node_statuses: dict[str, int] = {}
@@ -93,7 +98,7 @@ class FailureTracker:
         return error
 
     def record_or_raise(
-        self, endpoint: str, error: RaftkvError, endpoints: EndpointPool, running: int
+        self, endpoint: str, error: RaftkvError, endpoints: EndpointPool, inflight_count: int
     ) -> None:
         """Record an error from ``endpoint``, or raise the call's final error if no retry can succeed."""
         if isinstance(error, InvalidResponse):
@@ -102,13 +107,15 @@ class FailureTracker:
         elif is_from_other_cluster(error):
             self._other_clusters.add(endpoint)
             if self._other_clusters.issuperset(endpoints.all):
-                if self.may_be_applied(running):
+                if self.may_be_applied(inflight_count):
                     error.outcome = Outcome.UNKNOWN
                 raise self._unknown_outcome_error or error
         elif _is_cluster_wide(error):
-            if self.may_be_applied(running) and not _proves_no_attempt_succeeded(error, self._request):
+            if self.may_be_applied(inflight_count) and not _proves_no_attempt_succeeded(error, self._request):
                 error.outcome = Outcome.UNKNOWN
             raise error
+
+        # Keep the most informative response. Among equals, the latest wins.
         best_error = self._best_response_error
         min_rank = _RANK_OTHER_SERVER if best_error is None else _rank_error(best_error)
         if _rank_error(error) >= min_rank:
@@ -120,9 +127,11 @@ class FailureTracker:
         if not (is_near_deadline and self._reasons):
             self._reasons = endpoints.failure_summary
 
-    def may_be_applied(self, running: int) -> bool:
+    def may_be_applied(self, inflight_count: int) -> bool:
         """Return whether a failed or still running attempt may have applied the write."""
-        return self._unknown_outcome_error is not None or (self._request.method != "GET" and running > 0)
+        return self._unknown_outcome_error is not None or (
+            self._request.method != "GET" and inflight_count > 0
+        )
 
     @property
     def is_unapplied_write(self) -> bool:
@@ -181,15 +190,16 @@ def _rank_error(error: RaftkvError) -> int:
 def _proves_no_attempt_succeeded(error: RaftkvError, request: Request) -> bool:
     """Return whether the error proves that no other attempt of the call succeeded.
 
-    This is true of a state machine result that is recorded under the idempotency key. Other errors depend on
-    the node's limits or version, or on timing. A lock request needs no idempotency key, because it would find
-    the lock entry created by an earlier attempt.
+    This is true of an error from the state machine, because it is stored under the idempotency key, and every
+    attempt gets it. Other errors depend on the node's limits or version, or on timing.
     """
     if request.idempotency_key is None:
+        # A lock request needs no key, because it would find the lock entry created by an earlier attempt.
         return isinstance(error, LockHeld | NoSuchLease)
-    # The two excluded errors have such a status, but can occur without the write being executed.
-    is_result = error.status in _RESULT_STATUSES and not isinstance(error, NotFound | IdempotencyKeyReleased)
     if isinstance(error, TooManyLeases):
-        # With this field, the error comes from one node's check before the write was proposed.
-        return "reserved_leases" not in error.extra
-    return is_result or isinstance(error, WorkBudgetExceeded)
+        was_rejected_before_proposal = "reserved_leases" in error.extra
+        return not was_rejected_before_proposal
+    if isinstance(error, NotFound | IdempotencyKeyReleased):
+        # These can occur without the write being executed.
+        return False
+    return error.status in _RESULT_STATUSES or isinstance(error, WorkBudgetExceeded)

@@ -1,14 +1,20 @@
 """Generation of numbered idempotency keys, which make it safe to retry writes.
 
-A key consists of a random client id, the write's sequence number, and the lowest number that is still
-pending. The last part acknowledges all earlier responses, so nodes can delete those keys immediately. Nodes
-store numbered keys separately from other idempotency keys (see
+A key has three parts: a random client id, the write's sequence number, and the oldest pending number. For
+example, ``(id, 12, 10)`` means: this is write 12, and writes below 10 will never be resent. Nodes can then
+delete the keys below 10 immediately. They store numbered keys separately from other idempotency keys (see
 ``state_machine/idempotency/numbered_keys.py``).
 
-Processes cloned from a memory snapshot share a client id without knowing it. To keep their sequence numbers
-apart, each write skips a random gap, unless another write is pending. Nodes then reject the writes of the
-clone that is behind, which continues with a new id (docs/decisions, no. 121). A clone can't detect the
-snapshot, so any idle period of at least ``SNAPSHOT_PAUSE_S`` is treated as one.
+Processes that are cloned from one memory snapshot share a client id without knowing it. To keep them from
+using the same keys, each write skips a random *gap* of numbers, unless another write is pending
+(docs/decisions, no. 121). For example, with two clones whose next number is 13:
+
+1. Clone A skips to 900, and sends ``(id, 900, 900)``.
+2. Clone B skips to 400. The nodes reject its write, because A has declared all numbers below 900 finished.
+3. B continues with a new client id.
+
+A process can't detect that it was cloned. It suspects a snapshot after every idle period of at least
+``SNAPSHOT_PAUSE_S``.
 """
 
 from __future__ import annotations
@@ -39,6 +45,9 @@ _MAX_SHORT_GAP = 1 << 26
 # The minimum interval between id changes due to suspected cloning. Slow writes raise the same suspicion, and
 # would otherwise fill the nodes' table of client ids.
 _MIN_ID_RESET_INTERVAL_S = 60.0
+
+# The last use of a client id that must be replaced. The id then counts as idle for too long.
+_INFINITELY_LONG_AGO = -inf
 
 
 def _random_gap() -> int:
@@ -73,16 +82,16 @@ class IdempotencyKeyGenerator:
         # The sequence numbers of writes that may still be retried, as an ordered set in ascending order.
         self._pending_numbers: dict[int, None] = {}
         self._clone_suspected_at_s = -inf
-        # Also initializes the remaining attributes.
-        self.after_fork()
+        # The lock is reentrant, because a signal handler may write, too.
+        self._lock = create_native_lock()
+        # When the client id was last used for a new write. The first write generates an id.
+        self._last_used_at_s = _INFINITELY_LONG_AGO
         register_fork_listener(self)
 
     def after_fork(self) -> None:
         """Force a new client id in the child process, because the parent keeps using the current id."""
-        # The lock is reentrant, because a signal handler may write, too.
         self._lock = create_native_lock()
-        # The start time of the last write. ``-inf`` makes the next write generate a new id.
-        self._last_used_at_s = -inf
+        self._last_used_at_s = _INFINITELY_LONG_AGO
 
     def allocate_key(self) -> AbstractContextManager[str]:
         """Return a context manager that yields the key for one write. Never send the key after the block."""
@@ -91,16 +100,14 @@ class IdempotencyKeyGenerator:
             # The wall clock may jump backwards.
             idle_s = abs(now_s - self._last_used_at_s)
             self._last_used_at_s = now_s
+            may_be_cloned = idle_s >= SNAPSHOT_PAUSE_S
+
             if not self._pending_numbers:
                 gap = self._draw_gap()
-                self._next_number += gap if idle_s >= SNAPSHOT_PAUSE_S else gap % _MAX_SHORT_GAP
+                self._next_number += gap if may_be_cloned else gap % _MAX_SHORT_GAP
                 needs_new_id = False
-            elif (
-                idle_s >= SNAPSHOT_PAUSE_S
-                and abs(now_s - self._clone_suspected_at_s) >= _MIN_ID_RESET_INTERVAL_S
-            ):
-                # The process may have been cloned while it was idle. Numbers can't be skipped while a write
-                # is pending, so without a new id the clones would use the same keys.
+            elif may_be_cloned and abs(now_s - self._clone_suspected_at_s) >= _MIN_ID_RESET_INTERVAL_S:
+                # Numbers can't be skipped while a write is pending, so only a new id keeps clones apart.
                 self._clone_suspected_at_s = now_s
                 needs_new_id = True
             else:
@@ -110,7 +117,8 @@ class IdempotencyKeyGenerator:
                 needs_new_id = self._next_number - oldest_pending >= MAX_SEQ_WINDOW
 
             # After a long idle period, a new id is cheap for the nodes, and saves clones a rejected write.
-            if needs_new_id or idle_s >= MAX_RETRY_S or self._next_number > MAX_SEQ:
+            is_idle_too_long = idle_s >= MAX_RETRY_S
+            if needs_new_id or is_idle_too_long or self._next_number > MAX_SEQ:
                 self._client_id = self._draw_id()
                 self._next_number = 1
                 self._pending_numbers = {}
@@ -131,7 +139,7 @@ class IdempotencyKeyGenerator:
             if client_id == self._client_id:
                 del self._pending_numbers[number]
                 if is_id_shared:
-                    self._last_used_at_s = -inf
+                    self._last_used_at_s = _INFINITELY_LONG_AGO
 
 
 class _PendingKey:

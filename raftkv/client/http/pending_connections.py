@@ -61,8 +61,7 @@ class PendingConnections(Generic[T]):
                 await wait_for_task(self._runtime, attempt)
             except BaseException:
                 self._abandoned.append(attempt)
-                # Retrieve any exception, so that asyncio doesn't log it.
-                attempt.add_done_callback(_has_connected)
+                attempt.add_done_callback(_mark_exception_retrieved)
                 raise
             if attempt.cancelled():
                 raise ConnectionAbortedError(_CLOSED_MESSAGE)
@@ -105,12 +104,14 @@ class PendingConnections(Generic[T]):
         return None
 
 
-def _has_connected(attempt: Task[object]) -> bool:
-    """Return whether a finished attempt succeeded.
+def _has_connected(finished_attempt: Task[object]) -> bool:
+    return not finished_attempt.cancelled() and finished_attempt.exception() is None
 
-    This also serves as a done callback, because retrieving the exception stops asyncio from logging it.
-    """
-    return not attempt.cancelled() and attempt.exception() is None
+
+def _mark_exception_retrieved(finished_attempt: Task[object]) -> None:
+    """Keep asyncio from logging the error of an attempt that no caller is waiting for."""
+    if not finished_attempt.cancelled():
+        finished_attempt.exception()
 
 
 def rotate_addresses(addresses: Sequence[T], families: Sequence[int], connection_number: int) -> list[T]:

@@ -138,10 +138,11 @@ class RequestSender:
 
     def _try_switch_to_websocket(self, request: Request, endpoint: str) -> None:
         """If a WebSocket has become ready, send the request on it and raise ``_SwitchedToWebSocket``."""
-        if self.sockets.can_send(request) and (
-            # No timeout parameters are passed, because the request already contains them.
-            call := self.sockets.send(request, (), endpoint, self.credentials, self.cluster.id)
-        ):
+        if not self.sockets.can_send(request):
+            return
+        # No timeout parameters are passed, because the request already contains them.
+        call = self.sockets.send(request, (), endpoint, self.credentials, self.cluster.id)
+        if call is not None:
             raise _SwitchedToWebSocket(call)
 
     async def finish_websocket_attempt(

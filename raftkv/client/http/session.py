@@ -177,11 +177,10 @@ class HttpSession:
 
         def expire_if_not_connected() -> None:
             if not progress.is_connected:
-                # ``timeout`` is the overall timeout, which is entered below.
-                expire_now(timeout)
+                expire_now(overall_timeout)
 
         try:
-            async with runtime.timeout(timeout_s) as timeout:
+            async with runtime.timeout(timeout_s) as overall_timeout:
                 if connect_s < timeout_s:
                     connect_timer = runtime.call_at(runtime.time() + connect_s, expire_if_not_connected)
                 with permit_context as permit:
@@ -194,11 +193,12 @@ class HttpSession:
                         response = await self._send_with_tls(request, endpoint, progress)
                     else:
                         response = await self._transport.send(request, endpoint, None, progress)
-                    if (
+                    needs_body_check = (
                         self._only_nodes
                         and _PACKED_HEADER not in response.headers
                         and _CLUSTER_HEADER not in response.headers
-                    ):
+                    )
+                    if needs_body_check:
                         response = await _require_node_response(response)
                     return await handle_response(response)
         except ConnectionClosed as error:
@@ -225,24 +225,30 @@ class HttpSession:
         The node may not trust the new CA yet, or its clock may be behind. There is no fallback if the
         previous context trusts a CA that has since been removed.
         """
-        tls = self._get_tls_context()
-        fallback = self._last_accepted_context
-        if fallback is tls or (
-            fallback is not None and not _get_trusted_cas(fallback).issubset(_get_trusted_cas(tls))
-        ):
-            fallback = None
-        if fallback is None or self._runtime.time() >= self._rejected_until.get(endpoint, -inf):
-            try:
-                response = await self._transport.send(request, endpoint, tls, progress)
-            except CertificateRejected:
-                if fallback is None:
-                    raise
-                self._rejected_until[endpoint] = self._runtime.time() + _CERT_FALLBACK_S
-                progress.is_connected = False
-            else:
-                self._last_accepted_context = tls
-                return response
-        return await self._transport.send(request, endpoint, fallback, progress)
+        current_context = self._get_tls_context()
+        fallback_context = self._last_accepted_context
+        if fallback_context is current_context:
+            fallback_context = None
+        if fallback_context is not None:
+            removed_cas = _get_trusted_cas(fallback_context) - _get_trusted_cas(current_context)
+            if removed_cas:
+                fallback_context = None
+            elif self._runtime.time() < self._rejected_until.get(endpoint, -inf):
+                return await self._transport.send(request, endpoint, fallback_context, progress)
+
+        try:
+            response = await self._transport.send(request, endpoint, current_context, progress)
+        except CertificateRejected:
+            if fallback_context is None:
+                raise
+        else:
+            self._last_accepted_context = current_context
+            return response
+
+        # The node rejected the new certificate, so it never saw the request.
+        self._rejected_until[endpoint] = self._runtime.time() + _CERT_FALLBACK_S
+        progress.is_connected = False
+        return await self._transport.send(request, endpoint, fallback_context, progress)
 
     async def _iter_with_stall_timeout(
         self, response: StreamingResponse, stall_s: float

@@ -49,9 +49,9 @@ class _BarrierState:
     # ``(round number, reason)`` for the most recent broken rounds.
     breaks: tuple[tuple[int, str], ...] = ()
 
-    def with_arrival(self, lease: int, parties: int) -> _BarrierState:
+    def with_arrival(self, lease_id: int, parties: int) -> _BarrierState:
         """Return the state after a party arrives. The last arrival starts the next round."""
-        members = self.members if lease in self.members else (*self.members, lease)
+        members = self.members if lease_id in self.members else (*self.members, lease_id)
         if self.arrived + 1 < parties:
             return replace(self, parties=parties, members=members, arrived=self.arrived + 1)
         return _BarrierState(parties, self.round + 1, members, breaks=self.breaks)
@@ -75,9 +75,9 @@ class _BarrierState:
     @staticmethod
     def parse(value: bytes) -> _BarrierState:
         fields = json.loads(value)
-        return _BarrierState(
-            **fields | {"members": tuple(fields["members"]), "breaks": tuple(map(tuple, fields["breaks"]))}
-        )
+        fields["members"] = tuple(fields["members"])
+        fields["breaks"] = tuple(tuple(broken_round) for broken_round in fields["breaks"])
+        return _BarrierState(**fields)
 
 
 class _BarrierSnapshot(NamedTuple):
@@ -105,11 +105,13 @@ class AsyncBarrier:
         parties: How many parties must arrive.
     """
 
-    def __init__(self, runtime: Runtime, calls: RecipeClient, name: str, parties: int, ttl: Duration) -> None:
+    def __init__(
+        self, runtime: Runtime, client: RecipeClient, name: str, parties: int, ttl: Duration
+    ) -> None:
         self.name = name
         self.parties = check_positive_int("parties", parties, MAX_PARTIES)
         self._runtime = runtime
-        self._calls = calls
+        self._calls = client
         self._ttl_s = to_seconds(ttl)
         self._prefix = build_recipe_prefix("barriers", name)
         self._state_key = f"{self._prefix}state"
@@ -195,19 +197,19 @@ class AsyncBarrier:
         if self._kept_lease is None:
             self._kept_lease = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, key=self._state_key)
             await self._kept_lease.start()
-        lease = self._kept_lease.id
+        lease_id = self._kept_lease.id
         while True:
             snapshot = await self._read_and_break_if_dead()
             state = snapshot.state
-            if was_member and lease not in state.members:
+            if was_member and lease_id not in state.members:
                 raise BarrierBroken(f"{self} was broken since this party's last round")
             if state.members and state.parties != self.parties:
                 raise BadRequest(
                     f"{self} is in use with {state.parties} parties, not {self.parties}. Nothing was "
                     "changed. To change the number, stop all parties first, or use another name"
                 )
-            put_party_key = Put(self._party_key(lease), b"", lease=lease)
-            new_state = state.with_arrival(lease, self.parties)
+            put_party_key = Put(self._party_key(lease_id), b"", lease=lease_id)
+            new_state = state.with_arrival(lease_id, self.parties)
             if await self._compare_and_set_state(snapshot, new_state, put_party_key):
                 return state.round, new_state
 
@@ -230,10 +232,11 @@ class AsyncBarrier:
     async def _leave(self) -> None:
         """Leave the barrier without breaking it. If the cluster is unavailable, the party counts as dead."""
         with suppress(RaftkvError):
-            while (
-                self._kept_lease is not None
-                and self._kept_lease.id in (snapshot := await self._read_snapshot()).state.members
-            ):
+            while self._kept_lease is not None:
+                lease_id = self._kept_lease.id
+                snapshot = await self._read_snapshot()
+                if lease_id not in snapshot.state.members:
+                    break
                 others = tuple(member for member in snapshot.state.members if member != self._kept_lease.id)
                 await self._compare_and_set_state(
                     snapshot,
@@ -249,7 +252,7 @@ class AsyncBarrier:
             await lease.stop()
 
     async def _read_and_break_if_dead(self) -> _BarrierSnapshot:
-        """Read a snapshot without dead members, first breaking the round if a member has died."""
+        """Break the round if a member has died, and return a fresh snapshot without dead members."""
         while (snapshot := await self._read_snapshot()).has_dead_member:
             await self._compare_and_set_state(
                 snapshot, snapshot.state.with_broken_round("a party has died or failed")
@@ -276,5 +279,5 @@ class AsyncBarrier:
         )
         return result.succeeded
 
-    def _party_key(self, lease: int) -> str:
-        return f"{self._prefix}parties/{lease}"
+    def _party_key(self, lease_id: int) -> str:
+        return f"{self._prefix}parties/{lease_id}"

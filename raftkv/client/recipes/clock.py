@@ -32,7 +32,7 @@ class ClusterClock:
     def __init__(self, runtime: Runtime, fetch_status: Callable[..., Awaitable[NodeStatus]]) -> None:
         self._runtime = runtime
         self._fetch_status = fetch_status
-        # The cluster's wall-clock time minus ``_local_time_s``; None until the first response.
+        # The cluster's wall-clock time minus ``_monotonic_time_s``; None until the first response.
         self._offset_s: float | None = None
         self._created_at = Instant()
         self._refreshed_at_s = -inf

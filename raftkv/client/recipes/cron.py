@@ -10,6 +10,11 @@ cronsim loses runs at daylight saving time (DST) transitions
 | interval: any other expression | doesn't run | runs twice |
 
 A seconds field doesn't affect this classification. All times skipped by one transition result in one run.
+
+For example, take the fixed time ``30 2 * * *`` and the interval ``30 * * * *``:
+
+- When clocks jump from 02:00 to 03:00, the fixed time runs at 03:00. The interval runs at 01:30 and 03:30.
+- When clocks go back from 03:00 to 02:00, the fixed time runs at the first 02:30. The interval runs at both.
 """
 
 from __future__ import annotations
@@ -17,6 +22,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta
 from math import floor, inf
+from typing import NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
@@ -34,6 +40,18 @@ _ALIASES = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
+
+
+class _Occurrences(NamedTuple):
+    """The instants at which a local time occurs. They are equal except at a DST transition."""
+
+    first: int
+    last: int
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the time never occurs. Then ``last`` is before the transition, and ``first`` after it."""
+        return self.last < self.first
 
 
 class CronExpression:
@@ -64,16 +82,17 @@ class CronExpression:
         """Return the first due instant after ``instant``. Raises ``ValueError`` if there is none."""
         whole_instant = floor(instant)
         local_time = self.to_local_time(whole_instant).replace(tzinfo=None)
-        due = self._find_first_due(local_time, whole_instant)
-        _, last_occurrence = self._resolve_local_time(local_time)
+        due_at = self._find_first_due(local_time, whole_instant)
+        last_occurrence = self._resolve_local_time(local_time).last
         if last_occurrence > whole_instant:
-            # The clocks are about to go back, so earlier local times will occur again.
+            # The clocks are about to go back, so earlier local times will occur again. For example, at the
+            # first 02:45, the search above finds 03:30 for ``30 * * * *``, and misses the second 02:30.
             transition = self._find_dst_transition(whole_instant, last_occurrence)
-            if due >= transition:
+            if due_at >= transition:
                 repeat_start = self.to_local_time(transition).replace(tzinfo=None)
                 # Search again from the start of the repeated period. Both bounds are exclusive.
                 return self._find_first_due(repeat_start - timedelta(seconds=1), transition - 1)
-        return due
+        return due_at
 
     def find_last_due(self, first: float, until: float) -> float:
         """Return the last due instant up to ``until``, without iterating over all earlier instants.
@@ -91,29 +110,26 @@ class CronExpression:
             last_due = next_due
         return last_due
 
-    def _find_first_due(self, local_time: datetime, instant: int) -> int:
-        """Return the first due instant after ``instant`` whose local time is later than ``local_time``."""
-        for candidate in CronSim(self.expression, local_time):
-            if candidate.year > local_time.year + _MAX_SEARCH_YEARS:
+    def _find_first_due(self, after_local_time: datetime, after_instant: int) -> int:
+        """Return the first due instant that is later than both bounds."""
+        for candidate in CronSim(self.expression, after_local_time):
+            if candidate.year > after_local_time.year + _MAX_SEARCH_YEARS:
                 break
-            first_occurrence, last_occurrence = self._resolve_local_time(candidate)
-            if last_occurrence < first_occurrence:
-                # A DST transition skips this local time.
+            occurrences = self._resolve_local_time(candidate)
+            if occurrences.is_skipped:
                 if not self._is_interval:
-                    return self._find_dst_transition(last_occurrence, first_occurrence)
-            elif first_occurrence > instant:
-                return first_occurrence
-            elif last_occurrence > instant and self._is_interval:
-                return last_occurrence
+                    return self._find_dst_transition(before=occurrences.last, after=occurrences.first)
+            elif occurrences.first > after_instant:
+                return occurrences.first
+            elif occurrences.last > after_instant and self._is_interval:
+                return occurrences.last
         raise ValueError(f"the cron expression {self.expression!r} is never due")
 
-    def _resolve_local_time(self, local_time: datetime) -> tuple[int, int]:
-        """Return the first and last instant at which a local time occurs.
-
-        They are equal except at a DST transition. If the time is skipped, their order is reversed (PEP 495).
-        """
-        first, last = (local_time.replace(tzinfo=self._zone, fold=fold).timestamp() for fold in (0, 1))
-        return int(first), int(last)
+    def _resolve_local_time(self, local_time: datetime) -> _Occurrences:
+        # ``fold`` selects the UTC offset from before (0) or after (1) a transition (PEP 495).
+        first = local_time.replace(tzinfo=self._zone, fold=0).timestamp()
+        last = local_time.replace(tzinfo=self._zone, fold=1).timestamp()
+        return _Occurrences(int(first), int(last))
 
     def _find_dst_transition(self, before: int, after: int) -> int:
         """Return the first second after the DST transition that lies between two instants."""

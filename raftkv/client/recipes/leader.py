@@ -70,7 +70,7 @@ async def _run_campaign_loop(
     work: LeaderWork,
     retry_state: RetryState,
 ) -> NoReturn:
-    failures = 0
+    failure_count = 0
     while True:
         try:
             async with AsyncExitStack() as exit_stack:
@@ -80,13 +80,13 @@ async def _run_campaign_loop(
                 started_at = runtime.time()
                 failure = await work(leadership, retry_state)
                 if runtime.time() - started_at > _HEALTHY_AFTER_S or failure is None:
-                    failures = 0
+                    failure_count = 0
                 delay_s = _RETRY_DELAY_S
                 if isinstance(failure, ActivityStopped):
                     raise failure
                 if failure is not None:
-                    failures += 1
-                    delay_s = compute_backoff_s(failures, initial_s=_INITIAL_FAILURE_BACKOFF_S)
+                    failure_count += 1
+                    delay_s = compute_backoff_s(failure_count, initial_s=_INITIAL_FAILURE_BACKOFF_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
             if activity.is_stopping:

@@ -68,7 +68,8 @@ class TimeLimitExceeded(TimeoutError):
     """The user's function didn't return within its time limit."""
 
 
-OverdueCallback = Callable[[ActivityStopped | TimeLimitExceeded], Awaitable[object]]
+OverdueReason = ActivityStopped | TimeLimitExceeded
+OverdueCallback = Callable[[OverdueReason], Awaitable[object]]
 
 
 class ClientLifecycle:
@@ -132,11 +133,11 @@ class ClientLifecycle:
                 "immediately. Instead of 'while True', use 'while not client.stopping'"
             )
 
-    async def repeat_until_stopped(self, step: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
-        """Yield the results of ``step`` until it raises ``StopAsyncIteration``, for a loop without cleanup.
+    async def repeat_until_stopped(self, next_item: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
+        """Yield the results of ``next_item`` until it raises ``StopAsyncIteration``.
 
-        ``stop`` ends the loop, but SIGTERM doesn't. A loop inside an activity's user function is part of the
-        work in progress, so it continues even after ``stop``.
+        This is for loops that need no cleanup. ``stop`` ends the loop, but SIGTERM doesn't. A loop inside an
+        activity's user function is part of the work in progress, so it continues even after ``stop``.
         """
         in_user_function = any(
             self.runtime.current_task() in activity.worker_tasks for activity in self._activities.copy()
@@ -144,10 +145,11 @@ class ClientLifecycle:
         with suppress(StopAsyncIteration):
             if in_user_function:
                 while True:
-                    yield await step()
-            with self.track_activity(is_main_loop=False) as activity:
-                while True:
-                    yield await activity.wait_unless_stopped(step)
+                    yield await next_item()
+            else:
+                with self.track_activity(is_main_loop=False) as activity:
+                    while True:
+                        yield await activity.wait_unless_stopped(next_item)
 
     async def iterate_until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Yield from ``items`` until ``stop``, like ``repeat_until_stopped``.
@@ -211,22 +213,24 @@ class ClientLifecycle:
 
 
 class _MonitoredBlock:
-    """A block of work that can't be cancelled. See ``StoppableActivity.monitor_deadline``."""
+    """The ``with`` block of ``StoppableActivity.monitor_deadline``: work that can't be cancelled.
+
+    Two tasks race to call ``try_claim_outcome``: the worker when it leaves the block, and the monitor at the
+    deadline. If the worker wins, the block finished in time. If the monitor wins, the block is overdue.
+    """
 
     def __init__(self, on_overdue: OverdueCallback | None, time_limit_s: float | None, now: float) -> None:
         self.on_overdue = on_overdue
         self.time_limit_s = inf if time_limit_s is None else time_limit_s
         self.deadline = now + self.time_limit_s
-        # Empty, or the single reason why the block is overdue. It is a list so that ``monitor_deadline`` can
-        # yield it before the reason is known.
-        self.overdue_reasons: list[ActivityStopped | TimeLimitExceeded] = []
+        self.overdue_reason: OverdueReason | None = None
 
         # Whether the monitor task has finished handling this block.
         self.is_handled = False
         self._finish_permits = AtomicCounter(1)
 
     def try_finish(self) -> bool:
-        """Return True for the first caller only. This decides the race between the block and the monitor."""
+        """Return True for the first caller only."""
         return self._finish_permits.try_decrement()
 
 
@@ -248,8 +252,9 @@ class StoppableActivity:
         self._schedule_grace_period = runtime.make_threadsafe(self._start_grace_period)
         self._is_finished = False
 
-        # A single task monitors all ``monitor_deadline`` blocks. It sleeps until ``_next_check_at``, even if
-        # the current block finishes earlier.
+        # A single task monitors all ``monitor_deadline`` blocks, and isn't woken when one finishes. For
+        # example, with a time limit of 60 s and many short jobs, it wakes about once a minute, and then
+        # sleeps until the latest job's deadline.
         self._monitor_task: Task[None] | None = None
         self._latest_block: _MonitoredBlock | None = None
         self._next_check_at = inf
@@ -321,9 +326,9 @@ class StoppableActivity:
         """
         runtime = self._runtime
         if runtime.has_threads:
-            async with self.monitor_deadline(on_overdue, time_limit_s) as reasons:
+            async with self.monitor_deadline(on_overdue, time_limit_s) as block:
                 error = await _capture_error(function)
-            return reasons[0] if reasons else error
+            return block.overdue_reason or error
 
         # Use a separate task, because a CancelledError from the function would otherwise be indistinguishable
         # from the cancellation of the activity.
@@ -347,12 +352,11 @@ class StoppableActivity:
     @asynccontextmanager
     async def monitor_deadline(
         self, on_overdue: OverdueCallback | None, time_limit_s: float | None = None
-    ) -> AsyncIterator[list[ActivityStopped | TimeLimitExceeded]]:
-        """Monitor a block of uncancellable work, and yield a list that stays empty unless it becomes overdue.
+    ) -> AsyncIterator[_MonitoredBlock]:
+        """Monitor a block of work that can't be cancelled. An activity has only one such block at a time.
 
-        If the block exceeds its time limit or the grace period, the reason is appended to the list, and
-        ``on_overdue`` is called in another task. A normal exit from the block waits for that call. An
-        activity has only one such block at a time.
+        If the block exceeds its time limit or the grace period, its ``overdue_reason`` is set, and
+        ``on_overdue`` is called in another task. A normal exit from the block waits for that call.
         """
         block = _MonitoredBlock(on_overdue, time_limit_s, self._runtime.time())
         if on_overdue is not None or time_limit_s is not None:
@@ -360,7 +364,7 @@ class StoppableActivity:
         worker = self._runtime.current_task()
         self.worker_tasks.add(worker)
         try:
-            yield block.overdue_reasons
+            yield block
         finally:
             self.worker_tasks.discard(worker)
             finished_in_time = block.try_finish()
@@ -368,8 +372,8 @@ class StoppableActivity:
             await self.changed.wait_until(lambda: block.is_handled)
 
     def _start_monitoring(self, block: _MonitoredBlock) -> None:
-        # Publish the block before reading ``_next_check_at``. Then either the monitor sees the new block, or
-        # this method sees the monitor's wake-up time.
+        # Publish the block before reading ``_monitor_wakes_at``. Then either the monitor sees the new block,
+        # or this method sees the monitor's wake-up time.
         self._latest_block = block
         monitor = self._monitor_task
         if monitor is None or monitor.done() or not self._runtime.owns_task(monitor):
@@ -383,13 +387,15 @@ class StoppableActivity:
 
     async def _run_monitor(self) -> None:
         """Sleep until the latest block's deadline and handle it, repeating until the activity finishes."""
+
+        def should_wake_early() -> bool:
+            return self._is_finished or self._get_deadline(self._latest_block) < self._next_check_at
+
         while not self._is_finished:
             block = self._latest_block
             self._next_check_at = self._get_deadline(block)
-            woke_early = await self.changed.wait_until(
-                lambda: self._is_finished or self._get_deadline(self._latest_block) < self._next_check_at,
-                max(0.0, self._next_check_at - self._runtime.time()),
-            )
+            sleep_s = max(0.0, self._next_check_at - self._runtime.time())
+            woke_early = await self.changed.wait_until(should_wake_early, sleep_s)
             if block is not None and not woke_early:
                 await self._handle_overdue_block(block)
 
@@ -398,7 +404,7 @@ class StoppableActivity:
         try:
             if block.try_finish():
                 reason = self._make_overdue_error(block.deadline, block.time_limit_s)
-                block.overdue_reasons.append(reason)
+                block.overdue_reason = reason
                 if block.on_overdue is not None:
                     await block.on_overdue(reason)
         finally:
@@ -407,19 +413,18 @@ class StoppableActivity:
 
     async def _wait_done_or_overdue(
         self, is_done: Callable[[], bool], time_limit_s: float | None
-    ) -> ActivityStopped | TimeLimitExceeded | None:
+    ) -> OverdueReason | None:
         """Wait until the work is done or overdue. Return None if it is done, and otherwise the reason."""
         now = self._runtime.time
         deadline = inf if time_limit_s is None else now() + time_limit_s
         # Wait in two stages, because the grace deadline is only known once a shutdown starts.
         await self.changed.wait_until(lambda: is_done() or self._grace_deadline < inf, time_limit_s)
-        if await self.changed.wait_until(is_done, max(0.0, min(deadline, self._grace_deadline) - now())):
+        overdue_at = min(deadline, self._grace_deadline)
+        if await self.changed.wait_until(is_done, max(0.0, overdue_at - now())):
             return None
         return self._make_overdue_error(deadline, time_limit_s)
 
-    def _make_overdue_error(
-        self, deadline: float, time_limit_s: float | None
-    ) -> ActivityStopped | TimeLimitExceeded:
+    def _make_overdue_error(self, deadline: float, time_limit_s: float | None) -> OverdueReason:
         """Return the error for whichever comes first: the end of the grace period, or ``deadline``."""
         if self._grace_deadline < deadline:
             return ActivityStopped(f"the grace period of {self.grace_s:g} s has ended")

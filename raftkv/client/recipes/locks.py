@@ -61,7 +61,8 @@ class BaseLock:
         self._sharing_fields = sharing or {}
         self._executor = executor
         self._calls = calls
-        # With a spare lease, the entry's value gets a random suffix, so a user-supplied value rules one out.
+        # Using a spare lease appends a random suffix to the entry's value. A value that the user supplied
+        # must stay unchanged, so such a lock uses no spare leases.
         self._spare_leases = spare_leases if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
@@ -205,18 +206,18 @@ class BaseLock:
         self, retry_state: RetryState, wait_s: float | None, timeout: Duration | None
     ) -> int:
         """Acquire the lock with a spare lease (see ``spare_leases``) if possible, or else a new lease."""
-        spare = (
-            None if self._spare_leases is None else self._spare_leases.pop(self.name, to_seconds(self._ttl))
-        )
+        spare = None
+        if self._spare_leases is not None:
+            spare = self._spare_leases.pop(self.name, to_seconds(self._ttl))
         if spare is not None:
             started_at = self._executor.runtime.time()
             try:
                 return await self._acquire_with_lease(retry_state, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
-                # The spare lease is unusable: it was revoked, is used by another client, or belongs to no
-                # shard. Fall back to a new lease. An unusable lease is rejected promptly, however, so a late
-                # error has another cause, and is raised.
-                if self._executor.runtime.time() - started_at > REUSE_WINDOW_S:
+                # A prompt rejection means that the spare lease is unusable: it was revoked, is used by
+                # another client, or belongs to no shard. A new lease fixes that, but not a later error.
+                was_rejected_promptly = self._executor.runtime.time() - started_at <= REUSE_WINDOW_S
+                if not was_rejected_promptly:
                     raise
         return await self._acquire_with_lease(retry_state, spare=None, wait_s=wait_s, timeout=timeout)
 
@@ -242,18 +243,18 @@ class BaseLock:
                 value += f" ({secrets.token_hex(6)})".encode()
             path = build_path(self._path, self.name)
             fields = {**encode_field("value", value), **self._sharing_fields}
-            granted = await run_unless_lost(
+            entry = await run_unless_lost(
                 lease,
                 lambda: wait_until_acquired(
                     self._executor, path, lease.id, wait_s, fields, timeout=timeout, retry_state=retry_state
                 ),
             )
-            if granted is None:
+            if entry is None:
                 raise LockLost(f"the place in the queue for {self} was lost: {lease.why_lost}")
-            if spare is not None and decode_field(granted, "value") != value:
+            if spare is not None and decode_field(entry, "value") != value:
                 lease.is_held_by_clone = True
                 raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
-            self._entry_key, self._fencing_token = decode_field(granted, "key"), int(granted["fencing_token"])
+            self._entry_key, self._fencing_token = decode_field(entry, "key"), int(entry["fencing_token"])
             # Let renewals detect if someone else releases the lock.
             lease.track_lock(self._fencing_token)
         except BaseException:
@@ -293,15 +294,15 @@ class BaseLock:
         """Release the lock. Raise ``LockLost`` if it was lost, unless the block raised another error."""
         cancel_scope, self._cancel_scope = self._cancel_scope, None
         was_lost = self.lost
-        has_failed = error is not None
+        has_block_failed = error is not None
         if cancel_scope is not None:
             try:
                 await cancel_scope.__aexit__(exc_type, error, traceback)
             except TimeoutError:
                 # The block didn't fail: it was cancelled by ``_cancel_if_lost``.
-                has_failed = False
+                has_block_failed = False
         await self.release()
-        if was_lost and not has_failed:
+        if was_lost and not has_block_failed:
             raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
     async def _cancel_if_lost(

@@ -1,4 +1,15 @@
-"""Starts and stops the threads of ``ThreadRuntime``, which are native OS threads even under gevent."""
+"""Starts and stops the threads of ``ThreadRuntime``, which are native OS threads even under gevent.
+
+Without gevent, they are ordinary daemon threads. With gevent, each thread needs its own gevent event loop,
+and belongs to a ``NativeThreadPool``. Such a thread:
+
+1. creates its event loop;
+2. runs functions from its own *work queue*, until the pool shuts down and sends it None;
+3. waits briefly for the client's sockets to close, because closing them needs the event loop;
+4. destroys its event loop.
+
+Python must not shut down during steps 3 and 4, so an exit handler waits for them.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +43,7 @@ class TaskOwner(Protocol):
 
 _runtimes: WeakSet[TaskOwner] = WeakSet()
 
-# The pool threads that were told to exit, but haven't closed their gevent event loops yet. Python must not
-# shut down meanwhile. Each thread is represented by its work queue.
+# The work queues of the threads that were told to exit, but haven't destroyed their event loops yet.
 _exiting_threads: set[object] = set()
 call_after_fork(_exiting_threads.clear)
 
@@ -65,16 +75,22 @@ def _load_gevent_settings() -> None:
     _ = config.loop, config.format_context
 
 
+def _ensure_gevent_loop() -> None:
+    """Create this thread's event loop if it has none, which gevent's patched ``sleep`` does implicitly.
+
+    Without one, the main thread's loop would acquire locks, such as those of ``logging``, on this thread's
+    behalf. A forked child would then acquire them too, and never release them.
+    """
+    time.sleep(0)
+
+
 def _run_with_event_loop(run: Callable[[], object]) -> None:
     """Call ``run`` with a gevent event loop for this thread, and destroy the loop afterwards.
 
-    For a pool thread, ``run`` returns its work queue, which is removed from ``_exiting_threads`` at the very
-    end. Any other return value has no effect.
+    For a pool thread, ``run`` returns its work queue, so that the thread can be marked as exited once the
+    loop is destroyed. Any other return value has no effect.
     """
-    # Under gevent, sleeping creates this thread's event loop. Without one, the main thread's loop would
-    # acquire locks, such as those of ``logging``, on this thread's behalf. A forked child would then acquire
-    # them too, and never release them.
-    time.sleep(0)
+    _ensure_gevent_loop()
     work_queue = None
     try:
         work_queue = run()
@@ -130,10 +146,10 @@ class NativeThreadPool:
                 queue.put(None)
 
     def _run_worker(self, queue: Any) -> object:
-        """Run functions from ``queue`` until None arrives. Return ``queue`` for ``_run_with_event_loop``."""
+        """Run functions from ``queue`` until None arrives. Return ``queue`` to ``_run_with_gevent_loop``."""
         while (run := queue.get()) is not None:
-            # Ensure an event loop exists: gevent may have patched the program since the thread started.
-            time.sleep(0)
+            # gevent may have patched the program since the thread started.
+            _ensure_gevent_loop()
             run()
             # The function refers to its client, which an idle thread must not keep alive.
             del run

@@ -1,11 +1,15 @@
 """A scheduler that lets periodic tasks, such as lease renewals, share a few threads (decision 126).
 
-- A task occupies a worker thread only during a *step* (one iteration). A single timer thread waits for the
-  next due step, and exits when no tasks remain. Its code is a coroutine whose waits block that thread.
-- Steps are grouped into *pools* by ``StepDelay.pool_key``. Each pool has its own thread limit, so hung steps
-  don't delay other pools.
-- A step that gets no thread by its deadline moves to the overdue pool. Such a step must notice that it is
-  late and return without blocking, so that this pool never hangs.
+A task occupies a worker thread only during a *step* (one iteration). A single timer thread scans for due
+steps and starts the workers. It runs a coroutine whose waits block the thread, and exits when no tasks
+remain.
+
+Steps are grouped into *pools* by ``StepDelay.pool_key``. Each pool has its own thread limit, so hung steps
+don't delay other pools.
+
+For example, a step with ``delay_s=3`` and ``max_delay_s=10`` normally runs after 3 s. If all 16 threads of
+its pool are busy, it waits. After 10 s it is *overdue*, and runs in a separate pool. It must then notice that
+it is late and return without blocking, so that the overdue pool never hangs.
 
 Threads share this state without a lock, because a signal handler may stop a task at any time, and would
 deadlock if it had interrupted the lock's holder.
@@ -25,10 +29,10 @@ from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_
 
 MAX_THREADS_PER_POOL = 16
 
-# The pool key for steps whose deadline has passed.
+# The pool key for overdue steps.
 _OVERDUE_POOL = object()
 
-# The minimum interval between scans of the scheduled tasks, because there may be thousands.
+# Scans are rate-limited, because there may be thousands of tasks.
 _MIN_WAIT_S = 0.01
 
 
@@ -41,7 +45,6 @@ class _ScheduledStep(NamedTuple):
     """When and in which pool a task's next step runs. Times are ``time_since_boot_s`` values."""
 
     due_at: float
-    # The end of the wait for a thread of the step's own pool.
     deadline: float
     pool_key: Hashable
 
@@ -115,30 +118,35 @@ class PeriodicScheduler:
     async def _wait_until_due(self) -> None:
         """Wait until a step may be due."""
         await self._runtime.sleep(_MIN_WAIT_S)
-        # With ``inf``, any ``add`` during the scan below requests another check, so its step isn't missed.
+        # Until the next scan time is known, make every ``add`` request an early scan, so that no step is
+        # missed.
         self._next_check_at, self._is_check_needed = inf, False
         now = time_since_boot_s()
 
         # Cap the wait, because timers don't advance during a system suspend.
-        check_at = self._next_check_at = min(
-            [now + SUSPEND_CHECK_INTERVAL_S, *(step.due_at for step in self._scheduled.copy().values())]
-        )
-        await self._task_added.wait_until(lambda: self._is_check_needed, max(0.0, check_at - now))
+        latest_scan_at = now + SUSPEND_CHECK_INTERVAL_S
+        due_times = [step.due_at for step in self._scheduled.copy().values()]
+        scan_at = min([latest_scan_at, *due_times])
+        self._next_check_at = scan_at
+        await self._task_added.wait_until(lambda: self._is_check_needed, max(0.0, scan_at - now))
 
     def _start_workers(self) -> None:
-        """Rebuild ``_ready``, and start a worker thread for each due step, up to each pool's limit."""
+        """Rebuild ``_due_by_pool``, and start a worker thread for each due step, up to each pool's limit."""
         now = time_since_boot_s()
         due_tasks = [(task, step) for task, step in self._scheduled.copy().items() if step.due_at <= now]
-        ready = defaultdict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]](list)
+        due_by_pool = defaultdict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]](list)
         for task, step in sorted(due_tasks, key=_get_urgency_key, reverse=True):
-            ready[_OVERDUE_POOL if step.deadline <= now else step.pool_key].append((task, step))
-        self._ready = dict(ready)
+            pool_key = _OVERDUE_POOL if step.deadline <= now else step.pool_key
+            due_by_pool[pool_key].append((task, step))
+        self._ready = dict(due_by_pool)
         worker_counts = Counter(self._workers.copy().values())
-        for pool_key, tasks in ready.items():
-            for _ in range(min(len(tasks), MAX_THREADS_PER_POOL - worker_counts[pool_key])):
+        for pool_key, tasks in due_by_pool.items():
+            free_threads = MAX_THREADS_PER_POOL - worker_counts[pool_key]
+            for _ in range(min(len(tasks), free_threads)):
                 self._start_worker(pool_key)
 
     def _start_worker(self, pool_key: Hashable) -> None:
+        """Start a worker thread for the pool's most urgent due task, if any."""
         if (first_task := self._pop_due_task(pool_key)) is None:
             return
         thread_token = object()
@@ -163,7 +171,7 @@ class PeriodicScheduler:
         with suppress(IndexError):
             while True:
                 task, step = self._ready.get(pool_key, []).pop()
-                # Skip tasks that were removed or rescheduled since ``_ready`` was built.
+                # Skip tasks that were removed or rescheduled since ``_due_by_pool`` was built.
                 if self._scheduled.get(task) is step and self.remove(task):
                     return task
         return None

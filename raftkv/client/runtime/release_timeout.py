@@ -27,7 +27,7 @@ class ReleaseTimeoutPolicy:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._is_stopping = False
-        # An ordered set with one callback per active ``apply_timeout`` block, which starts its timeout.
+        # An ordered set, with one callback per active ``timeout_on_shutdown`` block.
         self._stop_callbacks: dict[Callable[[], object], None] = {}
         # When the failing cleanup's timeout started, and when its latest request failed; initially ``-inf``.
         self._shared_timeout_started_at = -inf

@@ -39,7 +39,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
     def __iter__(self) -> Iterator[T]:
         """Iterate over the items. The loop ends without an error after ``close`` or the client's ``stop``."""
 
-        # Unlike ``_next_item``, this is a coroutine, so that the client's ``stop`` can interrupt its wait.
+        # This is a coroutine, so that the client's ``stop`` can interrupt its wait.
         async def next_item_or_stop() -> T:
             task = self._ensure_fetch_started()
             await wait_for_task(self._runner.runtime, task)
@@ -70,7 +70,9 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             RaftkvError: The iteration has failed, as it would in a ``for`` loop.
         """
         try:
-            return self._next_item() if self._wait_for_fetch(timeout).done() else None
+            if not self._wait_for_fetch(timeout).done():
+                return None
+            return self._next_item()
         except StopAsyncIteration:
             raise RuntimeError("this iterator has ended: it was closed, or raised an error earlier") from None
 

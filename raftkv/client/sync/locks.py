@@ -1,8 +1,8 @@
 """Blocking wrappers for locks, leader elections and automatically renewed leases.
 
 Each wraps an async object, ``_inner``. A ``with`` block, or a method marked ``starts=True``, binds the
-wrapper to the current process. In a forked child, ``_belongs_to_parent`` is then true, the lock or lease
-counts as lost, and ``_inner`` raises ``_fork_error_type``. ``_inner_unchecked`` skips that check.
+wrapper to the current process. In a forked child, the lock or lease then counts as lost, and ``_inner``
+raises ``_fork_error_type``. ``_inner_unchecked`` skips that check.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ LockOrLeaseT = TypeVar("LockOrLeaseT", bound=BaseLock | AsyncKeptLease)
 
 
 class _LeaseBackedWrapper(BlockingContextWrapper[LockOrLeaseT]):
+    _raises_on_forked_exit = True
+
     @property
     def lost(self) -> bool:
         """Whether the lock or lease isn't held, as far as this process knows."""

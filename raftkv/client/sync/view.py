@@ -52,7 +52,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     def __init__(self, runner: CoroutineRunner, inner: AsyncView) -> None:
         reset_if_forked()
         super().__init__(runner, inner)
-        # Whether the next use starts the view. False once it is running, and after ``close``.
+        # False once the view is running, and after ``close``.
         self._must_start = True
         self._is_closed = False
         _views[id(self)] = self

@@ -60,6 +60,9 @@ class BlockingWrapper(Generic[A_co]):
 class BlockingContextWrapper(BlockingWrapper[A_co]):
     """The blocking version of an asynchronous context manager."""
 
+    # Whether leaving the block in a forked child raises, to report that the child never held a lock or lease.
+    _raises_on_forked_exit = False
+
     def __enter__(self) -> Self:
         self._bind_to_process()
         inner: Any = self._inner
@@ -72,10 +75,10 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        # A forked child leaves the cleanup to its parent. For a lock or lease, ``_inner`` raises below to
-        # report that the child never held it, unless that would hide the block's own error.
-        is_lock_or_lease = self._fork_error_type is not RuntimeError
-        if self._belongs_to_parent and (error is not None or not is_lock_or_lease):
+        if self._belongs_to_parent:
+            # Leave the cleanup to the parent process, and never hide the block's own error.
+            if self._raises_on_forked_exit and error is None:
+                self._check_not_forked()
             return
         inner: Any = self._inner
         self._runner.run(inner.__aexit__(exc_type, error, traceback))

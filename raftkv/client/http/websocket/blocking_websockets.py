@@ -54,8 +54,7 @@ class _SocketFreeList:
         self.is_retired = False
 
     def put(self, socket: _BlockingWebSocket) -> None:
-        # ``max_calls``, a limit that the node announces, is 0 until the socket has finished opening.
-        if socket.websocket.max_calls:
+        if socket.websocket.has_opened:
             self.idle.append(socket)
         else:
             self.opening.append(socket)
@@ -86,25 +85,22 @@ class _BlockingWebSocket:
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
         self._free_list = free_list
-        # The number of the latest call, which its response echoes; 0 before the first call.
-        self._call_number = 0
+        # The count also numbers the latest call. Its response echoes that number.
+        self.call_count = 0
         connection.send(self.websocket.data_to_send())
 
-    def is_usable(self) -> bool:
-        """Process data that arrived while the socket was idle, and return whether it can carry a call."""
-        if self._call_number and time.monotonic() - self.last_used_at < _RECENTLY_USED_S:
-            return True
+    def process_pending_data(self) -> None:
+        """Process data that has already arrived, such as the handshake response or a close frame."""
         for _ in range(_MAX_IDLE_READS):
             if self.websocket.is_closed or not self._read(wait_s=0.0):
-                return not self.websocket.is_closed and time.monotonic() - self.last_used_at < MAX_IDLE_S
+                return
         # The server keeps sending unsolicited data.
         self.websocket.is_closed = True
-        return False
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> None:
         self.result = None
-        self._call_number += 1
-        call = CallRequest(self._call_number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
+        self.call_count += 1
+        call = CallRequest(self.call_count, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
         self._connection.send(self.websocket.encode((call,)))
 
     async def wait(self, until: float = inf) -> None:
@@ -134,18 +130,18 @@ class _BlockingWebSocket:
 
     def _read(self, wait_s: float) -> bool:
         """Process the data that arrives within ``wait_s``, and return whether there was data or EOF."""
-        websocket = self.websocket
+        protocol = self.websocket
         if (data := self._connection.receive(wait_s)) is None:
             return False
         if not data:
-            websocket.is_closed = True
+            protocol.is_closed = True
         else:
-            for response in websocket.receive(data):
-                if response.number == self._call_number:
-                    self.result = websocket.convert_response(response)
-            if unsent := websocket.data_to_send():
+            for response in protocol.receive(data):
+                if response.number == self.call_count:
+                    self.result = protocol.convert_response(response)
+            if unsent := protocol.data_to_send():
                 self._connection.send(unsent)
-        if websocket.is_closed and self.result is None:
+        if protocol.is_closed and self.result is None:
             self.result = IdleConnectionClosed(CLOSED_MESSAGE)
         return True
 
@@ -181,20 +177,26 @@ class BlockingWebSocketPool:
                 socket = self._free_list.idle.pop()
             except IndexError:
                 return None
-            if socket.is_usable():
-                socket.send(request, target, headers)
-                return socket
-            socket.abort()
+            was_just_used = (
+                socket.call_count > 0 and time.monotonic() - socket.last_used_at < _RECENTLY_USED_S
+            )
+            if not was_just_used:
+                socket.process_pending_data()
+                if socket.websocket.is_closed or time.monotonic() - socket.last_used_at >= MAX_IDLE_S:
+                    socket.abort()
+                    continue
+            socket.send(request, target, headers)
+            return socket
 
     def open(self) -> None:
         """Send the handshake for one more socket, if the limits and the backoff allow it."""
         free_list = self._free_list
         if len(free_list.opening) >= _MAX_OPENING or len(self._sockets) >= MAX_SOCKETS:
             return
-        if (
-            time.monotonic() >= self._backoff_until
-            and (connection := self._pop_idle_connection()) is not None
-        ):
+        if time.monotonic() < self._backoff_until:
+            return
+        connection = self._pop_idle_connection()
+        if connection is not None:
             socket = _BlockingWebSocket(connection, self._handshake, free_list)
             self._sockets.add(socket)
             free_list.put(socket)
@@ -217,9 +219,8 @@ class BlockingWebSocketPool:
             socket = self._free_list.opening.pop(0)
         except IndexError:
             return
-        # Called only for its side effect of processing the received data.
-        socket.is_usable()
-        is_still_opening = not socket.websocket.max_calls
+        socket.process_pending_data()
+        is_still_opening = not socket.websocket.has_opened
         is_closed_or_timed_out = (
             socket.websocket.is_closed or time.monotonic() - socket.last_used_at >= CONNECT_TIMEOUT_S
         )

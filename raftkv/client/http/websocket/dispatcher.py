@@ -89,7 +89,7 @@ class WebSocketCall(Protocol):
     def wait(self, until: float = inf) -> Awaitable[None]:
         """Wait until the call finishes, or until the monotonic time ``until``.
 
-        The wait may overshoot by up to ``TICK_S``, which avoids a timer per call.
+        The wait may overshoot by up to ``WAIT_RESOLUTION_S``, which avoids a timer per call.
         """
 
     def close(self) -> None: ...
@@ -254,18 +254,18 @@ class WebSocketDispatcher:
         )
 
     def _replace_pool(
-        self, endpoint: str, credentials: Mapping[str, str], cluster_id: str
+        self, endpoint: str, auth_headers: Mapping[str, str], cluster_id: str
     ) -> _CachedPool | None:
         """Replace an endpoint's pool. Return None if a proxy or non-ASCII credentials rule out WebSockets."""
         self._retire_pool(endpoint)
-        if _has_proxy(endpoint) or not all(map(str.isascii, credentials.values())):
+        if _has_proxy(endpoint) or not all(map(str.isascii, auth_headers.values())):
             self._backoff_until[endpoint] = self._runtime.time() + OPEN_BACKOFF_S
             return None
         tls = self._get_tls_context() if endpoint.startswith("https:") else None
         pool = self._transport.create_websocket_pool(
-            HandshakeParams(endpoint, {**credentials, CLUSTER_HEADER: cluster_id}, tls)
+            HandshakeParams(endpoint, {**auth_headers, CLUSTER_HEADER: cluster_id}, tls)
         )
-        return self._pools.setdefault(endpoint, _CachedPool(pool, credentials, cluster_id, tls))
+        return self._pools.setdefault(endpoint, _CachedPool(pool, auth_headers, cluster_id, tls))
 
     def _is_traced(self) -> bool:
         """Return whether OpenTelemetry may record the current request.

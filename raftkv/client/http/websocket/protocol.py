@@ -41,7 +41,10 @@ class WebSocketProtocol:
     """Encodes calls and decodes responses for one connection. The constructor queues the handshake."""
 
     def __init__(self, handshake: HandshakeParams) -> None:
-        # The node's limit on in-flight calls. It is 0 until ``ServerHello`` arrives, which opens the socket.
+        # Whether the node's first message, ``ServerHello``, has arrived and allows calls.
+        self.has_opened = False
+
+        # The node's limit on in-flight calls, from ``ServerHello``.
         self.max_calls = 0
 
         # Whether the node rejected or closed the socket, or the server isn't a node.
@@ -83,7 +86,7 @@ class WebSocketProtocol:
                         responses += self._decode_message()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             self.is_closed = True
-        if protocol.state is not State.OPEN or not self.max_calls:
+        if protocol.state is not State.OPEN or not self.has_opened:
             # The socket is still opening, or is closing.
             self._opening_bytes += len(data)
             has_failed = protocol.state in (State.CLOSING, State.CLOSED) or protocol.handshake_exc is not None
@@ -95,9 +98,10 @@ class WebSocketProtocol:
         """Decode the buffered fragments. The first message is ``ServerHello``, and has no responses."""
         message = b"".join(self._fragments)
         self._fragments = []
-        if self.max_calls:
+        if self.has_opened:
             return _decode(message)
         self.max_calls = msgspec.msgpack.decode(message, type=ServerHello).max_calls
+        self.has_opened = self.max_calls != 0
         return []
 
     def convert_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:

@@ -43,27 +43,26 @@ class WorkerLock:
     def is_shared(self) -> bool:
         return not self._upgraders
 
-    async def acquire_shared_and_run(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T:
-        """Acquire the lock in shared mode, call ``wait``, and return its result with the lock still held.
+    async def acquire_shared_and_run(self, holder: object, fetch_job: Callable[[], Awaitable[T]]) -> T:
+        """Acquire the lock in shared mode, and return the result of ``fetch_job`` with the lock still held.
 
-        ``wait`` is the worker's wait for a job. If another holder upgrades meanwhile, that wait is cancelled
-        and this hold is released. Both steps are retried once the lock is shared again. The caller must call
-        ``release``, even after an error.
+        If another holder upgrades meanwhile, cancel ``fetch_job``, release the lock, and start over once it
+        is shared again. The caller must call ``release``, even after an error.
         """
         while True:
             await self._changed.wait_until(lambda: not self._upgraders)
             self._holders.add(holder)
             with suppress(TimeoutError):
                 # The timeout has no deadline, and serves as a cancel scope that ``expire_now`` triggers.
-                async with self._runtime.timeout(None) as timeout:
-                    with self._changed.subscribe(partial(self._interrupt_if_upgrading, timeout)):
+                async with self._runtime.timeout(None) as cancel_scope:
+                    with self._changed.subscribe(partial(self._interrupt_if_upgrading, cancel_scope)):
                         if not self._upgraders:
-                            return await wait()
+                            return await fetch_job()
             self.release(holder)
 
-    def _interrupt_if_upgrading(self, timeout: Timeout) -> None:
+    def _interrupt_if_upgrading(self, cancel_scope: Timeout) -> None:
         if self._upgraders:
-            expire_now(timeout)
+            expire_now(cancel_scope)
 
     async def upgrade(self, holder: object) -> bool:
         """Make the lock exclusive, and wait up to ``_UPGRADE_TIMEOUT_S`` for other holders to release it.

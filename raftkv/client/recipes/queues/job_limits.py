@@ -41,7 +41,8 @@ class JobBurst:
         # Set by ``start_timer``, when the first job has arrived.
         self._deadline = 0.0
 
-        # A worker that exits after ``max_jobs`` must serve every queue before then.
+        # A worker that exits after ``max_jobs`` must serve every queue before then. With 12 jobs and 3
+        # queues, for example, a burst has at most 4 jobs.
         self._max_jobs = min(MAX_BURST_JOBS, max_jobs / queue_count)
 
     def start_timer(self) -> None:

@@ -3,9 +3,14 @@
 Each claim of a job is a *delivery*, identified by a string called its *receipt*.
 
 A response can be lost, and a hung node can claim a job long after the request. Such an *orphaned* job would
-stay attached to a live lease although nobody runs it. Each lease is therefore *reconciled* every few seconds:
-jobs that the cluster has assigned to the lease, but that this process isn't running, are released back to the
-queue.
+stay attached to a live lease although nobody runs it. Each lease is therefore *reconciled* with the cluster
+every two seconds. For example:
+
+- At 1 s, a node claims a job for the lease, but its response doesn't arrive.
+- At 2 s, reconciliation finds an unknown receipt. It leaves the job alone, because the response may still be
+  in flight.
+- At 4 s, the receipt is still unknown. Reconciliation marks the delivery as abandoned, and releases the job
+  back to the queue. If the response arrives after all, this process doesn't run the job.
 
 A lease is *retired*, and gets no new jobs, once it has been idle or has had an orphaned job. Otherwise,
 processes cloned from one memory snapshot (of a virtual machine, for example) would share the lease and
@@ -20,6 +25,7 @@ import os
 import socket
 import time
 from contextlib import suppress
+from enum import Enum, auto
 from math import inf
 
 from raftkv.base.queues import escape_surrogates
@@ -39,6 +45,13 @@ _RECONCILE_DELAY = StepDelay(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool
 _MAX_HOST_CHARACTERS = 50
 
 
+class _DeliveryState(Enum):
+    # This process is working on the job.
+    ACCEPTED = auto()
+    # This process isn't working on the job, so reconciliation must release it.
+    ABANDONED = auto()
+
+
 def get_worker_name() -> str:
     """Return this process's ``host:pid``."""
     return f"{escape_surrogates(socket.gethostname())[:_MAX_HOST_CHARACTERS]}:{os.getpid()}"
@@ -56,15 +69,14 @@ class WorkerLease:
         # Added to each claim request. The sender empties it if a node running 0.2.0 rejects the field.
         self.name_field = {"worker": get_worker_name()}
 
-        # The lease's *users*, which act as a reference count: a token for each in-flight claim request, and
-        # the receipt of each held job.
+        # The *holders* prevent the lease from being revoked, like a reference count. They are a token for
+        # each in-flight claim request, and the receipt of each accepted delivery.
         self._users: set[object] = set()
         self._last_used_at_s = time.time()
         self._is_retired = False
 
-        # For each receipt: True if this process is working on the delivery, False if it has abandoned it. A
-        # response and a reconciliation may race for a new receipt, and the first ``setdefault`` wins.
-        self._is_held_by_receipt: dict[str, bool] = {}
+        # By receipt. A response and a reconciliation may race to add one, and the first ``setdefault`` wins.
+        self._is_held_by_receipt: dict[str, _DeliveryState] = {}
 
         # Abandoned deliveries to release as crashed, so that their attempts count.
         self._crashed_receipts: set[str] = set()
@@ -81,30 +93,30 @@ class WorkerLease:
         task = self._reconcile_task
         return task is not None and self._pool.runtime.owns_task(task) and not task.done()
 
-    def try_add_user(self, user: object) -> bool:
-        """Add a user unless the lease is retired. Return whether the user was added."""
+    def try_add_user(self, holder: object) -> bool:
+        """Add a holder, or return False if the lease is retired. An idle or lost lease is retired first."""
         if self._is_idle or self.kept_lease.lost:
             self._is_retired = True
 
-        # NB: Add the user before checking. In a race, either this method sees the retirement, or
-        # ``revoke_if_unused`` sees the user.
-        self._users.add(user)
+        # NB: Add the holder before checking. In a race, either this method sees the retirement, or
+        # ``revoke_if_unused`` sees the holder.
+        self._users.add(holder)
         if self._is_retired:
-            self._users.discard(user)
-        return user in self._users
+            self._users.discard(holder)
+        return holder in self._users
 
     def retire(self) -> None:
         self._is_retired = True
 
-    def remove_user(self, user: object) -> None:
+    def remove_user(self, holder: object) -> None:
         self._last_used_at_s = time.time()
-        self._users.discard(user)
+        self._users.discard(holder)
 
     def try_hold_delivery(self, receipt: str) -> bool:
         """Record a received delivery. Return False if reconciliation has already abandoned it."""
         self._users.add(receipt)
-        is_held = self._is_held_by_receipt.setdefault(receipt, True)
-        if not is_held:
+        state = self._is_held_by_receipt.setdefault(receipt, _DeliveryState.ACCEPTED)
+        if state is _DeliveryState.ABANDONED:
             self._users.discard(receipt)
         return receipt in self._users
 
@@ -117,7 +129,7 @@ class WorkerLease:
         """Mark a delivery for release by the next reconciliation, because the cluster may still have it."""
         if is_crash:
             self._crashed_receipts.add(receipt)
-        self._is_held_by_receipt[receipt] = False
+        self._is_held_by_receipt[receipt] = _DeliveryState.ABANDONED
         self.remove_user(receipt)
 
     async def release_orphaned_jobs(self) -> None:
@@ -128,11 +140,11 @@ class WorkerLease:
                 await self._reconcile_deliveries(skip_new=False)
 
     async def revoke_if_unused(self) -> None:
-        """If the lease has no users, retire it, release its orphaned jobs and revoke it."""
+        """If the lease has no holders, retire it, release its orphaned jobs and revoke it."""
         if self._users:
             return
         self._is_retired = True
-        # Check again, because another thread may have just added a user (see ``try_add_user``).
+        # Check again, because another thread may have just added a holder (see ``try_add_holder``).
         if self._users:
             return
         try:
@@ -173,8 +185,10 @@ class WorkerLease:
         With ``skip_new``, an unknown delivery that is seen for the first time is left for the next
         reconciliation, because its response may still be in flight.
         """
-        # Without ``skip_new``, a caller is waiting for the release, so each request gets at most one TTL.
-        timeout_s = min(self._calls.executor.timeout_s, inf if skip_new else self.kept_lease.ttl_s)
+        timeout_s = self._calls.executor.timeout_s
+        if not skip_new:
+            # The caller of ``release_orphaned_jobs`` is waiting, so each request gets at most one TTL.
+            timeout_s = min(timeout_s, self.kept_lease.ttl_s)
         # ``is_release`` keeps this request from queuing behind the client's ordinary calls.
         request = Request(
             "GET", "/jobs", build_query(lease=self.kept_lease.id), allows_websocket=True, is_release=True
@@ -187,9 +201,9 @@ class WorkerLease:
             is_new = receipt in self._unknown_receipts and receipt not in previously_unknown
             if skip_new and is_new:
                 continue
-            # ``setdefault`` marks an unknown delivery as abandoned, so that a late response can't start it.
-            is_held = self._is_held_by_receipt.setdefault(receipt, False)
-            if is_held:
+            # Mark an unknown delivery as abandoned, so that a late response can't start its job.
+            state = self._is_held_by_receipt.setdefault(receipt, _DeliveryState.ABANDONED)
+            if state is _DeliveryState.ACCEPTED:
                 continue
             with suppress(JobLost):
                 release = {"receipt": receipt, "crashed": receipt in self._crashed_receipts}
@@ -200,37 +214,39 @@ class WorkerLease:
 class WorkerLeasePool:
     """A client's worker leases for one queue. Only the latest lease gets new jobs."""
 
-    def __init__(self, runtime: Runtime, leases: LeaseClient, calls: QueueApiClient, ttl_s: float) -> None:
+    def __init__(
+        self, runtime: Runtime, lease_client: LeaseClient, api: QueueApiClient, ttl_s: float
+    ) -> None:
         self.runtime = runtime
-        self.lease_calls = leases
-        self.calls = calls
+        self.lease_calls = lease_client
+        self.calls = api
         self._ttl_s = ttl_s
         self._latest_lease: WorkerLease | None = None
 
-        # Users waiting for a new lease. The first waiter requests it on behalf of all.
+        # Holders waiting for a new lease. The first waiter requests it on behalf of all.
         self._waiters: list[object] = []
         self._changed = Notifier(runtime)
 
-    async def acquire(self, user: object) -> WorkerLease:
-        """Add ``user`` to a lease that accepts new jobs, and return that lease.
+    async def acquire(self, holder: object) -> WorkerLease:
+        """Add ``holder`` to a lease that accepts new jobs, and return that lease.
 
-        The caller must call the lease's ``remove_user`` afterwards. Raises ``RaftkvError``.
+        The caller must call the lease's ``remove_holder`` afterwards. Raises ``RaftkvError``.
         """
-        if (latest := self._try_acquire_latest(user)) is not None:
+        if (latest := self._try_acquire_latest(holder)) is not None:
             return latest
-        self._waiters.append(user)
+        self._waiters.append(holder)
         try:
-            # Wait to become the first waiter, or for another waiter's lease. Acquiring it again below is
-            # harmless. The wait has a timeout, because after a fork the first waiter may belong to the parent
-            # process.
+            # Wait until this is the first waiter, or another waiter has obtained a lease. The wait has a
+            # timeout, because after a fork the first waiter may belong to the parent process.
             await self._changed.wait_until(
-                lambda: self._waiters[0] is user or self._try_acquire_latest(user), RECONCILE_INTERVAL_S
+                lambda: self._waiters[0] is holder or self._try_acquire_latest(holder), RECONCILE_INTERVAL_S
             )
-            while (latest := self._try_acquire_latest(user)) is None:
+            # The wait may already have added the holder. Adding it twice is harmless.
+            while (latest := self._try_acquire_latest(holder)) is None:
                 await self._grant_lease()
             return latest
         finally:
-            self._waiters.remove(user)
+            self._waiters.remove(holder)
             self._changed.notify()
 
     async def _grant_lease(self) -> None:
@@ -249,7 +265,9 @@ class WorkerLeasePool:
             await latest.revoke_if_unused()
             await latest.stop_reconciling_if_lost()
 
-    def _try_acquire_latest(self, user: object) -> WorkerLease | None:
-        """Add ``user`` to the latest lease and return that lease, or return None if it isn't usable."""
+    def _try_acquire_latest(self, holder: object) -> WorkerLease | None:
+        """Add ``holder`` to the latest lease and return that lease, or return None if it isn't usable."""
         latest = self._latest_lease
-        return latest if latest is not None and latest.is_reconciling and latest.try_add_user(user) else None
+        if latest is not None and latest.is_reconciling and latest.try_add_user(holder):
+            return latest
+        return None
