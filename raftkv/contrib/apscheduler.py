@@ -2,12 +2,17 @@
 
 Each job has up to two keys under ``apscheduler/{NAME}/``, which are written in one transaction:
 
-- ``jobs/ID`` holds the job's due time and its pickled state.
-- ``due/MICROSECONDS/ID`` is empty, and indexes the job by due time. Paused jobs have no index entry.
+- ``jobs/ID`` holds the job's due time and its pickled state, which includes ``next_run_time``.
+- ``due/STAMP/ID`` is empty, and indexes the job by due time. Paused jobs have no index entry.
 
-A scheduler *claims* a due job by postponing its due time, leaving ``next_run_time`` unchanged. After
-submitting the run to an executor, it *completes* the claim by storing the next run time. If the scheduler
-crashes in between, the job becomes due again and another scheduler takes over.
+Due times are stored as *stamps*: Unix microseconds as 18 digits, so that the strings sort chronologically.
+
+A job's due time equals its ``next_run_time``, unless a scheduler has claimed the job. For example, an hourly
+job is due at 12:00:00, and the takeover delay is 30 s:
+
+- A scheduler *claims* the job by moving only its due time to 12:00:30, so the other schedulers ignore it.
+- The scheduler submits the run to an executor, and *completes* the claim by setting both times to 13:00:00.
+- If the scheduler crashes first, the job is due again at 12:00:30, and another scheduler takes over.
 """
 
 from __future__ import annotations
@@ -36,9 +41,10 @@ JobState = dict[str, Any]
 _KeyVersion = tuple[str, int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-# Due times are encoded as fixed-width digit strings, so that they sort chronologically. This is the due time
-# of a paused job, which sorts last.
+# The due stamp of a paused job. It sorts after all other stamps.
 _NEVER = "never"
+# The planned wakeup before the index is first read. It sorts before all stamps, so nothing causes a wakeup.
+_NOT_PLANNED = ""
 # Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
 # Appended to a claimed job, to reserve space for its next run time. Without it, a full cluster could accept
@@ -85,12 +91,13 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         # The job that ``add_job`` last rejected as a duplicate. With ``replace_existing``, the scheduler
         # passes it to ``update_job`` next.
         self._conflicting_job: Job | None = None
-        # All index entries, and the entries whose jobs this process can't run.
+        # All index entries, as last reported by the view.
         self._known_entries: set[_KeyVersion] = set()
+        # The index entries that are stale, or whose jobs this process can't run.
         self._skipped_entries: set[_KeyVersion] = set()
-        # The earliest due time when the main loop last read the index ("" before the first read), and the
-        # earliest added since then. The loop sleeps until the earlier of the two.
-        self._planned_due = ""
+        # The earliest due stamp when the main loop last read the index, and the earliest one added since
+        # then. The loop sleeps until the earlier of the two.
+        self._planned_due = _NOT_PLANNED
         self._earliest_added_due = _NEVER
 
     def start(self, scheduler: BaseScheduler, alias: str) -> None:
@@ -116,9 +123,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return sorted(jobs, key=lambda job: _encode_due_time(job.next_run_time))
 
     def add_job(self, job: Job) -> None:
-        if not self._compare_and_set_job(
-            job.id, old=None, state=_get_job_state(job), due=_encode_due_time(job.next_run_time)
-        ):
+        state = _get_job_state(job)
+        due_stamp = _encode_due_time(job.next_run_time)
+        if not self._compare_and_set_job(job.id, old=None, state=state, due_stamp=due_stamp):
             self._conflicting_job = job
             raise ConflictingIdError(job.id)
 
@@ -129,19 +136,20 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             return
         while True:
             item = self._client.get(self._jobs_prefix + job.id)
-            # The job being replaced may have been removed after its last run, since ``add_job`` failed.
+            # With ``replace_existing``, the old job may have finished and been removed between ``add_job``
+            # and this call. The new job is then simply created.
             if item is None and job is not self._conflicting_job:
                 raise JobLookupError(job.id)
-            stored: JobState = {}
+            stored_state: JobState = {}
             # A job that can't be unpickled can still be replaced.
             with suppress(Exception):
-                stored = _unpickle_job_state(item) if item else {}
-            state = _merge_job_state(stored, job)
-            due = _encode_due_time(state["next_run_time"])
+                stored_state = _unpickle_job_state(item) if item else {}
+            state = _merge_job_state(stored_state, job)
+            due_stamp = _encode_due_time(state["next_run_time"])
             # Keep the stored due time unless the job is rescheduled, to preserve any active claim.
-            if item and stored and due == _encode_due_time(stored["next_run_time"]):
-                due = _read_due_time(item)
-            if self._compare_and_set_job(job.id, item, state, due):
+            if item and stored_state and due_stamp == _encode_due_time(stored_state["next_run_time"]):
+                due_stamp = _read_due_time(item)
+            if self._compare_and_set_job(job.id, item, state, due_stamp):
                 return
 
     def remove_job(self, job_id: str) -> None:
@@ -160,33 +168,17 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._skipped_entries &= self._known_entries
         started_at = datetime.now(UTC)
         stop_claiming_at = started_at + self._takeover_delay * _STOP_CLAIMING_FRACTION
+        abandon_claims_at = started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION
         jobs: list[_StoredJob] = []
         try:
-            for due, job_id, entry in self._iter_index_entries():
+            for due_stamp, job_id, entry in self._iter_index_entries():
                 is_batch_complete = len(jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
-                if due > _encode_due_time(now) or (jobs and is_batch_complete):
+                is_due = due_stamp <= _encode_due_time(now)
+                if not is_due or (jobs and is_batch_complete):
                     break
-                item = self._client.get(self._jobs_prefix + job_id)
-                # The index entry is stale if the job has since been removed, rescheduled or claimed.
-                job = self._load_job(item) if item and _read_due_time(item) == due else None
-                if job is None or not self._can_submit(job):
-                    self._skipped_entries.add((entry.key, entry.mod_revision))
-                    continue
-                try:
-                    if self._skip_restored_runs(job, item, entry):
-                        continue
-                    is_claimed = self._compare_and_set_job(
-                        job_id,
-                        old=item,
-                        state=job.original_state,
-                        due=_encode_due_time(started_at + self._takeover_delay),
-                        padding=_CLAIM_PADDING,
-                    )
-                    if is_claimed:
-                        jobs.append(job)
-                except raftkv.TooLarge as error:
-                    logger.error("Can't run the job %r. Give it smaller arguments: %s", job_id, error)
-                    self._skipped_entries.add((entry.key, entry.mod_revision))
+                job = self._try_claim_job(job_id, due_stamp, entry, until=started_at + self._takeover_delay)
+                if job is not None:
+                    jobs.append(job)
         except raftkv.RaftkvError:
             # Jobs that are already claimed should still run. Without any, raising is safe: the scheduler logs
             # the error and retries later.
@@ -195,7 +187,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
         # Abandon the claims after a slow response, because another scheduler could take over before they are
         # completed.
-        if datetime.now(UTC) > started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION:
+        if datetime.now(UTC) > abandon_claims_at:
             jobs.clear()
         self._claims = {job.id: job for job in jobs}
         self._claimed_at = now
@@ -205,24 +197,54 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._claims.clear()
         self._earliest_added_due = _NEVER
         try:
-            self._planned_due = next((due for due, _, _ in self._iter_index_entries()), _NEVER)
+            self._planned_due = next((stamp for stamp, _, _ in self._iter_index_entries()), _NEVER)
         except raftkv.RaftkvError as error:
             # NB: Raising would kill the scheduler's thread.
             logger.warning("Can't read when the next job is due, and will try again: %s", error)
             return datetime.now(UTC) + _RETRY_DELAY
-        due = min(self._planned_due, self._earliest_added_due)
-        return None if due == _NEVER else _EPOCH + timedelta(microseconds=int(due))
+        wakeup_stamp = min(self._planned_due, self._earliest_added_due)
+        return _decode_stamp(wakeup_stamp)
 
-    def _skip_restored_runs(self, job: _StoredJob, item: raftkv.Item | None, entry: raftkv.Item) -> bool:
+    def _try_claim_job(
+        self, job_id: str, due_stamp: str, entry: raftkv.Item, until: datetime
+    ) -> _StoredJob | None:
+        """Claim and return the job of a due index entry. Return None if this scheduler shouldn't run it."""
+        item = self._client.get(self._jobs_prefix + job_id)
+        # The index entry is stale if the job has since been removed, rescheduled or claimed.
+        job = self._load_job(item) if item and _read_due_time(item) == due_stamp else None
+        if job is None or not self._can_submit(job):
+            self._skipped_entries.add((entry.key, entry.mod_revision))
+            return None
+        try:
+            if self._skip_restored_runs(job, item, entry):
+                return None
+            is_claimed = self._compare_and_set_job(
+                job_id,
+                old=item,
+                state=job.original_state,
+                due_stamp=_encode_due_time(until),
+                padding=_CLAIM_PADDING,
+            )
+        except raftkv.TooLarge as error:
+            logger.error("Can't run the job %r. Give it smaller arguments: %s", job_id, error)
+            self._skipped_entries.add((entry.key, entry.mod_revision))
+            return None
+        return job if is_claimed else None
+
+    def _skip_restored_runs(
+        self, job: _StoredJob, job_item: raftkv.Item | None, index_entry: raftkv.Item
+    ) -> bool:
         """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
 
-        The old cluster may already have started those runs. They aren't skipped if the time of the restore is
-        unknown, or if the job asks for every missed run (``coalesce=False``). ``item`` is the stored job, and
-        ``entry`` is its index entry.
+        The old cluster may already have started those runs. For example, if a backup from 9:30 is restored at
+        11:30, an hourly job skips 10:00 and 11:00, and next runs at 12:00.
+
+        Nothing is skipped if the time of the restore is unknown, or if the job asks for every missed run
+        (``coalesce=False``).
         """
         # Detect a restore by the index entry's ``create_revision``, which doesn't change when
         # ``replace_existing`` rewrites the job at startup.
-        restore = self._client.restore_since(entry.key, entry.create_revision)
+        restore = self._client.restore_since(index_entry.key, index_entry.create_revision)
         if restore is None:
             return False
         if restore.time is None or (not job.coalesce and job.next_run_time <= restore.time):
@@ -248,7 +270,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         # A job without further runs is paused instead of removed, so that it can still be run by hand.
         self._compare_and_set_job(
             job.id,
-            item,
+            job_item,
             job.original_state | {"next_run_time": next_run_time},
             _encode_due_time(next_run_time),
         )
@@ -260,10 +282,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             return True
         try:
             if isinstance(self._scheduler._lookup_executor(job.executor), BasePoolExecutor):
-                # Probe for interpreter shutdown: while Python waits for running jobs, all pools reject new
-                # jobs.
-                with ThreadPoolExecutor() as pool:
-                    pool.submit(lambda: None)
+                _raise_if_interpreter_is_exiting()
         except (KeyError, RuntimeError) as error:
             logger.warning("Can't start the job %r, leaving it to other schedulers: %s", job.id, error)
             return False
@@ -271,17 +290,16 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _complete_claim(self, job_id: str, next_run_time: datetime | None) -> None:
         """Complete a claim by storing the next run time, or removing the job if it has none. Never raises."""
-        claimed_run_time = _encode_due_time(self._claims.pop(job_id).original_state["next_run_time"])
+        claimed_run_stamp = _encode_due_time(self._claims.pop(job_id).original_state["next_run_time"])
         try:
             while item := self._client.get(self._jobs_prefix + job_id):
                 state = _unpickle_job_state(item)
                 # Another process has paused or rescheduled the job, or has taken the run over.
-                if _encode_due_time(state["next_run_time"]) != claimed_run_time:
+                if _encode_due_time(state["next_run_time"]) != claimed_run_stamp:
                     break
                 state["next_run_time"] = next_run_time
-                if self._compare_and_set_job(
-                    job_id, item, state if next_run_time else None, _encode_due_time(next_run_time)
-                ):
+                new_state = state if next_run_time else None
+                if self._compare_and_set_job(job_id, item, new_state, _encode_due_time(next_run_time)):
                     break
         except Exception as error:
             # NB: Raising would kill the scheduler's thread.
@@ -293,26 +311,26 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             logger.warning("The run of the job %r may be repeated: it was recorded too late", job_id)
 
     def _wake_if_earlier(self, index: dict[str, raftkv.Item]) -> None:
-        """Wake the scheduler if a new index entry is due before its planned wakeup."""
+        """Record the index entries, and wake the scheduler if a new one is due before its planned wakeup."""
         entries = {(key, entry.mod_revision) for key, entry in index.items()}
         added = entries - self._known_entries
         self._known_entries = entries
         if added:
             first_key, _ = min(added)
-            due = first_key.removeprefix(self._index_prefix).partition("/")[0]
-            self._earliest_added_due = min(self._earliest_added_due, due)
-            if due < self._planned_due and self._scheduler.running:
+            due_stamp = first_key.removeprefix(self._index_prefix).partition("/")[0]
+            self._earliest_added_due = min(self._earliest_added_due, due_stamp)
+            if due_stamp < self._planned_due and self._scheduler.running:
                 self._scheduler.wakeup()
 
     def _iter_index_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
-        """Yield ``(due time, job id, entry)`` for each index entry that isn't skipped, earliest first."""
+        """Yield ``(due_stamp, job_id, entry)`` for each index entry that isn't skipped, earliest first."""
         start = self._index_prefix
         while True:
             page = self._client.page(start=start, end=self._index_prefix + _NEVER, limit=_MAX_BATCH_JOBS)
             for entry in page.items:
                 if (entry.key, entry.mod_revision) not in self._skipped_entries:
-                    due, _, job_id = entry.key.removeprefix(self._index_prefix).partition("/")
-                    yield due, job_id, entry
+                    due_stamp, _, job_id = entry.key.removeprefix(self._index_prefix).partition("/")
+                    yield due_stamp, job_id, entry
             if page.cursor is None:
                 return
             # Continue at the smallest key after this page.
@@ -329,7 +347,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         job_id: str,
         old: raftkv.Item | None,
         state: JobState | None,
-        due: str = _NEVER,
+        due_stamp: str = _NEVER,
         padding: bytes = b"",
     ) -> bool:
         """Update a job and its index entry if the stored job is still ``old``. Return True on success.
@@ -339,14 +357,15 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         key = self._jobs_prefix + job_id
         txn = self._client.txn()
         txn.when(raftkv.absent(key) if old is None else raftkv.ModRevision(key) == old.mod_revision)
-        if old is not None and _read_due_time(old) not in (due, _NEVER):
-            txn.then(raftkv.Delete(f"{self._index_prefix}{_read_due_time(old)}/{job_id}"))
-        if due != _NEVER:
-            txn.then(raftkv.Put(f"{self._index_prefix}{due}/{job_id}", b""))
+        old_stamp = _NEVER if old is None else _read_due_time(old)
+        if old_stamp not in (due_stamp, _NEVER):
+            txn.then(raftkv.Delete(f"{self._index_prefix}{old_stamp}/{job_id}"))
+        if due_stamp != _NEVER:
+            txn.then(raftkv.Put(f"{self._index_prefix}{due_stamp}/{job_id}", b""))
         if state is None:
             txn.then(raftkv.Delete(key))
         else:
-            txn.then(raftkv.Put(key, f"{due}\n".encode() + pickle.dumps(state, protocol=5) + padding))
+            txn.then(raftkv.Put(key, f"{due_stamp}\n".encode() + pickle.dumps(state, protocol=5) + padding))
         return txn.commit().succeeded
 
     def _load_job(self, item: raftkv.Item) -> _StoredJob | None:
@@ -367,6 +386,12 @@ class _StoredJob(Job):  # type: ignore[misc]
     """A job that remembers its state as loaded from the store, so that later changes can be detected."""
 
     original_state: JobState
+
+
+def _raise_if_interpreter_is_exiting() -> None:
+    """Raise ``RuntimeError`` if Python is only waiting for running jobs. All pools then reject new jobs."""
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lambda: None)
 
 
 def _merge_job_state(stored: JobState, job: Job) -> JobState:
@@ -400,8 +425,8 @@ def _is_scheduled_by_trigger(job: Job) -> bool:
     if jitter:
         trigger.jitter = None
     first_run_time = job.next_run_time.astimezone(UTC)
-    # The trigger chose the time a little earlier, so that time may have passed. Accept the next fire time as
-    # seen either from just before the first run, or from now.
+    # Recompute the trigger's choice, both from now and from the first run time if that has passed. For
+    # example, a job added at 11:59:59 got 12:00, but at 12:00:01 an hourly trigger would choose 13:00.
     next_from_earlier = trigger.get_next_fire_time(None, min(first_run_time - jitter, datetime.now(UTC)))
     next_from_now = trigger.get_next_fire_time(None, datetime.now(UTC))
     return any(
@@ -418,8 +443,12 @@ def _encode_due_time(time: datetime | None) -> str:
     return f"{max(0, microseconds):018d}"
 
 
+def _decode_stamp(stamp: str) -> datetime | None:
+    return None if stamp == _NEVER else _EPOCH + timedelta(microseconds=int(stamp))
+
+
 def _read_due_time(item: raftkv.Item) -> str:
-    """Return a stored job's encoded due time, which is the first line of its value."""
+    """Return a stored job's due stamp, which is the first line of its value."""
     return item.value.partition(b"\n")[0].decode()
 
 

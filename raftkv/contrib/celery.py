@@ -18,7 +18,7 @@ import logging
 from collections import defaultdict
 from datetime import datetime, timedelta, timezone
 from hashlib import sha256
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 from celery.beat import ScheduleEntry, Scheduler
@@ -29,6 +29,7 @@ import raftkv
 logger = logging.getLogger(__name__)
 
 _RETRY_DELAY_S = 1.0
+_CHECK_IMMEDIATELY_S = 0.0
 # A run that is sent later than this counts as overdue.
 _MAX_LATENESS = timedelta(seconds=1)
 # Longer entry names are hashed. Celery includes task arguments in the name, so it may not fit in a key.
@@ -37,6 +38,12 @@ _HASHED_NAME_CHARS = 32
 _SKIPPED_AFTER_RESTORE = (
     "Skipping %s, which may have been sent before raftkv was restored or recovered. Repeat lost work by hand"
 )
+
+
+class _ScheduleStatus(NamedTuple):
+    is_due: bool
+    # The time until the schedule should be evaluated again, or None if unknown.
+    wait_s: float | None
 
 
 class RaftkvScheduler(Scheduler):  # type: ignore[misc]
@@ -77,16 +84,16 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
-        # The first access blocks until the broker is reachable, so it must happen before claiming a run.
-        _ = self.producer
+        # Claim no run while its task can't be sent.
+        self._wait_for_broker()
         waits_s = [self.max_interval]
         try:
             items = {item.key: item for item in self._client.scan(self._prefix)}
-            markers_by_prefix = defaultdict(list)
+            items_by_directory = defaultdict(list)
             for key, item in items.items():
-                markers_by_prefix[key.rpartition("/")[0]].append(item)
+                items_by_directory[key.rpartition("/")[0]].append(item)
             for entry in list(self.schedule.values()):
-                markers = markers_by_prefix[f"{self._prefix}unsent/{_entry_key_name(entry)}"]
+                markers = items_by_directory[f"{self._prefix}unsent/{_entry_key_name(entry)}"]
                 self._take_over_unsent_runs(entry, markers)
                 last_run = items.get(f"{self._prefix}last/{_entry_key_name(entry)}")
                 waits_s.append(self._run_if_due(entry, last_run, markers))
@@ -99,35 +106,42 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         """Send a task and record whether that failed, because Celery's ``apply_entry`` only logs errors."""
-        # The flag stays set if the call raises.
-        self._has_send_failed = True
-        result = super().apply_async(*args, **kwargs)
+        try:
+            result = super().apply_async(*args, **kwargs)
+        except BaseException:
+            self._has_send_failed = True
+            raise
         self._has_send_failed = False
         return result
+
+    def _wait_for_broker(self) -> None:
+        """Create Celery's cached producer. The first call blocks until the broker is reachable."""
+        _ = self.producer
 
     def _run_if_due(
         self, entry: ScheduleEntry, last_run: raftkv.Item | None, older_markers: list[raftkv.Item]
     ) -> float:
         """Claim and send the entry's next run if it is due. Return the seconds until the next check."""
-        key = f"{self._prefix}last/{_entry_key_name(entry)}"
+        last_run_key = f"{self._prefix}last/{_entry_key_name(entry)}"
         now = self._client.now()
         if last_run is None:
-            # The entry is new. Start its schedule from now, and check again immediately.
-            txn = self._client.txn().when(raftkv.absent(key))
-            txn.then(raftkv.Put(key, _encode_last_run(now, count=0))).commit()
-            return 0.0
+            # The entry is new, so its schedule starts now.
+            txn = self._client.txn().when(raftkv.absent(last_run_key))
+            txn.then(raftkv.Put(last_run_key, _encode_last_run(now, count=0))).commit()
+            return _CHECK_IMMEDIATELY_S
 
         entry.total_run_count = last_run.json()["count"]
-        is_due, wait_s = self._is_due_at(entry, datetime.fromisoformat(last_run.json()["at"]), now)
+        last_run_at = datetime.fromisoformat(last_run.json()["at"])
+        is_due, wait_s = self._is_due_at(entry, last_run_at, now)
         if is_due:
             if self._skip_restored_runs(entry, last_run, now):
-                return 0.0
-            count = entry.total_run_count + 1
-            marker_key = f"{self._prefix}unsent/{_entry_key_name(entry)}/{count}"
+                return _CHECK_IMMEDIATELY_S
+            run_number = entry.total_run_count + 1
+            marker_key = f"{self._prefix}unsent/{_entry_key_name(entry)}/{run_number}"
             task_id = entry.options.get("task_id") or str(uuid4())
-            txn = self._client.txn().when(raftkv.ModRevision(key) == last_run.mod_revision)
+            txn = self._client.txn().when(raftkv.ModRevision(last_run_key) == last_run.mod_revision)
             txn.then(
-                raftkv.Put(key, _encode_last_run(now, count)),
+                raftkv.Put(last_run_key, _encode_last_run(now, run_number)),
                 raftkv.Put(marker_key, _encode_unsent_marker(now, task_id)),
             )
             is_claimed = txn.commit().succeeded
@@ -148,44 +162,38 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         if restore.time is None or restore.time < last_run_at:
             logger.warning("raftkv was restored at an unknown time, so %s may repeat a run", entry.name)
             return False
-        was_due, _ = self._is_due_at(entry, last_run_at, restore.time)
-        if not was_due:
+        if not self._is_due_at(entry, last_run_at, restore.time).is_due:
             self._warn_if_overdue(entry, last_run_at, now)
             return False
         skipped_until = restore.time
         if isinstance(entry.schedule, interval) and entry.schedule.run_every and not entry.schedule.relative:
-            # Keep the interval's phase, so that later runs aren't postponed.
+            # Round down to a whole interval, so that later runs aren't postponed. For example, an hourly
+            # entry last ran at 9:10, and the restore was at 11:30. Skip until 11:10, to run next at 12:10.
             skipped_until -= (restore.time - last_run_at) % entry.schedule.run_every
         logger.warning(_SKIPPED_AFTER_RESTORE, f"the runs of {entry.name} until {skipped_until}")
         self._warn_if_overdue(entry, skipped_until, now)
         txn = self._client.txn().when(raftkv.ModRevision(last_run.key) == last_run.mod_revision)
-        txn.then(
-            raftkv.Put(last_run.key, _encode_last_run(skipped_until, entry.total_run_count + 1))
-        ).commit()
+        new_last_run = _encode_last_run(skipped_until, entry.total_run_count + 1)
+        txn.then(raftkv.Put(last_run.key, new_last_run)).commit()
         return True
 
     def _warn_if_overdue(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> None:
         """Warn if a run is overdue after a restore, because the old cluster may already have sent it."""
-        is_overdue, _ = self._is_due_at(entry, last_run_at, max(last_run_at, now - _MAX_LATENESS))
-        if is_overdue:
+        overdue_cutoff = max(last_run_at, now - _MAX_LATENESS)
+        if self._is_due_at(entry, last_run_at, overdue_cutoff).is_due:
             logger.warning("raftkv was restored or recovered, so %s may repeat an overdue run", entry.name)
 
-    def _is_due_at(
-        self, entry: ScheduleEntry, last_run_at: datetime, now: datetime
-    ) -> tuple[bool, float | None]:
-        """Evaluate the schedule at ``now`` instead of this host's time. Also sets ``entry.last_run_at``.
-
-        Returns whether a run is due, and the seconds until the next check (None if unknown).
-        """
+    def _is_due_at(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> _ScheduleStatus:
+        """Set ``entry.last_run_at``, and evaluate the schedule at ``now`` instead of this host's time."""
         schedule = entry.schedule
         # A crontab schedule reads the hour fields of both times, so they must be in its time zone.
         zone = schedule.now().tzinfo or self.app.timezone
         # Celery does wall-clock arithmetic, so an entry would always be due during the repeated hour at the
         # end of daylight saving time. A fixed UTC offset avoids that.
-        offset = last_run_at.astimezone(zone).utcoffset() or timedelta(0)
+        last_run_offset = last_run_at.astimezone(zone).utcoffset() or timedelta(0)
         is_plain_interval = isinstance(schedule, interval) and not schedule.relative
-        if is_plain_interval or offset == now.astimezone(zone).utcoffset():
-            zone = timezone(offset)
+        if is_plain_interval or last_run_offset == now.astimezone(zone).utcoffset():
+            zone = timezone(last_run_offset)
         entry.last_run_at = last_run_at.astimezone(zone)
         original_nowfun = schedule.nowfun
         schedule.nowfun = lambda: now.astimezone(zone)
@@ -194,10 +202,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         except Exception:
             # Like Celery 5.7's scheduler, continue with the other entries.
             logger.exception("Can't calculate the next run of %s. Correct its schedule", entry.name)
-            return False, None
+            return _ScheduleStatus(is_due=False, wait_s=None)
         finally:
             schedule.nowfun = original_nowfun
-        return is_due, wait_s
+        return _ScheduleStatus(is_due, wait_s)
 
     def _take_over_unsent_runs(self, entry: ScheduleEntry, markers: list[raftkv.Item]) -> None:
         """Coalesce the entry's expired markers into one run, and send it."""
@@ -216,7 +224,8 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             return
         # Claim the run by refreshing its marker's time, so that only one process takes it over.
         txn = self._client.txn().when(raftkv.ModRevision(newest.key) == newest.mod_revision)
-        if txn.then(raftkv.Put(newest.key, _encode_unsent_marker(now, task_id))).commit().succeeded:
+        txn.then(raftkv.Put(newest.key, _encode_unsent_marker(now, task_id)))
+        if txn.commit().succeeded:
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)
             self._send_task(entry, newest.key, task_id)
 
@@ -227,11 +236,11 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
     def _send_task(self, entry: ScheduleEntry, marker_key: str, task_id: str) -> bool:
         """Send a claimed run and delete its marker. If sending fails, keep the marker and return False."""
         logger.info("Claimed a run of %s (%s) as %s", entry.name, entry.task, task_id)
-        run = self.Entry(**dict(entry, options=entry.options | {"task_id": task_id}))
+        entry_with_task_id = self.Entry(**dict(entry, options=entry.options | {"task_id": task_id}))
         self._has_send_failed = False
 
         # Monitors such as Sentry's wrap this method, and expect the producer as a keyword.
-        self.apply_entry(run, producer=self.producer)
+        self.apply_entry(entry_with_task_id, producer=self.producer)
         if self._has_send_failed:
             logger.warning("Sending %s failed. A beat will try again in %g s", entry.name, self._takeover_s)
             return False
@@ -242,11 +251,9 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 def _entry_key_name(entry: ScheduleEntry) -> str:
     """Return the entry's name as used in keys, hashed if it is too long."""
     name = str(entry.name)
-    return (
-        name
-        if len(name.encode()) <= _MAX_NAME_BYTES
-        else sha256(name.encode()).hexdigest()[:_HASHED_NAME_CHARS]
-    )
+    if len(name.encode()) <= _MAX_NAME_BYTES:
+        return name
+    return sha256(name.encode()).hexdigest()[:_HASHED_NAME_CHARS]
 
 
 def _marker_run_number(marker: raftkv.Item) -> int:
