@@ -154,10 +154,13 @@ def populate_data_dir(
 ) -> str:
     """Write a backup part to an empty data directory, and return the checksum of the node's initial data.
 
-    ``revision`` is the new cluster's first revision, which is normally written into the data. With
-    ``is_clock_revision``, it comes from the local clock and differs between members, so it is instead stored
-    as a minimum, outside the checksummed data. The initial members then agree on a revision when they
-    bootstrap the cluster. Raises ``FatalNodeError``.
+    ``revision`` is the new cluster's first revision. Where it is stored depends on ``is_clock_revision``:
+
+    - False: all members have the same revision, so it is written into the checksummed data.
+    - True: each member derived it from its own clock, so it is stored as a minimum outside that data. The
+      initial members agree on one revision when they bootstrap the cluster.
+
+    Raises ``FatalNodeError``.
     """
     file_system = OsFileSystem()
     with (

@@ -208,13 +208,13 @@ class _ShardedStoreDownloader:
     ) -> dict[str, Any]:
         """Download until the parts cover every shard, write the tar file, and return its description."""
         for _ in range(MAX_ATTEMPTS):
-            groups = self._discover_groups()
+            readers_by_group = self._discover_groups()
             with ExitStack() as stack:
-                files = {name: stack.enter_context(sink.create_temporary_file()) for name in groups}
+                files = {name: stack.enter_context(sink.create_temporary_file()) for name in readers_by_group}
                 try:
-                    _download_all_groups(groups, consistency, files)
+                    _download_all_groups(readers_by_group, consistency, files)
                 except (RaftkvError, BackupError) as error:
-                    if self._discover_groups() == groups:
+                    if self._discover_groups() == readers_by_group:
                         raise
 
                     # The groups have changed, so the error may be from a group that was just removed.
@@ -245,6 +245,7 @@ class _ShardedStoreDownloader:
         home = local_table.group(local_table.home)
         with _add_group_to_errors(home.name):
             table = self._get_group_reader(home.cluster_id, home.urls).fetch_shard_table()
+        # False sorts before True, so the initial cluster comes first.
         groups = sorted(table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
         if groups[0].cluster_id != self._initial_cluster_id:
             raise BackupError(
@@ -265,7 +266,9 @@ class _ShardedStoreDownloader:
 
 
 def _download_all_groups(
-    groups: Mapping[str, GroupReader], consistency: Consistency, files: Mapping[str, IO[bytes]]
+    readers_by_group: Mapping[str, GroupReader],
+    consistency: Consistency,
+    files_by_group: Mapping[str, IO[bytes]],
 ) -> None:
     """Download the snapshots of all groups concurrently.
 
@@ -274,12 +277,12 @@ def _download_all_groups(
 
     def download_group(name: str) -> None:
         with _add_group_to_errors(name), translate_os_errors("writing the backup failed"):
-            with closing(groups[name].download_snapshot(consistency)) as download:
+            with closing(readers_by_group[name].download_snapshot(consistency)) as download:
                 while chunk := download.read(_CHUNK_BYTES):
-                    files[name].write(chunk)
-            files[name].flush()
+                    files_by_group[name].write(chunk)
+            files_by_group[name].flush()
 
-    futures = [run_in_daemon_thread(download_group, name) for name in groups]
+    futures = [run_in_daemon_thread(download_group, name) for name in readers_by_group]
     finished = list(as_completed(futures))
     for future in finished:
         future.result()

@@ -24,6 +24,11 @@ _IDS_PATTERN = r"([0-9a-f]{16})-([0-9a-f]{16})"
 _SEGMENT_PATTERN = re.compile(_IDS_PATTERN + r"-(\d{19})-(\d{19})-(\d{15})-(\d{15})\.log")
 _CHUNK_PATTERN = re.compile(_IDS_PATTERN + r"-(\d{19})-(\d{15})-(\d{6})\.(part|snap)")
 
+_UNKNOWN_TIME_MS = 0
+
+# A snapshot's ``(last_index, taken_at_ms)``, which all of its chunks have in their names.
+SnapshotId = tuple[int, int]
+
 
 class LogSegment(NamedTuple):
     """A stored range of log entries, ``(after_index, last_index]``, which may be empty.
@@ -34,7 +39,8 @@ class LogSegment(NamedTuple):
     after_index: int
     last_index: int
 
-    # The segment's start time: the entries up to ``after_index`` were committed by then. 0 if unknown.
+    # The segment's start time, or ``_UNKNOWN_TIME_MS``. The entries up to ``after_index`` were committed by
+    # then.
     since_ms: int
 
     # The segment's end time: no entry after ``last_index`` was acknowledged before then.
@@ -53,6 +59,10 @@ class BackupSnapshot(NamedTuple):
 
     chunk_count: int
 
+    @property
+    def id(self) -> SnapshotId:
+        return self.last_index, self.taken_ms
+
 
 class RestoreWindow(NamedTuple):
     """An inclusive time range in which any point in time can be restored."""
@@ -65,23 +75,31 @@ class RestoreWindow(NamedTuple):
 class BackupChain:
     """One cluster's log segments and snapshots in a continuous backup.
 
-    ``segments`` and ``snapshots`` are sorted. A snapshot is listed only if its final chunk exists. ``chunks``
-    maps each chunk's name to its snapshot's ``(last_index, taken_ms)``.
+    ``segments`` and ``snapshots`` are sorted. ``snapshots`` has only those whose final chunk exists, whereas
+    ``snapshot_ids_by_chunk`` has the name of every stored chunk.
+
+    For example, take a snapshot at index 10 and these segments:
+
+    - A has the entries (10, 20], and spans the times 100 to 200.
+    - B has the entries (20, 30], and spans the times 300 to 400.
+
+    The restore window is 100 to 400. At time 150, the last index was between 10 and 20. To restore index 25,
+    load the snapshot, and replay A and the first half of B.
     """
 
     home_id: str
     cluster_id: str
     segments: list[LogSegment] = field(default_factory=list)
     snapshots: list[BackupSnapshot] = field(default_factory=list)
-    chunks: dict[str, tuple[int, int]] = field(default_factory=dict)
+    chunks: dict[str, SnapshotId] = field(default_factory=dict)
 
     def segment_name(self, segment: LogSegment) -> str:
         after, last, since_ms, until_ms, _ = segment
         return f"{self.home_id}-{self.cluster_id}-{after:019}-{last:019}-{since_ms:015}-{until_ms:015}.log"
 
     def chunk_names(self, snapshot: BackupSnapshot) -> list[str]:
-        last_index, taken_ms, chunk_count = snapshot
-        stem = f"{self.home_id}-{self.cluster_id}-{last_index:019}-{taken_ms:015}"
+        last_index, taken_at_ms, chunk_count = snapshot
+        stem = f"{self.home_id}-{self.cluster_id}-{last_index:019}-{taken_at_ms:015}"
         return [
             f"{stem}-{number:06}.{'snap' if number == chunk_count else 'part'}"
             for number in range(1, chunk_count + 1)
@@ -101,7 +119,7 @@ class BackupChain:
 
         All entries before that segment are part of the state at ``time_ms``.
         """
-        earlier = (segment for segment in self.segments if 0 < segment.since_ms <= time_ms)
+        earlier = (segment for segment in self.segments if _UNKNOWN_TIME_MS < segment.since_ms <= time_ms)
         return max(earlier, key=lambda segment: (segment.since_ms, segment.after_index), default=None)
 
     def find_index_bounds(self, time_ms: int) -> tuple[int, int] | None:
@@ -109,23 +127,25 @@ class BackupChain:
 
         Names only give the times of whole segments, so the catalog can't tell the exact index.
         """
-        if (start := self.find_segment_before(time_ms)) is None:
+        if (start_segment := self.find_segment_before(time_ms)) is None:
             return None
-        later = (
+        end_candidates = (
             segment
             for segment in self.segments
-            if segment.until_ms >= time_ms and segment.last_index >= start.last_index
+            if segment.until_ms >= time_ms and segment.last_index >= start_segment.last_index
         )
-        end = min(later, key=lambda segment: (segment.until_ms, segment.last_index), default=None)
-        return None if end is None else (start.after_index, end.last_index)
+        end_segment = min(
+            end_candidates, key=lambda segment: (segment.until_ms, segment.last_index), default=None
+        )
+        return None if end_segment is None else (start_segment.after_index, end_segment.last_index)
 
-    def find_covering_segments(self, after: int, last: int) -> list[LogSegment] | None:
-        """Return segments that cover the indexes ``(after, last]`` in order, or None if there is a gap."""
+    def find_covering_segments(self, after_index: int, last_index: int) -> list[LogSegment] | None:
+        """Return segments that cover ``(after_index, last_index]`` in order, or None if there is a gap."""
         covering: list[LogSegment] = []
-        covered_index = after
+        covered_index = after_index
         for segment in self.segments:
             has_gap = segment.after_index > covered_index
-            if covered_index >= last or has_gap:
+            if covered_index >= last_index or has_gap:
                 break
             if segment.last_index > covered_index:
                 # A segment replaces the shorter segments that begin at the same entry.
@@ -133,7 +153,7 @@ class BackupChain:
                     covering.pop()
                 covering.append(segment)
                 covered_index = segment.last_index
-        return covering if covered_index >= last else None
+        return covering if covered_index >= last_index else None
 
     def plan_restore(self, index: int) -> tuple[BackupSnapshot, list[LogSegment]] | None:
         """Return the snapshot to load and the segments to replay to restore the state at ``index``.
@@ -151,8 +171,8 @@ class BackupChain:
     def list_restore_windows(self) -> list[RestoreWindow]:
         """Return the restorable time ranges, oldest first.
 
-        Each gap-free run of segments is restorable from the first segment that follows a snapshot in that
-        run.
+        Each gap-free run of segments has at most one window. A restore needs a snapshot to start from, so the
+        window begins with the first segment after the run's oldest snapshot. It ends where the run ends.
         """
         windows = []
         for run in split_at_gaps(self.segments):
@@ -163,9 +183,11 @@ class BackupChain:
             ]
             if not snapshot_indexes:
                 continue
-            first = next((segment for segment in run if segment.after_index >= snapshot_indexes[0]), None)
+            oldest_snapshot_index = snapshot_indexes[0]
+            first = next((segment for segment in run if segment.after_index >= oldest_snapshot_index), None)
             if first is not None:
-                windows.append(RestoreWindow(first.since_ms, max(run, key=_segment_end_key).until_ms))
+                last = max(run, key=_segment_end_key)
+                windows.append(RestoreWindow(first.since_ms, last.until_ms))
         return windows
 
 
@@ -176,13 +198,12 @@ def _segment_end_key(segment: LogSegment) -> tuple[int, int]:
 def split_at_gaps(segments: Iterable[LogSegment]) -> list[list[LogSegment]]:
     """Split sorted segments into runs that have no missing entries."""
     runs: list[list[LogSegment]] = []
-    # Lower than any index, so that the first segment starts a run.
-    last_index = -1
+    covered_index = 0
     for segment in segments:
-        if segment.after_index > last_index:
+        if not runs or segment.after_index > covered_index:
             runs.append([])
         runs[-1].append(segment)
-        last_index = max(last_index, segment.last_index)
+        covered_index = max(covered_index, segment.last_index)
     return runs
 
 
@@ -200,12 +221,12 @@ def group_into_chains(sizes: Mapping[str, int]) -> dict[str, BackupChain]:
         home_id, cluster_id, *fields = match.groups()
         chain = chains.setdefault(cluster_id, BackupChain(home_id, cluster_id))
         if match.re is _SEGMENT_PATTERN:
-            after, last, since_ms, until_ms = map(int, fields)
-            chain.segments.append(LogSegment(after, last, since_ms, until_ms, sizes[name]))
+            after_index, last_index, since_ms, until_ms = map(int, fields)
+            chain.segments.append(LogSegment(after_index, last_index, since_ms, until_ms, sizes[name]))
         else:
             *numbers, extension = fields
-            last, taken_ms, chunk_number = map(int, numbers)
-            chain.chunks[name] = last, taken_ms
+            last_index, taken_at_ms, chunk_number = map(int, numbers)
+            chain.chunks[name] = last_index, taken_at_ms
             if extension == "snap":
-                chain.snapshots.append(BackupSnapshot(last, taken_ms, chunk_count=chunk_number))
+                chain.snapshots.append(BackupSnapshot(last_index, taken_at_ms, chunk_count=chunk_number))
     return chains

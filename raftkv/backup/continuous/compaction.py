@@ -16,7 +16,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
-from raftkv.backup.continuous.catalog import BackupChain, LogSegment, split_at_gaps
+from raftkv.backup.continuous.catalog import BackupChain, BackupSnapshot, LogSegment, split_at_gaps
 from raftkv.backup.continuous.objects import read_segments, write_segment
 from raftkv.consensus.types import Entry
 from raftkv.replica.excerpt import LogExcerpt
@@ -35,65 +35,86 @@ _ABANDONED_IF_FULL_MS = 600_000
 
 
 def find_expired_objects(
-    chain: BackupChain, oldest_ms: int, now_ms: int, *, is_active: bool, is_full: bool = False
+    chain: BackupChain, cutoff_ms: int, now_ms: int, *, is_active: bool, is_full: bool = False
 ) -> list[str]:
-    """Return the objects that aren't needed to restore the time ``oldest_ms`` or later, in deletion order.
+    """Return the objects that aren't needed to restore the time ``cutoff_ms`` or later, in deletion order.
 
-    ``is_active`` means that the cluster is still part of the store, in which case its latest restorable
-    state is always retained. If the bucket ``is_full``, the spare snapshot expires too, as do segments older
-    than ``oldest_ms`` that can't be restored because earlier objects were lost.
+    ``is_cluster_active`` means that the cluster is still part of the store. Its latest restorable state is
+    then always retained. With ``is_bucket_full``, more objects expire: the spare snapshot, and segments older
+    than ``cutoff_ms`` that can't be restored because earlier objects were lost.
     """
+    windows = chain.list_restore_windows()
+    last_restorable_ms = 0
+    first_needed_segment = None
+    if windows:
+        last_restorable_ms = windows[-1].last_ms
+        first_needed_segment = chain.find_segment_before(min(cutoff_ms, last_restorable_ms))
+
     retained_snapshots = chain.snapshots
-    expired_segments = []
-    restorable_ranges = chain.list_restore_windows()
-    last_restorable_ms = restorable_ranges[-1].last_ms if restorable_ranges else 0
-    first_needed = (
-        chain.find_segment_before(min(oldest_ms, last_restorable_ms)) if restorable_ranges else None
-    )
-    if not is_active and chain.segments and all(segment.until_ms < oldest_ms for segment in chain.segments):
+    expired_segments: list[LogSegment] = []
+    if not is_active and chain.segments and all(segment.until_ms < cutoff_ms for segment in chain.segments):
         # The cluster has left the store, and its whole backup has expired.
         retained_snapshots = []
         expired_segments = list(chain.segments)
-    elif first_needed is not None:
-        # Retain the newest snapshot that precedes the first needed segment, and all later snapshots.
-        base_positions = [
-            position
-            for position, snapshot in enumerate(chain.snapshots)
-            if snapshot.last_index <= first_needed.after_index
-        ]
-        if base_positions:
-            min_retained = 1 if is_full else MIN_RETAINED_SNAPSHOTS
-            # Start at an earlier snapshot if fewer than ``min_retained`` would remain.
-            first_retained = max(0, min(base_positions[-1], len(chain.snapshots) - min_retained))
-            retained_snapshots = chain.snapshots[first_retained:]
-            expired_segments = [
-                segment
-                for segment in chain.segments
-                if segment.last_index <= retained_snapshots[0].last_index
-                and segment.until_ms < first_needed.since_ms
-            ]
+    elif first_needed_segment is not None:
+        min_snapshots = 1 if is_full else MIN_RETAINED_SNAPSHOTS
+        retained_snapshots, expired_segments = _plan_retention(chain, first_needed_segment, min_snapshots)
     if is_full and is_active:
-        # Drop old segments after the last restorable time. Keep the newest, so a restore reports the loss.
+        # Segments after the last restorable time are useless. Keep the newest, so a restore reports the loss.
         expired_segments += [
-            segment for segment in chain.segments[:-1] if last_restorable_ms < segment.until_ms < oldest_ms
+            segment for segment in chain.segments[:-1] if last_restorable_ms < segment.until_ms < cutoff_ms
         ]
 
-    # A snapshot's id is ``(last_index, taken_ms)``.
-    complete_ids = {(snapshot.last_index, snapshot.taken_ms) for snapshot in chain.snapshots}
-    expired_ids = complete_ids - {(snapshot.last_index, snapshot.taken_ms) for snapshot in retained_snapshots}
+    if is_full:
+        abandoned_before_ms = max(cutoff_ms, now_ms - _ABANDONED_IF_FULL_MS)
+    else:
+        abandoned_before_ms = now_ms - _ABANDONED_MS
+    expired_chunks = _find_expired_chunks(chain, retained_snapshots, abandoned_before_ms)
+    return [*expired_chunks, *map(chain.segment_name, expired_segments)]
 
-    abandoned_before_ms = (
-        max(oldest_ms, now_ms - _ABANDONED_IF_FULL_MS) if is_full else now_ms - _ABANDONED_MS
-    )
+
+def _plan_retention(
+    chain: BackupChain, first_needed: LogSegment, min_snapshots: int
+) -> tuple[list[BackupSnapshot], list[LogSegment]]:
+    """Return the snapshots to retain and the segments to delete, keeping ``first_needed`` restorable.
+
+    For example, take snapshots at the indexes 100, 200 and 300, and let ``first_needed`` start after 350.
+    A restore needs only snapshot 300, but a ``min_snapshots`` of 2 also retains 200. The segments up to
+    index 200 are then deleted.
+    """
+    earlier_positions = [
+        position
+        for position, snapshot in enumerate(chain.snapshots)
+        if snapshot.last_index <= first_needed.after_index
+    ]
+    if not earlier_positions:
+        return chain.snapshots, []
+    needed_count = len(chain.snapshots) - earlier_positions[-1]
+    retained_count = max(needed_count, min_snapshots)
+    retained_snapshots = chain.snapshots[-retained_count:]
+    expired_segments = [
+        segment
+        for segment in chain.segments
+        if segment.last_index <= retained_snapshots[0].last_index and segment.until_ms < first_needed.since_ms
+    ]
+    return retained_snapshots, expired_segments
+
+
+def _find_expired_chunks(
+    chain: BackupChain, retained_snapshots: Sequence[BackupSnapshot], abandoned_before_ms: int
+) -> list[str]:
+    """Return the chunk names of expired snapshots and abandoned uploads, in deletion order."""
+    complete_ids = {snapshot.id for snapshot in chain.snapshots}
+    expired_ids = complete_ids - {snapshot.id for snapshot in retained_snapshots}
 
     # Delete a snapshot's final chunk first, so that a partly deleted snapshot never looks complete.
     expired_chunks = []
     for name, snapshot_id in reversed(chain.chunks.items()):
-        _, taken_ms = snapshot_id
-        is_abandoned = snapshot_id not in complete_ids and taken_ms < abandoned_before_ms
+        _, taken_at_ms = snapshot_id
+        is_abandoned = snapshot_id not in complete_ids and taken_at_ms < abandoned_before_ms
         if snapshot_id in expired_ids or is_abandoned:
             expired_chunks.append(name)
-    return [*expired_chunks, *map(chain.segment_name, expired_segments)]
+    return expired_chunks
 
 
 def merge_segments(bucket: BackupBucket, chain: BackupChain, now_ms: int) -> list[UnreadableObjectError]:
@@ -124,19 +145,25 @@ def _plan_merges(segments: Sequence[LogSegment], now_ms: int) -> Iterator[list[L
         if window >= previous_window:
             continue
         for run in split_at_gaps(window_segments):
-            batches: list[list[LogSegment]] = [[]]
-            size_bytes = 0
-            for segment in run:
-                size_bytes += segment.size_bytes
-                if size_bytes > _MAX_MERGED_BYTES:
-                    batches.append([])
-                    size_bytes = segment.size_bytes
-                batches[-1].append(segment)
-            # NB: A batch can have gaps, because an overlapping segment that covers them may be in the
-            # previous batch.
-            yield from (
-                contiguous for batch in batches for contiguous in split_at_gaps(batch) if len(contiguous) > 1
-            )
+            for batch in _split_by_size(run):
+                # NB: A batch can have gaps, because an overlapping segment that covers them may be in the
+                # previous batch.
+                for gap_free_batch in split_at_gaps(batch):
+                    if len(gap_free_batch) > 1:
+                        yield gap_free_batch
+
+
+def _split_by_size(segments: Sequence[LogSegment]) -> list[list[LogSegment]]:
+    """Split segments into batches of up to ``_MAX_MERGED_BYTES``. A larger segment gets its own batch."""
+    batches: list[list[LogSegment]] = [[]]
+    batch_bytes = 0
+    for segment in segments:
+        batch_bytes += segment.size_bytes
+        if batch_bytes > _MAX_MERGED_BYTES:
+            batches.append([])
+            batch_bytes = segment.size_bytes
+        batches[-1].append(segment)
+    return batches
 
 
 def _merge_batch(bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSegment]) -> None:

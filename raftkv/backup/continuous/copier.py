@@ -85,8 +85,7 @@ class ClusterCopier:
         # No corruption is known yet, so this only removes incomplete snapshots.
         chain = exclude_corrupt(chain, corrupt_names=set())
 
-        # The last copied entry, or None if the copy must begin with a snapshot. Despite its name, a
-        # ``SnapshotMeta`` can identify any entry, by index, term and time.
+        # The index, term and time of the last copied entry, or None if the copy must begin with a snapshot.
         self._last_copied = _find_last_readable_entry(bucket, chain)
 
         restore_plan = None if self._last_copied is None else chain.plan_restore(self._last_copied.index)
@@ -100,21 +99,22 @@ class ClusterCopier:
         # The log index of the latest restore point. Reset to None when objects are lost.
         self.restorable_index: int | None = None
 
-        # Guards the three fields above against ``request_new_snapshot``, which another thread calls.
+        # Guards the three fields above against ``on_objects_lost``, which another thread calls.
         self._restore_point_lock = threading.Lock()
 
-        # When the last segment was stored. -inf makes the next one due, even if it is empty.
         self._segment_written_at_s = -inf
+
+        # Whether to store the next segment even if it is empty and the idle interval hasn't passed.
+        self._is_segment_forced = False
 
         # The snapshot that is being stored in the background. The result is its size in bytes.
         self._snapshot_future: Future[int] | None = None
 
         self._snapshot_due_at_s = -inf
 
-        # The earliest time to retry a failed snapshot, or -inf if the last attempt didn't fail.
-        self._snapshot_retry_at_s = -inf
+        # The earliest time to retry a failed snapshot, or None if the last attempt didn't fail.
+        self._snapshot_retry_at_s: float | None = None
 
-        # The latest snapshot's size and last index, and the size of the log copied since then.
         self._snapshot_bytes = 0
         self._snapshot_index = 0
         self._log_bytes = 0
@@ -133,7 +133,7 @@ class ClusterCopier:
     @property
     def has_failed_snapshot(self) -> bool:
         """Whether the last attempt to store a snapshot has failed."""
-        return self._snapshot_retry_at_s > -inf
+        return self._snapshot_retry_at_s is not None
 
     def request_new_snapshot(self, intact_chain: BackupChain) -> None:
         """Request a snapshot after objects were lost, leaving only ``intact_chain``. Thread-safe.
@@ -163,24 +163,29 @@ class ClusterCopier:
             # A snapshot from before the gap is still being stored, and must finish first.
             if self._snapshot_future is not None:
                 return False
-            self.is_restorable = False
-            self.restorable_index = None
-
-            # Start a snapshot, but wait only for its header, which says where in the log to continue.
-            meta_future = Future[SnapshotMeta]()
-            self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, meta_future)
-            try:
-                self._last_copied = meta_future.result()
-            except Exception:
-                self._snapshot_future = None
-                raise
+            self._last_copied = self._start_from_new_snapshot()
         if force_segment and self.is_restorable:
-            self._segment_written_at_s = -inf
+            self._is_segment_forced = True
         has_more = self._copy_log(self._last_copied)
         if self._snapshot_future is None and self._is_snapshot_due():
             unused_meta_future = Future[SnapshotMeta]()
             self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, unused_meta_future)
         return has_more
+
+    def _start_from_new_snapshot(self) -> SnapshotMeta:
+        """Start copying a snapshot in the background, and return the log position to continue from.
+
+        This waits only for the snapshot's header. New entries aren't restorable until the snapshot is stored.
+        """
+        self.is_restorable = False
+        self.restorable_index = None
+        meta_future = Future[SnapshotMeta]()
+        self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, meta_future)
+        try:
+            return meta_future.result()
+        except Exception:
+            self._snapshot_future = None
+            raise
 
     def _collect_finished_snapshot(self) -> None:
         """If the background snapshot has finished, record its success or raise its error."""
@@ -195,13 +200,17 @@ class ClusterCopier:
         self.is_restorable = True
         self._log_bytes = 0
         self._snapshot_due_at_s = self._clock() + self._snapshot_interval_s
-        self._snapshot_retry_at_s = -inf
+        self._snapshot_retry_at_s = None
 
     def _is_snapshot_due(self) -> bool:
-        if self._last_copied is None or self._clock() < self._snapshot_retry_at_s:
+        if self._last_copied is None:
             return False
-        is_old = self._clock() >= self._snapshot_due_at_s and self._last_copied.index > self._snapshot_index
-        return is_old or not self.is_restorable or self._log_bytes > max(MIN_LOG_BYTES, self._snapshot_bytes)
+        if self._snapshot_retry_at_s is not None and self._clock() < self._snapshot_retry_at_s:
+            return False
+        has_interval_passed = self._clock() >= self._snapshot_due_at_s
+        has_new_entries = self._last_copied.index > self._snapshot_index
+        is_log_too_large = self._log_bytes > max(MIN_LOG_BYTES, self._snapshot_bytes)
+        return (has_interval_passed and has_new_entries) or not self.is_restorable or is_log_too_large
 
     def _copy_log(self, last_copied: SnapshotMeta) -> bool:
         """Store the entries after ``last_copied`` as a segment. Return whether there is more to copy."""
@@ -224,10 +233,12 @@ class ClusterCopier:
                 f"{self._bucket.url}. Were its disks rolled back? Keep this backup, and start a new one at "
                 "another path"
             )
-        if excerpt.entries or requested_at_s - self._segment_written_at_s >= IDLE_SEGMENT_INTERVAL_S:
+        idle_s = requested_at_s - self._segment_written_at_s
+        if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:
             write_segment(self._bucket, self._chain, excerpt, since_ms=excerpt.until_ms)
             self._last_copied = excerpt.last
             self._segment_written_at_s = requested_at_s
+            self._is_segment_forced = False
             if excerpt.entries:
                 self._log_bytes += len(data)
             with self._restore_point_lock:
@@ -264,9 +275,9 @@ class ClusterCopier:
 
 
 def _find_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
-    """Return the last readable entry in ``chain``, or None.
+    """Remove unreadable trailing segments from ``chain``, and return its last entry's position, or None.
 
-    Corrupt trailing segments, which a power loss may leave behind, are removed from ``chain``.
+    A power loss may leave such segments behind.
     """
     while (newest := chain.newest_segment) is not None:
         with suppress(UnreadableObjectError):

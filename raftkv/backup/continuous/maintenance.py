@@ -11,7 +11,7 @@ snapshot (see docs/decisions/66-backups.md).
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from math import inf
 
 from raftkv.backup.continuous import compaction
@@ -22,16 +22,19 @@ from raftkv.backup.continuous.metrics import BackupMetrics
 from raftkv.backup.continuous.retention import RetentionPolicy
 
 MAINTENANCE_INTERVAL_S = 5.0
-"""How often to call ``detect_missing_objects``, ``prune_and_merge`` and ``scrub_objects``."""
+"""How often to call ``refresh_listing_if_due``, ``prune_and_merge`` and ``scrub_objects``."""
 
 _MAX_LISTING_AGE_S = 60.0
 
 # The listing interval is one second per 50 objects, so small backups are listed more often.
 _LISTED_PER_S = 50
 
-# Scrubbing limits: the overall read rate, the objects per call, and the rate of periodic rereads.
+# Limits on all scrubbing, including the first read of each new object.
 _READ_BYTES_PER_S = 1 << 20
 _READS_PER_ROUND = 25
+
+# These rates determine how often an object is reread. For example, 100 objects with a total of 5,000 KiB
+# are reread every 100 + 50 seconds.
 _REREAD_BYTES_PER_S = 100 << 10
 _REREAD_OBJECTS_PER_S = 1
 
@@ -39,7 +42,7 @@ _REREAD_OBJECTS_PER_S = 1
 class BackupMaintenance:
     """The periodic tasks that check a bucket's objects, merge small segments and delete expired objects.
 
-    All methods may raise ``BackupError``. Only ``list_and_check_restore_points`` may be called from another
+    All methods may raise ``BackupError``. Only ``replace_lost_restore_points`` may be called from another
     thread.
     """
 
@@ -59,7 +62,7 @@ class BackupMaintenance:
         copier hasn't started yet.
         """
         self.is_full = False
-        """Set by the caller when the bucket runs out of space. The next pruning then deletes more."""
+        """Set by the caller when space runs out. The next pruning then also deletes spare snapshots."""
         self._bucket = bucket
         self._get_copiers = copiers
         self._metrics = metrics
@@ -74,7 +77,7 @@ class BackupMaintenance:
         self._corrupt_objects = frozenset[str]()
         # When each object is next due for scrubbing, by name.
         self._scrub_due_at_s: dict[str, float] = {}
-        # The rate limiter for scrubbing: each read advances this time, and reads stop when it reaches now.
+        # Scrubbing pauses until this time. Each read advances it by one second per MiB.
         self._throttled_until_s = -inf
 
     def detect_missing_objects(self, *, force: bool = False) -> None:
@@ -120,12 +123,12 @@ class BackupMaintenance:
         def find_broken_chains(sizes: dict[str, int]) -> list[tuple[ClusterCopier, BackupChain]]:
             chains = self._build_intact_chains(sizes)
             broken = []
-            for cluster_id, (copier, index) in restore_points.items():
-                if index is None:
+            for cluster_id, (copier, restorable_index) in restore_points.items():
+                if restorable_index is None:
                     continue
                 empty_chain = BackupChain(home_id="", cluster_id=cluster_id)
                 chain = chains.get(cluster_id, empty_chain)
-                if chain.plan_restore(index) is None:
+                if chain.plan_restore(restorable_index) is None:
                     broken.append((copier, chain))
             return broken
 
@@ -142,14 +145,15 @@ class BackupMaintenance:
         """Delete expired objects and merge small segments, at most once per listing."""
         if self._is_pruned:
             return
-        is_full = self.is_full
+        is_bucket_full = self.is_full
         self.is_full = False
         self._is_pruned = True
         for cluster_id in group_into_chains(self._sizes):
-            # Don't use the more aggressive pruning for a full bucket during a snapshot upload, because
-            # objects that the snapshot needs look unused until it is complete.
+            # Don't prune aggressively during a snapshot upload, because objects that the snapshot needs look
+            # unused until it is complete.
             copier = self._get_copiers().get(cluster_id)
-            self._delete_expired(cluster_id, is_full=is_full and not (copier and copier.is_taking_snapshot))
+            is_taking_snapshot = copier is not None and copier.is_taking_snapshot
+            self._delete_expired(cluster_id, aggressive=is_bucket_full and not is_taking_snapshot)
         self._retention.save()
         for chain in self._build_intact_chains(self._sizes).values():
             for error in compaction.merge_segments(self._bucket, chain, self._capped_now_ms(chain)):
@@ -166,20 +170,26 @@ class BackupMaintenance:
         reread_interval_s = (
             len(self._sizes) / _REREAD_OBJECTS_PER_S + sum(self._sizes.values()) / _REREAD_BYTES_PER_S
         )
-        due = [name for name, due_s in self._scrub_due_at_s.items() if due_s <= now_s and name in self._sizes]
-        # Read the most overdue objects first. On a tie, prefer snapshots, and then newer objects.
-        due.sort(
-            key=lambda name: (-self._scrub_due_at_s[name], not name.endswith(".log"), name), reverse=True
-        )
-        for name in due[:_READS_PER_ROUND]:
+        due_names = [
+            name
+            for name, due_at_s in self._scrub_due_at_s.items()
+            if due_at_s <= now_s and name in self._sizes
+        ]
+        due_names.sort(key=self._get_scrub_priority, reverse=True)
+        for name in due_names[:_READS_PER_ROUND]:
             if self._throttled_until_s >= now_s:
                 break
             self._scrub_due_at_s[name] = now_s + reread_interval_s
             self._throttled_until_s += self._sizes[name] / _READ_BYTES_PER_S
             self._verify_object(name)
 
+    def _get_scrub_priority(self, name: str) -> tuple[float, bool, str]:
+        """Rank the most overdue object highest. On a tie, prefer snapshots, and then newer objects."""
+        is_snapshot_chunk = not name.endswith(".log")
+        return -self._scrub_due_at_s[name], is_snapshot_chunk, name
+
     def _list_objects(self) -> dict[str, int]:
-        """Return the sizes of all segments and chunks by name. Also refreshes the retention policy."""
+        """Return the sizes of all segments and chunks, by name."""
         sizes = self._bucket.list_object_sizes()
         self._retention.refresh(sizes)
         return {name: size for name, size in sizes.items() if is_backup_object(name)}
@@ -207,56 +217,76 @@ class BackupMaintenance:
             )
             self.list_and_check_restore_points()
 
-    def _delete_expired(self, cluster_id: str, *, is_full: bool) -> None:
-        """Delete a cluster's expired objects.
+    def _delete_expired(self, cluster_id: str, *, aggressive: bool) -> None:
+        """Delete a cluster's expired objects. ``aggressive`` is as for ``_find_expired``.
 
         Before any snapshot is deleted, the oldest retained snapshot is read back. If it is unreadable, the
         expired objects are recomputed without it.
         """
         listed_chain = group_into_chains(self._sizes)[cluster_id]
-        unreadable: set[str] = set()
+        unreadable_chunks: set[str] = set()
         while True:
-            chain = compaction.exclude_corrupt(listed_chain, self._corrupt_objects | unreadable)
-            expired = self._find_expired(chain, is_full=is_full)
-            # A snapshot is retained unless its final chunk has expired.
-            retained = [
-                snapshot for snapshot in chain.snapshots if chain.chunk_names(snapshot)[-1] not in expired
-            ]
-            if not retained or retained == chain.snapshots:
+            intact_chain = compaction.exclude_corrupt(listed_chain, self._corrupt_objects | unreadable_chunks)
+            expired = self._find_expired(intact_chain, aggressive=aggressive)
+            unreadable_chunk = self._find_unreadable_retained_chunk(intact_chain, expired)
+            if unreadable_chunk is None:
                 break
-            bad_chunk = next(
-                (name for name in chain.chunk_names(retained[0]) if not self._verify_object(name)), None
-            )
-            if bad_chunk is None:
-                break
-            unreadable.add(bad_chunk)
-        # ``chain`` excludes corrupt segments, so they would never expire. Delete those that precede an
-        # expired segment.
-        last_expired = max(
-            (segment for segment in chain.segments if chain.segment_name(segment) in expired), default=None
-        )
-        earlier_names = (
-            chain.segment_name(segment)
-            for segment in listed_chain.segments
-            if last_expired and segment < last_expired
-        )
-        expired |= dict.fromkeys(name for name in earlier_names if name in self._corrupt_objects)
+            unreadable_chunks.add(unreadable_chunk)
+
+        expired |= dict.fromkeys(self._find_expired_corrupt_segments(listed_chain, intact_chain, expired))
         self._sizes = {name: size for name, size in self._sizes.items() if name not in expired}
         self._bucket.delete(list(expired))
 
-    def _find_expired(self, chain: BackupChain, *, is_full: bool) -> dict[str, None]:
-        """Return the names of expired objects in deletion order, using a dict as an ordered set."""
+    def _find_unreadable_retained_chunk(self, chain: BackupChain, expired: Container[str]) -> str | None:
+        """Read back the oldest retained snapshot, and return its first unreadable chunk, or None.
+
+        Nothing is read if no snapshot has expired, or if all have.
+        """
+        # A snapshot is retained unless its final chunk has expired.
+        retained = [
+            snapshot for snapshot in chain.snapshots if chain.chunk_names(snapshot)[-1] not in expired
+        ]
+        if not retained or retained == chain.snapshots:
+            return None
+        for name in chain.chunk_names(retained[0]):
+            if not self._verify_object(name):
+                return name
+        return None
+
+    def _find_expired_corrupt_segments(
+        self, listed_chain: BackupChain, intact_chain: BackupChain, expired: Container[str]
+    ) -> list[str]:
+        """Return the names of the corrupt segments that precede an expired segment.
+
+        ``expired`` never includes them, because it is computed from ``intact_chain``.
+        """
+        expired_segments = [
+            segment for segment in intact_chain.segments if intact_chain.segment_name(segment) in expired
+        ]
+        if not expired_segments:
+            return []
+        last_expired = max(expired_segments)
+        earlier_names = [
+            intact_chain.segment_name(segment) for segment in listed_chain.segments if segment < last_expired
+        ]
+        return [name for name in earlier_names if name in self._corrupt_objects]
+
+    def _find_expired(self, chain: BackupChain, *, aggressive: bool) -> dict[str, None]:
+        """Return the names of expired objects in deletion order, using a dict as an ordered set.
+
+        ``aggressive`` applies the rules for a full bucket: the spare snapshot expires too, as do old segments
+        that can't be restored.
+        """
         retain_ms = self._retention.duration_ms
         if retain_ms is None:
             return {}
-        # A full bucket stalls the backup, so use the uncapped time. Otherwise, no more objects would expire.
-        now_ms = int(time.time() * 1000) if is_full else self._capped_now_ms(chain)
+        # In a full bucket, the chain's end stops advancing. With a capped time, nothing more would expire.
+        now_ms = int(time.time() * 1000) if aggressive else self._capped_now_ms(chain)
         is_active = chain.cluster_id in self._get_copiers()
-        return dict.fromkeys(
-            compaction.find_expired_objects(
-                chain, now_ms - retain_ms, now_ms, is_active=is_active, is_full=is_full
-            )
+        expired_names = compaction.find_expired_objects(
+            chain, now_ms - retain_ms, now_ms, is_active=is_active, is_full=aggressive
         )
+        return dict.fromkeys(expired_names)
 
     def _capped_now_ms(self, chain: BackupChain) -> int:
         """Return the current Unix time for calculating the age of a chain's objects.
@@ -279,23 +309,23 @@ class BackupMaintenance:
         # ``combined_chain`` has the objects of both listings, and ``current_chain`` only the current ones.
         for cluster_id, combined_chain in group_into_chains(self._sizes | sizes).items():
             current_chain = chains.get(cluster_id, BackupChain(combined_chain.home_id, cluster_id))
-            needed = [
-                name for snapshot in combined_chain.snapshots for name in combined_chain.chunk_names(snapshot)
+            gone_chunks = [
+                name
+                for snapshot in combined_chain.snapshots
+                for name in combined_chain.chunk_names(snapshot)
+                if name in gone
             ]
-            # A segment that is gone isn't needed if other segments cover its entries, as they do after a
-            # merge.
-            needed += [
+            # Skip a segment if other segments cover its entries, as they do after a merge.
+            gone_segments = [
                 name
                 for segment in combined_chain.segments
                 if (name := combined_chain.segment_name(segment)) in gone
                 and current_chain.find_covering_segments(segment.after_index, segment.last_index) is None
             ]
-            # Another process may have deleted expired objects, possibly under the more aggressive full-bucket
-            # rules.
-            expired = self._find_expired(
-                compaction.exclude_corrupt(combined_chain, self._corrupt_objects), is_full=True
-            )
-            missing += [name for name in needed if name in gone and name not in expired]
+            # Another backup process may have deleted expired objects, possibly aggressively.
+            intact_chain = compaction.exclude_corrupt(combined_chain, self._corrupt_objects)
+            expired = self._find_expired(intact_chain, aggressive=True)
+            missing += [name for name in gone_chunks + gone_segments if name not in expired]
         return [name for name in missing if name not in self._corrupt_objects]
 
     def _build_intact_chains(self, sizes: dict[str, int]) -> dict[str, BackupChain]:

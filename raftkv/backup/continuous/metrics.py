@@ -23,8 +23,8 @@ class _LagCollector(Collector):
     The gauge has a ``group`` label only if the store is sharded among several groups (clusters).
     """
 
-    def __init__(self, lags_s: Callable[[], Mapping[str, float]]) -> None:
-        self._lags_s = lags_s
+    def __init__(self, get_lags_s: Callable[[], Mapping[str, float]]) -> None:
+        self._lags_s = get_lags_s
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         lag = GaugeMetricFamily("raftkv_backup_lag_seconds", "Age of the newest restore point.")

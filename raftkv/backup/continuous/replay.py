@@ -51,7 +51,6 @@ from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 # Limits both the search for an earlier restore point and the search for parts that cover all shards.
 _MAX_ATTEMPTS = 50
 
-_NO_EARLIER_MESSAGE = "No earlier moment can be restored"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -64,17 +63,17 @@ def format_timestamp(unix_ms: int) -> str:
 class _NotRestorableError(Exception):
     """The target time can't be restored, for the reason given in the message.
 
-    ``earlier_ms`` is the closest earlier time that may be restorable, or None.
+    ``earlier_candidate_ms`` is the closest earlier time that may be restorable, or None.
     """
 
-    def __init__(self, reason: str, earlier_ms: int | None) -> None:
+    def __init__(self, reason: str, earlier_candidate_ms: int | None) -> None:
         super().__init__(reason)
-        self.earlier_ms = earlier_ms
+        self.earlier_ms = earlier_candidate_ms
 
 
 @dataclass
 class _ReplayedCluster:
-    """The result of replaying one cluster's log: a snapshot in ``file``, and the cluster's shard state."""
+    """One part of the backup file: a cluster's snapshot after replay, in ``file``, and its shard state."""
 
     chain: BackupChain
     file: IO[bytes]
@@ -87,12 +86,12 @@ class _ReplayedCluster:
     # The shard table, or None if the cluster has none, as in an unsharded store.
     table: ShardOwnerTable | None
 
-    # For each shard, the index of the entry that last changed its stage or epoch in ``local_shards``. If the
-    # change precedes the snapshot from which replay started, this is the snapshot's index.
+    # For each shard, the index of the entry that last changed its stage (such as serving or frozen) or its
+    # epoch (which rises with each move). For a change before the replayed entries, the snapshot's index.
     shard_change_indexes: list[int]
 
-    # For each cluster id, the index of the entry that added the cluster to ``table``, or likewise the
-    # snapshot's index.
+    # For each cluster id, the index of the entry that added the cluster to ``shard_table``. For a cluster
+    # that was added before the replayed entries, the snapshot's index.
     cluster_added_indexes: dict[str, int]
 
 
@@ -200,9 +199,9 @@ class _BackupReplayer:
             group_windows = chain.list_restore_windows()
             # A group doesn't limit the result before it was added or after it was removed.
             if cluster_id not in ids_at_start:
-                added_ms = min(
-                    (segment.since_ms or segment.until_ms for segment in chain.segments), default=start_ms
-                )
+                # A segment's ``since_ms`` is 0 if its start time is unknown.
+                segment_times_ms = [segment.since_ms or segment.until_ms for segment in chain.segments]
+                added_ms = min(segment_times_ms, default=start_ms)
                 group_windows.insert(0, RestoreWindow(start_ms, added_ms - 1))
             if cluster_id not in ids_at_end and chain.newest_segment is not None:
                 group_windows.append(RestoreWindow(chain.newest_segment.until_ms + 1, end_ms))
@@ -217,7 +216,9 @@ class _BackupReplayer:
             return set(self._chains)
         finally:
             self._files.close()
-        return {self._home_id} | {group.cluster_id for group in (table.groups.values() if table else ())}
+        if not table:
+            return {self._home_id}
+        return {self._home_id} | {group.cluster_id for group in table.groups.values()}
 
     def replay_to_time(self, target_ms: int | None) -> list[_ReplayedCluster]:
         """Replay all clusters to ``target_ms``, and return their parts, with the home cluster's first.
@@ -236,51 +237,55 @@ class _BackupReplayer:
     def _suggest_restore_points(self, target_ms: int | None, earlier_ms: int | None) -> str:
         """Return advice that names the nearest restore points before and after ``target_ms``.
 
-        ``earlier_ms`` is the first earlier candidate, if any. Each candidate is verified by replaying to it.
+        The search for an earlier restore point starts at ``earlier_ms``, if there is such a candidate.
         """
-        advice = _NO_EARLIER_MESSAGE
+        earlier_advice = self._suggest_earlier_restore_point(earlier_ms)
+        later_ms = None if target_ms is None else self._find_next_restore_point(target_ms)
+        if later_ms is None:
+            return earlier_advice or "No earlier moment can be restored"
+        if earlier_advice is None:
+            return f"The backup begins at {format_timestamp(later_ms)}"
+        return f"{earlier_advice}. The backup continues at {format_timestamp(later_ms)}"
+
+    def _suggest_earlier_restore_point(self, candidate_ms: int | None) -> str | None:
+        """Replay to ever earlier times until one works. Return advice, or None if no candidate is left."""
         for _ in range(_MAX_ATTEMPTS):
-            if earlier_ms is None:
-                break
+            if candidate_ms is None:
+                return None
             self._files.close()
             try:
-                self._replay_all_clusters(earlier_ms)
+                self._replay_all_clusters(candidate_ms)
             except _NotRestorableError as error:
-                earlier_ms = error.earlier_ms
+                candidate_ms = error.earlier_ms
             else:
-                advice = f"The last moment before it that can be restored is {format_timestamp(earlier_ms)}"
-                break
-        else:
-            advice = "Try an earlier moment"
-        if target_ms is not None and (later_ms := self._find_next_restore_point(target_ms)) is not None:
-            if advice == _NO_EARLIER_MESSAGE:
-                advice = f"The backup begins at {format_timestamp(later_ms)}"
-            else:
-                advice += f". The backup continues at {format_timestamp(later_ms)}"
-        return advice
+                return f"The last moment before it that can be restored is {format_timestamp(candidate_ms)}"
+        return "Try an earlier moment"
 
     def _find_next_restore_point(self, target_ms: int) -> int | None:
         """Return the next time at which all groups with a gap at ``target_ms`` can be restored, or None.
 
         Groups that have no later restore point are ignored.
         """
-        # For each cluster, the start of the first window that reaches ``target_ms``. A start after
-        # ``target_ms`` means a gap. A non-home group is skipped if its backup hadn't begun by then.
-        window_starts_ms = [
-            next(
-                (window.first_ms for window in chain.list_restore_windows() if window.last_ms >= target_ms),
-                target_ms,
-            )
-            for chain in self._chains.values()
-            if chain.cluster_id == self._home_id or chain.find_segment_before(target_ms)
-        ]
-        return max((start_ms for start_ms in window_starts_ms if start_ms > target_ms), default=None)
+        gap_ends_ms = []
+        for chain in self._chains.values():
+            if chain.cluster_id != self._home_id and not chain.find_segment_before(target_ms):
+                # This group's backup hadn't started by the target time.
+                continue
+            remaining_windows = [
+                window for window in chain.list_restore_windows() if window.last_ms >= target_ms
+            ]
+            if remaining_windows and remaining_windows[0].first_ms > target_ms:
+                gap_ends_ms.append(remaining_windows[0].first_ms)
+        return max(gap_ends_ms, default=None)
 
     def _replay_all_clusters(self, target_ms: int | None) -> list[_ReplayedCluster]:
         """Return parts that together cover all shards, with the home cluster's part first.
 
         If a shard is in no part because it was being moved, the cluster that is furthest ahead in the move is
-        replayed again to an earlier index. Raises ``_NotRestorableError``.
+        replayed again to an earlier index. For example, group A drops a shard in entry 90, but the backup of
+        group B ends before B has received it. A is then replayed only up to entry 89.
+
+        Raises ``_NotRestorableError``.
         """
         # For each cluster that must stop early, the index of the last entry to apply.
         index_limits: dict[str, int] = {}
@@ -294,10 +299,12 @@ class _BackupReplayer:
             if home.table is None:
                 return [home]
             group_names = {group.cluster_id: name for name, group in home.table.groups.items()}
-            for cluster_id in [listed_id for listed_id in group_names if listed_id not in parts]:
+            for cluster_id, group_name in group_names.items():
+                if cluster_id in parts:
+                    continue
                 try:
                     parts[cluster_id] = self._replay_cluster(
-                        cluster_id, f"group {group_names[cluster_id]}", target_ms, index_limits
+                        cluster_id, f"group {group_name}", target_ms, index_limits
                     )
                 except _NotRestorableError as error:
                     # The store may be older than this group, so suggest a time before the group was added.
@@ -306,11 +313,10 @@ class _BackupReplayer:
                             home.chain, target_ms, home.cluster_added_indexes[cluster_id]
                         )
                     raise
-            ordered_parts = [
-                home,
-                *(parts[listed_id] for listed_id in group_names if listed_id != self._home_id),
-            ]
-            if not (cutoffs := _find_replay_cutoffs(ordered_parts)):
+            other_parts = [parts[cluster_id] for cluster_id in group_names if cluster_id != self._home_id]
+            ordered_parts = [home, *other_parts]
+            cutoffs = _find_replay_cutoffs(ordered_parts)
+            if not cutoffs:
                 return ordered_parts
             for cluster_id, first_excluded_index in cutoffs.items():
                 index_limits[cluster_id] = first_excluded_index - 1
@@ -329,31 +335,19 @@ class _BackupReplayer:
         while True:
             chain = self._get_chain(cluster_id)
             try:
-                index = (
-                    index_limits[cluster_id]
-                    if cluster_id in index_limits
-                    else self._find_last_index(chain, target_ms)
-                )
-                if index is not None and (plan := chain.plan_restore(index)) is not None:
+                last_index = index_limits.get(cluster_id)
+                if last_index is None:
+                    last_index = self._find_last_index(chain, target_ms)
+                if last_index is not None and (plan := chain.plan_restore(last_index)) is not None:
                     snapshot, segments = plan
-                    return self._apply_entries(chain, snapshot, segments, index)
+                    return self._apply_entries(chain, snapshot, segments, last_index)
             except UnreadableObjectError as error:
                 # Retry without this object, because an older snapshot or a merged segment may replace it.
                 self._unreadable_objects[error.name] = error
-
                 self._refresh_listing()
                 continue
-            # The chain can't reach the target. Choose the most specific reason.
             earlier_ms = _find_last_restore_point(chain, target_ms, index_limits.get(cluster_id))
-            if (
-                target_ms is not None
-                and chain.newest_segment is not None
-                and target_ms > chain.newest_segment.until_ms
-            ):
-                raise _NotRestorableError(f"the backup of {label} ends before it", earlier_ms)
-            if target_ms is not None and chain.segments and chain.find_segment_before(target_ms) is None:
-                raise _NotRestorableError(f"the backup of {label} has nothing that old", earlier_ms)
-            raise _NotRestorableError(f"a snapshot or log entries of {label} are missing", earlier_ms)
+            raise _NotRestorableError(_explain_why_not_restorable(chain, label, target_ms), earlier_ms)
 
     def _find_last_index(self, chain: BackupChain, target_ms: int | None) -> int | None:
         """Return the index of the last entry to apply for ``target_ms``, or None if it can't be determined.
@@ -464,16 +458,26 @@ class _BackupReplayer:
                     raise BackupError(f"{reader.path}: {error}. Use the release that wrote it") from error
 
 
+def _explain_why_not_restorable(chain: BackupChain, label: str, target_ms: int | None) -> str:
+    if target_ms is not None:
+        if chain.newest_segment is not None and target_ms > chain.newest_segment.until_ms:
+            return f"the backup of {label} ends before it"
+        if chain.segments and chain.find_segment_before(target_ms) is None:
+            return f"the backup of {label} has nothing that old"
+    return f"a snapshot or log entries of {label} are missing"
+
+
 def _intersect_windows(
     windows: Sequence[RestoreWindow], other_windows: Sequence[RestoreWindow]
 ) -> list[RestoreWindow]:
     """Return the intersection of two lists of windows. Adjacent or overlapping results are merged."""
-    merged: list[RestoreWindow] = []
-    for first_ms, last_ms in sorted(
+    overlaps = [
         (max(window.first_ms, other.first_ms), min(window.last_ms, other.last_ms))
         for window in windows
         for other in other_windows
-    ):
+    ]
+    merged: list[RestoreWindow] = []
+    for first_ms, last_ms in sorted(overlaps):
         if first_ms > last_ms:
             continue
         if merged and first_ms <= merged[-1].last_ms + 1:
@@ -505,14 +509,15 @@ def _find_replay_cutoffs(parts: Sequence[_ReplayedCluster]) -> dict[str, int]:
     cutoffs: dict[str, int] = {}
     for shard in range(SHARDS):
         states = [part.local_shards[shard] for part in parts]
-        if find_part_for_shard(states, table_epoch=0) is None:
-            # Choose the part that is furthest ahead: the highest epoch (which rises with each move of the
-            # shard), and on a tie, a part without the shard.
-            part = parts[
-                max(range(len(parts)), key=lambda i: (states[i].epoch, states[i].stage is ShardStage.NONE))
-            ]
-            index = part.shard_change_indexes[shard]
-            cutoffs[part.chain.cluster_id] = min(index, cutoffs.get(part.chain.cluster_id, index))
+        if find_part_for_shard(states, table_epoch=0) is not None:
+            continue
+        # The part with the highest epoch is furthest ahead in the move. On a tie, it is a part that doesn't
+        # have the shard.
+        move_progress = [(state.epoch, state.stage is ShardStage.NONE) for state in states]
+        furthest_part = parts[move_progress.index(max(move_progress))]
+        cluster_id = furthest_part.chain.cluster_id
+        change_index = furthest_part.shard_change_indexes[shard]
+        cutoffs[cluster_id] = min(change_index, cutoffs.get(cluster_id, change_index))
     return cutoffs
 
 
@@ -524,19 +529,16 @@ def _find_last_restore_point(
     The time precedes both ``before_ms`` and the entry at ``before_index``. Either can be None for no limit.
     """
     windows = chain.list_restore_windows()
-    # The candidates are the end of each segment that precedes ``before_index``, and the time just before a
-    # segment that contains that index.
-    candidates_ms = [
-        segment.until_ms
-        if before_index is None or segment.last_index < before_index
-        else segment.since_ms - 1
-        for segment in chain.segments
-        if before_index is None or segment.after_index < before_index
-    ]
-    restorable_ms = (
-        time_ms
-        for time_ms in sorted(candidates_ms, reverse=True)
-        if (before_ms is None or time_ms < before_ms)
-        and any(first <= time_ms <= last for first, last in windows)
-    )
-    return next(restorable_ms, None)
+    candidates_ms = []
+    for segment in chain.segments:
+        if before_index is None or segment.last_index < before_index:
+            candidates_ms.append(segment.until_ms)
+        elif segment.after_index < before_index:
+            # The segment contains ``before_index``, so use the time just before the segment starts.
+            candidates_ms.append(segment.since_ms - 1)
+
+    for time_ms in sorted(candidates_ms, reverse=True):
+        is_early_enough = before_ms is None or time_ms < before_ms
+        if is_early_enough and any(window.first_ms <= time_ms <= window.last_ms for window in windows):
+            return time_ms
+    return None

@@ -62,8 +62,8 @@ class RetentionPolicy:
 
         ``requested_s`` is the value of ``--retain``, if given. Raises ``BackupError``.
         """
-        names = self._bucket.list_object_sizes()
-        self._stored = _parse_settings(names)
+        listing = self._bucket.list_object_sizes()
+        self._stored = _parse_settings(listing)
         previous = max(self._stored, default=None)
         if requested_s is not None:
             self._current = _RetentionSetting(
@@ -75,7 +75,7 @@ class RetentionPolicy:
         elif previous:
             self._current = previous
             source = "stored with the backup"
-        elif not any(map(is_backup_object, names)):
+        elif not any(map(is_backup_object, listing)):
             # Only a new backup gets the default. In an existing one, it could delete restore points.
             self._current = _RetentionSetting(generation=0, duration_ms=DEFAULT_RETENTION_MS)
             source = "the default"

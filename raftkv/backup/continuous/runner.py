@@ -177,7 +177,7 @@ class ContinuousBackup:
         self._maintenance = BackupMaintenance(
             bucket, self._get_copiers, self.metrics, retention=self._retention, warn=self._warn
         )
-        # The home cluster's id. The discovery thread sets it at startup.
+        # Set by the discovery thread at startup.
         self._home_id = ""
 
         # The groups by cluster id. Several threads read this dict, so it is replaced instead of mutated.
@@ -278,16 +278,7 @@ class ContinuousBackup:
                 try:
                     fetched_table = remote.fetch_shard_table()
                 except RaftkvError as error:
-                    # Avoid a duplicate warning: the home cluster's copier usually fails too, and reports the
-                    # cause.
-                    if (
-                        time.monotonic() - table_fetched_at_s > _STALE_TABLE_WARNING_S
-                        and not self._groups[self._home_id].last_warning
-                    ):
-                        self._warn(
-                            self._detect_replaced_cluster()
-                            or f"the cluster can't be read: {error}. Trying again"
-                        )
+                    self._warn_if_shard_table_is_stale(table_fetched_at_s, error)
                     continue
                 table_fetched_at_s = time.monotonic()
                 # A lagging node may return an older table.
@@ -295,13 +286,23 @@ class ContinuousBackup:
                     table = fetched_table
                     remote.urls = fetched_table.group(fetched_table.home).urls
                     self._reconcile_groups(table, chains)
-                if were_final_writes_copied:
-                    with self._warn_on_failure("the backup can't be checked"):
-                        # The check discards restore points whose objects are missing, hence the second test.
-                        self._maintenance.list_and_check_restore_points()
-                        if self._are_final_writes_copied():
-                            break
+                if were_final_writes_copied and self._verify_final_writes():
+                    break
         self._is_complete.set()
+
+    def _warn_if_shard_table_is_stale(self, fetched_at_s: float, error: RaftkvError) -> None:
+        is_stale = time.monotonic() - fetched_at_s > _STALE_TABLE_WARNING_S
+        # Avoid a duplicate warning: the home cluster's copier usually fails too, and reports the cause.
+        if is_stale and not self._groups[self._home_id].last_warning:
+            self._warn(self._detect_replaced_cluster() or f"the cluster can't be read: {error}. Trying again")
+
+    def _verify_final_writes(self) -> bool:
+        """Return whether the final writes can still be restored after checking the bucket for losses."""
+        with self._warn_on_failure("the backup can't be checked"):
+            self._maintenance.list_and_check_restore_points()
+            if self._are_final_writes_copied():
+                return True
+        return False
 
     def _retry_at_startup(self, step: Callable[[], T]) -> T:
         """Retry ``step`` after transient errors. Other errors suggest a misconfiguration, and raise."""
@@ -365,10 +366,6 @@ class ContinuousBackup:
 
     def _run_copy_loop(self, group: _GroupBackup, chain: BackupChain) -> None:
         """Copy a group until the backup is complete. A removed group is copied one last time."""
-
-        def warn(text: str) -> None:
-            self._warn(f"group {group.name}: {text}" if len(self._groups) > 1 else text, group)
-
         has_reported_up_to_date = False
         is_last_pass = False
         with closing(group.remote):
@@ -379,9 +376,7 @@ class ContinuousBackup:
                 subject = f"the backup of group {group.name}" if len(self._groups) > 1 else "the backup"
                 with self._warn_on_failure(f"{subject} failed", group):
                     if not group.copier:
-                        group.copier = ClusterCopier(
-                            self._bucket, chain, group.remote, every_s=self._snapshot_interval_s, warn=warn
-                        )
+                        group.copier = self._create_copier(group, chain)
                     copier = group.copier
                     # Keep copying unless a stop signal has arrived and the final writes are stored.
                     if not group.is_restorable_to(self._stop_requested_at_s):
@@ -390,17 +385,22 @@ class ContinuousBackup:
                         group.is_restorable_to(pass_started_at_s) and not copier.has_failed_snapshot
                     )
                     if is_up_to_date and (group.last_warning or not has_reported_up_to_date):
-                        # ``str.capitalize`` would lowercase the group's name.
-                        self._inform(f"T{subject[1:]} is up to date in {self._bucket.url}")
+                        capitalized_subject = subject[0].upper() + subject[1:]
+                        self._inform(f"{capitalized_subject} is up to date in {self._bucket.url}")
                         self._warning_throttle.reset_topic(group.name)
                         has_reported_up_to_date = True
                         group.last_warning = None
                 if not has_more_work:
                     self._sleep(pass_started_at_s + POLL_S - time.monotonic())
 
+    def _create_copier(self, group: _GroupBackup, chain: BackupChain) -> ClusterCopier:
+        def warn(text: str) -> None:
+            self._warn(f"group {group.name}: {text}" if len(self._groups) > 1 else text, group)
+
+        return ClusterCopier(self._bucket, chain, group.remote, every_s=self._snapshot_interval_s, warn=warn)
+
     def _run_maintenance_loop(self) -> None:
         while not self._is_stopping.wait(MAINTENANCE_INTERVAL_S):
-            lacks_owner_marker = False
             with self._warn_on_failure("the backup can't be checked"):
                 # The owner marker is the object in which ``_claim_bucket`` stores the home cluster's id. If
                 # it is missing or changed, other objects may be gone too.
@@ -433,7 +433,8 @@ class ContinuousBackup:
         except BackupError as error:
             self._warn(f"{subject}: {error}. Trying again", group)
         except RaftkvError as error:
-            reason = self._detect_replaced_cluster() if group is self._groups.get(self._home_id) else None
+            is_home_group = group is self._groups.get(self._home_id)
+            reason = self._detect_replaced_cluster() if is_home_group else None
             if not reason:
                 reason = f"{error}".rstrip(".") + ". Trying again"
             self._warn(f"{subject}: {reason}", group)
