@@ -10,7 +10,7 @@ import click
 
 
 def warn(message: str) -> None:
-    """Print a warning. Write errors are ignored, because a closed stderr must not terminate the command."""
+    """Print a line. Write errors are ignored, because a closed stderr must not terminate the command."""
     with suppress(OSError):
         click.echo(message, err=True)
 

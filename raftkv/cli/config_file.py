@@ -1,8 +1,14 @@
 """Loading option defaults from a TOML config file (``--config``) into click's ``default_map``.
 
-A top-level key applies only to the commands for which the option is *ambient*, that is, allowlisted in
-``ambient_options``. A table such as ``[local]`` or ``[wal.dump]`` applies only to that command, and takes
-precedence. Unknown keys are errors, so that typos don't go unnoticed.
+For example::
+
+    endpoints = "http://db1:8001"    # top-level key: shared by commands
+    [status]
+    timeout = "3s"                   # only for raftkv status
+
+A command uses a top-level key only if the option is *ambient* for it, that is, allowlisted in
+``ambient_options``. The command's own table, such as ``[status]`` or ``[wal.dump]``, takes precedence.
+Unknown keys are errors, so that typos don't go unnoticed.
 """
 
 from __future__ import annotations
@@ -50,11 +56,9 @@ def takes_precedence(ctx: click.Context, first: str, second: str) -> bool:
 
     def rank(name: str) -> int:
         source = ctx.get_parameter_source(name)
-        return (
-            _SOURCES_BY_PRECEDENCE.index(source)
-            if source in _SOURCES_BY_PRECEDENCE
-            else len(_SOURCES_BY_PRECEDENCE)
-        )
+        if source in _SOURCES_BY_PRECEDENCE:
+            return _SOURCES_BY_PRECEDENCE.index(source)
+        return len(_SOURCES_BY_PRECEDENCE)
 
     return rank(first) < rank(second)
 
@@ -96,7 +100,6 @@ class _ConfigFileReader:
         self._path = path
         self._root = root
 
-        # The file's top-level keys and their values.
         self._top_level: dict[str, Any] = {}
 
         # Top-level keys that name an option of at least one command.
@@ -129,21 +132,32 @@ class _ConfigFileReader:
         """Return the defaults of a command, or nested defaults for a command group.
 
         ``name`` is the command's dotted name, such as ``wal.dump``, or "" for the root. ``table`` is its TOML
-        table. Also adds the top-level keys that match the command to ``_known_keys`` and ``_used_keys``.
+        table.
         """
         if not isinstance(table, dict):
             raise self._make_usage_error(f"{name} must be a table")
-        prefix = f"{name}." if name else ""
         if isinstance(command, click.Group):
-            children = command.list_commands(self._root)
-            for unknown_command in table.keys() - children:
-                raise self._make_usage_error(f"there is no command for [{prefix}{unknown_command}]")
-            return {
-                child: self._build_command_defaults(
-                    command.get_command(self._root, child), f"{prefix}{child}", table.get(child, {})
-                )
-                for child in children
-            }
+            return self._build_subcommand_defaults(command, name, table)
+        return self._build_option_defaults(command, name, table)
+
+    def _build_subcommand_defaults(
+        self, group: click.Group, name: str, table: dict[str, Any]
+    ) -> dict[str, Any]:
+        prefix = f"{name}." if name else ""
+        children = group.list_commands(self._root)
+        if unknown_commands := list(table.keys() - children):
+            raise self._make_usage_error(f"there is no command for [{prefix}{unknown_commands[0]}]")
+        return {
+            child: self._build_command_defaults(
+                group.get_command(self._root, child), f"{prefix}{child}", table.get(child, {})
+            )
+            for child in children
+        }
+
+    def _build_option_defaults(
+        self, command: click.Command | None, name: str, table: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Merge the command's table with its ambient top-level keys, and record which keys it matched."""
         options = {
             get_config_key(option): option
             for option in (command.params if command else ())
@@ -152,8 +166,8 @@ class _ConfigFileReader:
             and option.name != "config"
         }
         table_values = {_normalize_key(key): value for key, value in table.items()}
-        for unknown_key in table_values.keys() - options.keys():
-            raise self._make_usage_error(f"[{name}] has no option {unknown_key!r} that a file can set")
+        if unknown_keys := list(table_values.keys() - options.keys()):
+            raise self._make_usage_error(f"[{name}] has no option {unknown_keys[0]!r} that a file can set")
         matching_keys = self._top_level.keys() & options.keys()
         ambient_values = {
             key: self._top_level[key]
@@ -170,11 +184,11 @@ class _ConfigFileReader:
         }
 
     def _convert_value(self, option: click.Option, value: Any) -> object:
-        """Return the ``default_map`` entry for ``value``. For a wrong type, that is a callable that raises.
+        """Return the ``default_map`` entry for a TOML value.
 
-        Click's converters expect strings, and crash on some TOML types. Click evaluates a callable default
-        only if it needs the value, so a mistake in another command's table doesn't prevent a node from
-        starting.
+        If the value needs a warning or has the wrong type, the entry is a function that warns or raises.
+        Click calls it only when it needs the value, so a mistake in another command's table doesn't prevent a
+        node from starting.
         """
         if get_config_key(option) in _NODE_RETENTION_OPTIONS and lacks_unit(value):
             # Warn once, and only if the command uses the value.
@@ -182,19 +196,23 @@ class _ConfigFileReader:
         if isinstance(value, str):
             return [value] if option.multiple else value
 
-        def reject() -> NoReturn:
+        def raise_wrong_type() -> NoReturn:
             raise click.BadParameter(f"{value} in {self._path} has the wrong type", param=option)
 
+        return value if self._is_supported_type(option, value) else raise_wrong_type
+
+    def _is_supported_type(self, option: click.Option, value: Any) -> bool:
+        """Return whether click can handle a non-string value. Its converters crash on some TOML types."""
         # Click would interpret a number as a file descriptor.
         if isinstance(option.type, click.Path) and not option.multiple:
-            return reject
+            return False
         try:
             # Click reports an invalid value itself, when the command runs.
             with suppress(click.BadParameter):
                 option.type_cast_value(self._root, value)
         except (TypeError, ValueError, AttributeError, OverflowError):
-            return reject
-        return value
+            return False
+        return True
 
     def _read_unitless_retention(self, option: click.Option, value: str | float) -> timedelta:
         """Read ``value`` as seconds, and print a warning with the retention in words."""

@@ -117,16 +117,16 @@ def _export_to_environment(ctx: click.Context, parameter: click.Parameter, value
     if value is None:
         return
     assert isinstance(parameter, click.Option)
-    name = f"RAFTKV_{get_config_key(parameter).upper()}"
+    option_variable = f"RAFTKV_{get_config_key(parameter).upper()}"
     saved_environ = os.environ.copy()
-    os.environ[name] = str(value.absolute())
+    os.environ[option_variable] = str(value.absolute())
     is_from_command_line = ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
-    if name == TOKEN_FILE_VARIABLE and is_from_command_line:
+    if option_variable == TOKEN_FILE_VARIABLE and is_from_command_line:
         # A token in the environment would take precedence over the file.
         os.environ.pop(TOKEN_VARIABLE, None)
 
     def restore_environment() -> None:
-        for variable in {name, TOKEN_VARIABLE}:
+        for variable in {option_variable, TOKEN_VARIABLE}:
             if variable in saved_environ:
                 os.environ[variable] = saved_environ[variable]
             else:
@@ -285,11 +285,13 @@ class SubprocessCommand(click.Command):
         remaining_args = super().parse_args(ctx, args)
         if after_separator is not None and not ctx.resilient_parsing:
             command = ctx.params["command"]
+
+            # In ``lock NAME extra -- make``, click would take "extra" as the program.
             if len(command) > len(after_separator):
                 ctx.fail(f"Got the unexpected argument {command[0]!r} before --.")
 
-            # If ``command`` is shorter, an earlier positional argument has consumed the first word after the
-            # --. That is allowed only for a word that starts with a dash, which can't be passed otherwise.
+            # In ``lock -- make test``, click would take "make" as NAME. But ``lock -- -name make`` is
+            # allowed, because a NAME that starts with a dash can't be passed otherwise.
             if len(command) < len(after_separator) and not after_separator[0].startswith("-"):
                 ctx.fail("Only COMMAND comes after --: an argument is missing before it.")
         return remaining_args

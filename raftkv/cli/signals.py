@@ -1,7 +1,7 @@
 """Signal handling for long-running commands.
 
 The CLI raises the garbage collection threshold to start faster. A long-running command would accumulate
-garbage, so ``exit_on_sigterm`` and ``run_until_interrupted`` also restore the threshold.
+garbage, so ``exit_on_sigterm`` and ``stop_quietly_on_interrupt`` also restore the threshold.
 """
 
 from __future__ import annotations

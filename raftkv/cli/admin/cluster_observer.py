@@ -1,17 +1,21 @@
 """Tracks the node statuses that ``raftkv status`` polls, and derives events such as leader changes.
 
-A *view* (``ObservedNode``) is the latest known state of one endpoint. This module is sans-I/O: it turns
-responses and timestamps into views and events, and must not use HTTP or print.
+This module is sans-I/O: the caller passes in responses and timestamps. It must not use HTTP or print.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 MAX_EVENTS = 200
+
+
+class PeerLink(NamedTuple):
+    peer_id: str
+    is_connected: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,10 +24,10 @@ class ObservedNode:
 
     Attributes:
         endpoint: The URL that was polled.
-        node: The node's id, or None if no response has identified it.
+        node_id: None if no response has identified the node.
         report: The node's status document, or None while the node is unreachable.
         error: Why the node is unreachable, or None if it responded.
-        since_s: When the node started or stopped responding, on the observer's clock.
+        reachability_changed_at_s: When the node started or stopped responding, on the observer's clock.
     """
 
     endpoint: str
@@ -37,6 +41,15 @@ class ObservedNode:
         return self.node or self.endpoint
 
     @property
+    def is_reachable(self) -> bool:
+        return self.report is not None
+
+    @property
+    def term(self) -> int:
+        """The node's term, or 0 if it is unknown."""
+        return self.get_int("term") or 0
+
+    @property
     def role(self) -> str:
         return str(self.report.get("role", "?")) if self.report is not None else "unreachable"
 
@@ -46,24 +59,25 @@ class ObservedNode:
         return value if isinstance(value, int) else None
 
     @property
-    def links(self) -> tuple[tuple[str, bool], ...]:
-        """The node's peer connections as ``(peer id, is connected)``, sorted by peer id."""
+    def links(self) -> tuple[PeerLink, ...]:
+        """The node's connections to its peers, sorted by peer id."""
         links = self.report.get("links") if self.report is not None else None
         if not isinstance(links, Mapping):
             return ()
-        return tuple(
-            (str(node), bool(link.get("connected")) if isinstance(link, Mapping) else bool(link))
-            for node, link in sorted(links.items())
-        )
+        peer_links = []
+        for peer_id, link in sorted(links.items()):
+            is_connected = link.get("connected") if isinstance(link, Mapping) else link
+            peer_links.append(PeerLink(str(peer_id), bool(is_connected)))
+        return tuple(peer_links)
 
     def find_disconnected_peer(self, endpoint: str) -> str | None:
         """Return the id of the peer that advertises ``endpoint``, if this node is disconnected from it."""
         links = self.report.get("links") if self.report is not None else None
         if not isinstance(links, Mapping):
             return None
-        for node, link in links.items():
+        for peer_id, link in links.items():
             if isinstance(link, Mapping) and link.get("url") == endpoint and not link.get("connected"):
-                return str(node)
+                return str(peer_id)
         return None
 
     @property
@@ -91,32 +105,32 @@ class ClusterEvent:
     text: str
 
 
-def find_leader(views: Sequence[ObservedNode]) -> ObservedNode | None:
+def find_leader(nodes: Sequence[ObservedNode]) -> ObservedNode | None:
     """Return the node that reports being the leader in the highest observed term, or None.
 
     Lower terms are ignored, because a deposed leader may still report that role.
     """
-    leaders = [view for view in views if view.role == "leader"]
-    newest_leader = max(leaders, key=lambda view: view.get_int("term") or 0, default=None)
-    highest_term = max((view.get_int("term") or 0 for view in views), default=0)
-    if newest_leader is not None and (newest_leader.get_int("term") or 0) >= highest_term:
+    leaders = [node for node in nodes if node.role == "leader"]
+    newest_leader = max(leaders, key=lambda node: node.term, default=None)
+    highest_term = max((node.term for node in nodes), default=0)
+    if newest_leader is not None and newest_leader.term >= highest_term:
         return newest_leader
     return None
 
 
-def find_unpolled_leader(views: Sequence[ObservedNode]) -> str | None:
+def find_unpolled_leader(nodes: Sequence[ObservedNode]) -> str | None:
     """Return the id of a leader that some node follows but that wasn't polled itself, or None."""
-    polled_ids = {view.node for view in views}
-    reported_leaders = [view.report.get("leader") for view in views if view.report is not None]
+    polled_ids = {node.node for node in nodes}
+    reported_leaders = [node.report.get("leader") for node in nodes if node.report is not None]
     return next((str(name) for name in reported_leaders if name and name not in polled_ids), None)
 
 
-def compute_apply_lag(view: ObservedNode, leader: ObservedNode | None) -> int | None:
+def compute_apply_lag(node: ObservedNode, leader: ObservedNode | None) -> int | None:
     """Return the number of committed entries that a node hasn't applied yet, or None if unknown."""
     if leader is None:
         return None
     commit = leader.get_int("commit_index")
-    applied = view.get_int("last_applied")
+    applied = node.get_int("last_applied")
     return None if commit is None or applied is None else max(0, commit - applied)
 
 
@@ -126,7 +140,7 @@ class _Leader(NamedTuple):
 
 
 class ClusterObserver:
-    """Holds the latest view of each endpoint, and turns changes into events.
+    """Holds the latest poll result of each endpoint, and turns changes into events.
 
     The ``record_*`` methods return the new events, and append them to ``events``. All times are in seconds,
     on the same clock.
@@ -142,7 +156,7 @@ class ClusterObserver:
         # Outage messages for the other groups (clusters) of a sharded store, by group name.
         self.group_outages: Mapping[str, str] = {}
 
-        # The last known leader. It remains set while the cluster is leaderless.
+        # Remains set while the cluster is leaderless.
         self._leader: _Leader | None = None
 
         self._leader_seen_at_s = now_s
@@ -153,10 +167,14 @@ class ClusterObserver:
     def views(self) -> tuple[ObservedNode, ...]:
         return tuple(map(self._fill_in_node_id, self._views.values()))
 
-    def _fill_in_node_id(self, view: ObservedNode) -> ObservedNode:
-        """Return ``view``, taking the node's id from its peers' reports if it has never responded."""
-        reported_ids = (peer.find_disconnected_peer(view.endpoint) for peer in self._views.values())
-        return view if view.node else replace(view, node=next(filter(None, reported_ids), None))
+    def _fill_in_node_id(self, node: ObservedNode) -> ObservedNode:
+        """Return ``node``, taking its id from its peers' reports if it has never responded."""
+        if node.node:
+            return node
+        for peer in self._views.values():
+            if node_id := peer.find_disconnected_peer(node.endpoint):
+                return ObservedNode(node.endpoint, node_id, node.report, node.error, node.since_s)
+        return node
 
     @property
     def has_polled_all(self) -> bool:
@@ -166,31 +184,32 @@ class ClusterObserver:
     def record_response(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
         before = self._views[endpoint]
         is_first_poll = endpoint not in self._polled_endpoints
-        node = str(report.get("node") or endpoint)
-        since_s = now_s if before.report is None else before.since_s
-        after = ObservedNode(endpoint, node, report, error=None, since_s=since_s)
+        node_id = str(report.get("node") or endpoint)
+        reachable_since_s = before.since_s if before.is_reachable else now_s
+        after = ObservedNode(endpoint, node_id, report, error=None, since_s=reachable_since_s)
         self._views[endpoint] = after
         self._polled_endpoints.add(endpoint)
         events = []
-        if before.report is None and not is_first_poll:
-            events.append(
-                ClusterEvent(now_s, "returned", f"{node} is back after {now_s - before.since_s:.1f} s")
-            )
+        if not before.is_reachable and not is_first_poll:
+            downtime_s = now_s - before.since_s
+            events.append(ClusterEvent(now_s, "returned", f"{node_id} is back after {downtime_s:.1f} s"))
         if after.role in ("candidate", "pre_candidate") and before.role != after.role:
             action = "started an election" if after.role == "candidate" else "started a pre-vote"
-            events.append(ClusterEvent(now_s, "election", f"{node} {action}, term {after.get_int('term')}"))
+            events.append(
+                ClusterEvent(now_s, "election", f"{node_id} {action}, term {after.get_int('term')}")
+            )
         return self._record_events(events + self._detect_leader_change(now_s))
 
     def record_unreachable(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
         before = self._views[endpoint]
         is_first_poll = endpoint not in self._polled_endpoints
-        since_s = before.since_s if before.report is None else now_s
+        down_since_s = now_s if before.is_reachable else before.since_s
         self._views[endpoint] = ObservedNode(
-            endpoint, before.node, report=None, error=reason, since_s=since_s
+            endpoint, before.node, report=None, error=reason, since_s=down_since_s
         )
         self._polled_endpoints.add(endpoint)
         events = []
-        if before.report is not None or is_first_poll:
+        if before.is_reachable or is_first_poll:
             was_leader = (
                 self._leader is not None and before.node == self._leader.name and before.role == "leader"
             )
@@ -218,7 +237,7 @@ class ClusterObserver:
             self._leaderless = True
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
         previous = self._leader
-        current = _Leader(leader.name, leader.get_int("term") or 0)
+        current = _Leader(leader.name, leader.term)
         gap_s = now_s - self._leader_seen_at_s
         self._leader = current
         self._leader_seen_at_s = now_s

@@ -66,6 +66,7 @@ def import_etcd_snapshot(*, file: Path, only_users: bool, client: Client, output
         importer.load_snapshot(snapshot)
         importer.finish()
     _print_import_summary(importer, output)
+    _fail_if_incomplete(importer)
 
 
 @import_data.command("etcd")
@@ -112,6 +113,7 @@ def import_etcd_cluster(
             importer.follow_changes(source, switchover_requested)
         importer.finish()
     _print_import_summary(importer, output)
+    _fail_if_incomplete(importer)
 
 
 @import_data.command()
@@ -159,7 +161,6 @@ def _import_accounts(importer: EtcdImporter, snapshot: EtcdSnapshot, output: str
 
 
 def _print_import_summary(importer: EtcdImporter, output: str) -> None:
-    """Print what was imported, then raise ``CliError`` if anything was skipped."""
     counts = {
         "change": importer.change_count,
         "lease": len(importer.leases),
@@ -183,7 +184,6 @@ def _print_import_summary(importer: EtcdImporter, output: str) -> None:
         output,
         text,
     )
-    _fail_if_incomplete(importer)
 
 
 def _fail_if_incomplete(importer: EtcdImporter) -> None:

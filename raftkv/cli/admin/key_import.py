@@ -68,9 +68,12 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
 
     Raises ``CliError`` if the file is invalid.
     """
-    entries: list[ExportEntry] = []
-    # The part being parsed, for error messages.
-    location = "the file"
+    entries = _parse_entries(_decode_export(data))
+    _reject_duplicate_keys(entries)
+    return entries
+
+
+def _decode_export(data: bytes) -> str:
     try:
         text = decode_text(data)
     except UnicodeDecodeError:
@@ -81,6 +84,13 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
             "nothing was imported: the file isn't UTF-8 text. Save it as UTF-8. If it is a backup, "
             "use: raftkv export --backup FILE | raftkv import keys -"
         )
+    return text
+
+
+def _parse_entries(text: str) -> list[ExportEntry]:
+    entries: list[ExportEntry] = []
+    # The part being parsed, for error messages.
+    location = "the file"
     try:
         if text.lstrip().startswith("["):
             for number, fields in enumerate(json.loads(text), 1):
@@ -94,6 +104,10 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
         raise CliError(f"nothing was imported: {location} is not from an export: {reason}") from None
+    return entries
+
+
+def _reject_duplicate_keys(entries: Sequence[ExportEntry]) -> None:
     key_counts = Counter(entry.key for entry in entries)
     if duplicates := [key for key, count in key_counts.items() if count > 1]:
         raise CliError(
@@ -101,7 +115,6 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
             "from several namespaces or partitions of Consul, export each one separately, and give its keys "
             "a prefix"
         )
-    return entries
 
 
 def _parse_consul_entry(fields: Any) -> ExportEntry:
@@ -119,13 +132,15 @@ def _parse_consul_entry(fields: Any) -> ExportEntry:
     return ExportEntry(key, value, flags=int(fields["flags"]))
 
 
+def _decode_text_or_base64_field(fields: Any, name: str) -> bytes:
+    if f"{name}_base64" in fields:
+        return b64decode(fields[f"{name}_base64"], validate=True)
+    return _encode_string_field(fields, name)
+
+
 def _parse_raftkv_entry(fields: Any) -> ExportEntry:
-    key, value = (
-        b64decode(fields[f"{name}_base64"], validate=True)
-        if f"{name}_base64" in fields
-        else _encode_string_field(fields, name)
-        for name in ("key", "value")
-    )
+    key = _decode_text_or_base64_field(fields, "key")
+    value = _decode_text_or_base64_field(fields, "value")
     # Reject unknown fields, because the line may come from Consul or etcd, whose values are base64-encoded.
     if unknown := sorted(fields.keys() - _EXPORT_FIELDS):
         raise ValueError(
@@ -190,7 +205,7 @@ def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) 
 
 
 def _split_into_batches(entries: Sequence[ExportEntry]) -> Iterator[list[Put]]:
-    """Yield batches within ``_BATCH_KEYS`` and ``_BATCH_BYTES``. An oversized entry gets its own batch."""
+    """Yield batches with a limited key count and size. An oversized entry gets its own batch."""
     puts: list[Put] = []
     size_bytes = 0
     for key, value, content_type, _ in entries:

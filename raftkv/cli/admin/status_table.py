@@ -1,8 +1,7 @@
 """Rendering of the ``raftkv status`` table, with ``rich`` on a terminal and as plain columns in a pipe.
 
-A *view* (``ObservedNode``) is the latest known state of one node. Its ``report`` is the node's status
-document, or None if the node is unreachable, and its ``links`` are its connections to peers. ``now_s`` is
-always a value of ``time.monotonic()``.
+A node's ``report`` is its status document, or None if the node is unreachable. ``now_s`` is always a value of
+``time.monotonic()``.
 """
 
 from __future__ import annotations
@@ -52,75 +51,75 @@ EVENT_STYLES = {
 LAG_WARNING_ENTRIES = 1_000
 
 
-def format_plain_table(views: Sequence[ObservedNode], now_s: float) -> str:
+def format_plain_table(nodes: Sequence[ObservedNode], now_s: float) -> str:
     """Return aligned columns without colours: a header, and a line for each node."""
-    leader = find_leader(views)
+    leader = find_leader(nodes)
     return format_columns(
-        [COLUMNS, *(_format_node_row(view, leader, now_s) for view in _sort_by_name(views))]
+        [COLUMNS, *(_format_node_row(node, leader, now_s) for node in _sort_by_name(nodes))]
     )
 
 
 def render_live_view(
-    views: Sequence[ObservedNode], events: Sequence[ClusterEvent], now_s: float, width: int, max_events: int
+    nodes: Sequence[ObservedNode], events: Sequence[ClusterEvent], now_s: float, width: int, max_events: int
 ) -> RenderableType:
     """Return the screen of ``status --watch``: the table, a summary, and the latest events."""
     recent = list(events)[-max_events:] if max_events > 0 else []
     lines = [_render_event(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
-    return Group(render_rich_table(views, now_s, width), Text(), *render_footer(views, now_s), Text(), *lines)
+    return Group(render_rich_table(nodes, now_s, width), Text(), *render_footer(nodes, now_s), Text(), *lines)
 
 
-def render_rich_table(views: Sequence[ObservedNode], now_s: float, width: int) -> Table:
+def render_rich_table(nodes: Sequence[ObservedNode], now_s: float, width: int) -> Table:
     """Return the table for a screen of ``width`` characters. A narrow screen gets fewer columns."""
     columns = [name for name in COLUMNS if width >= MIN_WIDE_SCREEN_WIDTH or name not in WIDE_ONLY_COLUMNS]
-    leader = find_leader(views)
+    leader = find_leader(nodes)
     table = Table(box=None, pad_edge=False, header_style="bold", expand=False)
     for column in columns:
         table.add_column(
             column, justify="right" if column in NUMERIC_COLUMNS else "left", no_wrap=column != "LINKS"
         )
-    for view in _sort_by_name(views):
-        cells = dict(zip(COLUMNS, _format_node_row(view, leader, now_s), strict=True))
+    for node in _sort_by_name(nodes):
+        cells = dict(zip(COLUMNS, _format_node_row(node, leader, now_s), strict=True))
         row = [
-            Text(cells[column] or "-", style=_choose_cell_style(column, cells, view)) for column in columns
+            Text(cells[column] or "-", style=_choose_cell_style(column, cells, node)) for column in columns
         ]
         # The last column, LINKS, has a separate color for each peer.
-        row[-1] = _render_links(view)
+        row[-1] = _render_links(node)
         table.add_row(*row)
     return table
 
 
-def render_footer(views: Sequence[ObservedNode], now_s: float) -> list[Text]:
+def render_footer(nodes: Sequence[ObservedNode], now_s: float) -> list[Text]:
     """Return the lines below ``render_rich_table``: the summary, unreachable nodes and warnings.
 
     The reason why a node is unreachable appears here, because it doesn't fit in the table's columns.
     """
-    unreachable = (view for view in _sort_by_name(views) if view.report is None)
     reasons = [
-        Text(f"{view.name} is unreachable: {_format_unreachable_reason(view, now_s)}", style="red")
-        for view in unreachable
+        Text(f"{node.name} is unreachable: {_format_unreachable_reason(node, now_s)}", style="red")
+        for node in _sort_by_name(nodes)
+        if not node.is_reachable
     ]
-    return [render_summary(views), *reasons, *render_warnings(views)]
+    return [render_summary(nodes), *reasons, *render_warnings(nodes)]
 
 
-def render_summary(views: Sequence[ObservedNode]) -> Text:
+def render_summary(nodes: Sequence[ObservedNode]) -> Text:
     """Return a line with the leader, how many nodes are up, and how many more failures are tolerated."""
-    leader = find_leader(views)
-    responding_count = sum(1 for view in views if view.report is not None)
-    if leader is None and (name := find_unpolled_leader(views)):
+    leader = find_leader(nodes)
+    responding_count = sum(1 for node in nodes if node.is_reachable)
+    if leader is None and (name := find_unpolled_leader(nodes)):
         return Text(f"Leader {name}, which was not queried. To see all nodes, add --discover")
     if leader is None:
-        return Text(f"No leader. {responding_count} of {len(views)} nodes respond", style="bold red")
-    members = {leader.name, *(node for node, _ in leader.links)}
-    connected = {leader.name, *(node for node, is_up in leader.links if is_up)}
-    # The number of connected voters beyond a majority. It is negative if there is no quorum. During a
-    # membership change, there are two voter sets, and each needs a majority.
-    spare_voters = min(
-        len(connected & voters) - (len(voters) // 2 + 1) for voters in leader.voter_sets or [members]
-    )
+        return Text(f"No leader. {responding_count} of {len(nodes)} nodes respond", style="bold red")
+    members = {leader.name, *(link.peer_id for link in leader.links)}
+    connected = {leader.name, *(link.peer_id for link in leader.links if link.is_connected)}
+    disconnected = members - connected
+
+    # During a membership change, there are two voter sets, and each needs a majority.
+    voter_sets = leader.voter_sets or [members]
+    spare_voters = min(_count_voters_beyond_majority(voters, connected) for voters in voter_sets)
     text = (
         f"Leader {leader.name}, term {leader.get_int('term')}. {len(connected)} of {len(members)} nodes up. "
     )
-    advice = f" Start or reconnect {', '.join(sorted(members - connected))}." if members - connected else ""
+    advice = f" Start or reconnect {', '.join(sorted(disconnected))}." if disconnected else ""
     if spare_voters < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")
     if leader.report is not None and leader.report.get("log_stuck"):
@@ -128,26 +127,32 @@ def render_summary(views: Sequence[ObservedNode]) -> Text:
     tolerated = (
         f"{format_count(spare_voters, 'more node')} may fail." if spare_voters else "No more nodes may fail."
     )
-    return Text(text + tolerated + advice, style="green" if spare_voters and not advice else "yellow")
+    return Text(text + tolerated + advice, style="green" if spare_voters and not disconnected else "yellow")
 
 
-def render_plain_footer(views: Sequence[ObservedNode]) -> list[Text]:
+def _count_voters_beyond_majority(voters: set[str], connected: set[str]) -> int:
+    """Return how many more voters may fail: 1 if 4 of 5 are connected, and -1 (no quorum) if 2 of 5 are."""
+    majority = len(voters) // 2 + 1
+    return len(connected & voters) - majority
+
+
+def render_plain_footer(nodes: Sequence[ObservedNode]) -> list[Text]:
     """Return the lines below ``format_plain_table``.
 
     They contain the warnings, preceded by the summary if the leader is disconnected from a peer.
     """
-    leader = find_leader(views)
-    is_node_down = leader is not None and not all(is_up for _, is_up in leader.links)
-    return [render_summary(views), *render_warnings(views)] if is_node_down else render_warnings(views)
+    leader = find_leader(nodes)
+    is_node_down = leader is not None and not all(link.is_connected for link in leader.links)
+    return [render_summary(nodes), *render_warnings(nodes)] if is_node_down else render_warnings(nodes)
 
 
-def render_warnings(views: Sequence[ObservedNode]) -> list[Text]:
+def render_warnings(nodes: Sequence[ObservedNode]) -> list[Text]:
     """Return the nodes' warnings.
 
     A condition that several nodes report appears only once, with the leader's message if it has one.
     """
-    warnings = {name: text for view in _sort_by_name(views) for name, text in view.warnings.items()}
-    if (leader := find_leader(views)) is not None:
+    warnings = {name: text for node in _sort_by_name(nodes) for name, text in node.warnings.items()}
+    if (leader := find_leader(nodes)) is not None:
         warnings |= leader.warnings
     return [Text(str(text), style="yellow") for text in warnings.values()]
 
@@ -156,37 +161,39 @@ def format_event(event: ClusterEvent, now_s: float) -> str:
     """Format an event with its local time, such as ``14:03:22.1  n2 is the leader, term 4``."""
     wall_s = time.time() - (now_s - event.at_s)
     clock = time.strftime("%H:%M:%S", time.localtime(wall_s))
-    return f"{clock}.{int(wall_s * 10) % 10}  {event.text}"
+    tenths = int(wall_s * 10) % 10
+    return f"{clock}.{tenths}  {event.text}"
 
 
 def _render_event(event: ClusterEvent, now_s: float) -> Text:
     return Text(format_event(event, now_s), style=EVENT_STYLES[event.kind], overflow="ellipsis", no_wrap=True)
 
 
-def _sort_by_name(views: Sequence[ObservedNode]) -> list[ObservedNode]:
-    return sorted(views, key=lambda view: (view.node is None, view.name))
+def _sort_by_name(nodes: Sequence[ObservedNode]) -> list[ObservedNode]:
+    """Sort by name, with unidentified nodes last."""
+    return sorted(nodes, key=lambda node: (node.node is None, node.name))
 
 
-def _format_node_row(view: ObservedNode, leader: ObservedNode | None, now_s: float) -> list[str]:
+def _format_node_row(node: ObservedNode, leader: ObservedNode | None, now_s: float) -> list[str]:
     """Return one cell for each of ``COLUMNS``."""
-    if view.report is None:
+    if node.report is None:
         # Only NODE and ROLE are known. The reason goes in the last column.
         blanks = ["" for _ in COLUMNS[2:-1]]
-        return [view.name, "unreachable", *blanks, _format_unreachable_reason(view, now_s)]
-    log_indexes = [view.get_int(name) for name in ("commit_index", "last_applied", "last_index")]
-    lag = compute_apply_lag(view, leader)
+        return [node.name, "unreachable", *blanks, _format_unreachable_reason(node, now_s)]
+    log_indexes = [node.get_int(name) for name in ("commit_index", "last_applied", "last_index")]
+    lag = compute_apply_lag(node, leader)
     return [
-        view.name,
-        _format_role(view, leader),
-        _format_number(view.get_int("term")),
-        str(view.report.get("leader") or ""),
+        node.name,
+        _format_role(node, leader),
+        _format_number(node.get_int("term")),
+        str(node.report.get("leader") or ""),
         *map(_format_number, log_indexes),
         _format_number(lag),
-        _format_number(view.get_int("revision")),
-        str(view.report.get("consensus") or ""),
-        _format_history_age(view.report.get("archive")),
-        str(view.report.get("version") or ""),
-        ", ".join(f"{node} {'up' if is_up else 'DOWN'}" for node, is_up in view.links),
+        _format_number(node.get_int("revision")),
+        str(node.report.get("consensus") or ""),
+        _format_history_age(node.report.get("archive")),
+        str(node.report.get("version") or ""),
+        ", ".join(f"{peer_id} {'up' if is_up else 'DOWN'}" for peer_id, is_up in node.links),
     ]
 
 
@@ -196,32 +203,32 @@ def _format_history_age(archive: object) -> str:
     return format_rough_age(reach_ms) if isinstance(reach_ms, int) else ""
 
 
-def _format_unreachable_reason(view: ObservedNode, now_s: float) -> str:
-    return f"{view.error}, {_format_age(now_s - view.since_s)}" if view.error else ""
+def _format_unreachable_reason(node: ObservedNode, now_s: float) -> str:
+    return f"{node.error}, {_format_age(now_s - node.since_s)}" if node.error else ""
 
 
-def _format_role(view: ObservedNode, leader: ObservedNode | None) -> str:
-    if view.role == "leader" and view is not leader:
+def _format_role(node: ObservedNode, leader: ObservedNode | None) -> str:
+    if node.role == "leader" and node is not leader:
         # This node doesn't know yet that it was replaced.
         return "old leader"
-    return view.role.replace("_", "-")
+    return node.role.replace("_", "-")
 
 
-def _choose_cell_style(column: str, cells: dict[str, str], view: ObservedNode) -> str:
+def _choose_cell_style(column: str, cells: dict[str, str], node: ObservedNode) -> str:
     role_style = ROLE_STYLES.get(cells["ROLE"], "")
     if column in ("NODE", "ROLE"):
         return role_style
-    if view.report is None:
+    if node.report is None:
         return "red"
     if column == "LAG" and cells["LAG"].isdigit() and int(cells["LAG"]) >= LAG_WARNING_ENTRIES:
         return "yellow"
     return "bold" if cells["ROLE"] == "leader" else ""
 
 
-def _render_links(view: ObservedNode) -> Text:
+def _render_links(node: ObservedNode) -> Text:
     parts = [
-        Text(f"{node} {'up' if is_up else 'DOWN'}", style="green" if is_up else "bold red")
-        for node, is_up in view.links
+        Text(f"{peer_id} {'up' if is_up else 'DOWN'}", style="green" if is_up else "bold red")
+        for peer_id, is_up in node.links
     ]
     return Text(", ").join(parts) if parts else Text("-")
 

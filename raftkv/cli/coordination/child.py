@@ -1,17 +1,23 @@
 """Child process supervision for the COMMAND of ``raftkv lock`` and similar commands.
 
-- The command runs in its own process group. Signals are forwarded only to the group leader (the command's
-  first process), which is responsible for stopping its workers. Terminal signals such as Ctrl-C go to the
-  whole group.
-- When the group leader exits, the rest of the group gets SIGTERM, followed by SIGKILL at the end of the grace
-  period (``--grace``). The command counts as finished only once the whole group has exited.
-- A *job* is a command that runs for a queue or a schedule. When this process gets SIGTERM, a job may use the
-  grace period to finish undisturbed. Only then does it get SIGTERM, and SIGKILL shortly afterwards.
-- A watchdog process (``watchdog.py``) stops the group before its lease expires, even if this process is
-  killed or suspended.
-- On a terminal, the command behaves as if it ran in this process's group (``terminal.py``).
+The entry point is ``supervise_command``. It runs the command in a new process group, whose first process is
+the *group leader*. The command counts as finished only once the whole group has exited.
 
-The entry point is ``supervise_command``. Deadlines (``until_s``, ``..._at_s``) use ``time.monotonic()``.
+Signals are forwarded only to the group leader, which is responsible for stopping its workers. Terminal
+signals such as Ctrl-C go to the whole group. On a terminal, the command behaves as if it ran in this
+process's group (``terminal.py``).
+
+For example, with a grace period (``--grace``) of 10 s, and a lease TTL of 60 s:
+
+- If this process gets SIGTERM, the group leader gets SIGTERM immediately, and the group SIGKILL after 10 s.
+- A *job* (a command that runs for a queue or a schedule) may instead use those 10 s to finish undisturbed. It
+  gets SIGTERM after 10 s, and SIGKILL after 11 s.
+- If the group leader exits, the rest of the group gets SIGTERM immediately, and SIGKILL after 10 s.
+- If the lease isn't renewed, the command gets SIGTERM 20 s before it expires, and SIGKILL 3 s before. A
+  watchdog process (``watchdog.py``) sends these, so they arrive even if this process is suspended. The
+  watchdog also stops the group if this process is killed.
+
+Deadlines (``until_s``, ``..._at_s``) use ``time.monotonic()``.
 """
 
 from __future__ import annotations
@@ -52,6 +58,16 @@ EXIT_TIMED_OUT = 124
 _KILL_DELAY_S = 1.0
 
 _MAX_START_ERROR_BYTES = 1024
+
+# A shell reports death by signal N as the exit code 128 + N.
+_SIGNAL_EXIT_CODE_BASE = 128
+
+# The null signal only tests whether its target exists.
+_NULL_SIGNAL = 0
+
+# Process states in /proc/PID/stat.
+_RUNNING = b"R"
+_ZOMBIE = b"Z"
 
 # -I and -S make the interpreter ignore its environment variables and site-packages.
 _WATCHDOG_COMMAND = (sys.executable, "-I", "-S", watchdog.__file__)
@@ -106,8 +122,8 @@ class Watchdog:
         The new process first runs ``watchdog.py start``, which reports its group id to the watchdog and then
         execs ``command``.
         """
-        # Only this process may send deadlines, because a stale one from the child could overwrite a newer
-        # one.
+        # Send the first deadline from here. If the child sent it, it could arrive late and overwrite a newer
+        # deadline.
         self._input.write(_encode_deadline(until_s))
         fds = self._input.fileno(), self._liveness_reader, self._errors_writer
         argv = [*_WATCHDOG_COMMAND, "start", *map(str, fds), *command]
@@ -125,24 +141,27 @@ class Watchdog:
         except BlockingIOError:
             return None
 
-    def set_deadline(self, group: int, until_s: float) -> None:
-        """Allow ``group`` to run until ``until_s``, restarting the watchdog if it has exited."""
-        message = f"group {group}\n".encode() + _encode_deadline(until_s)
+    def set_deadline(self, group_id: int, until_s: float) -> None:
+        """Allow the process group to run until ``until_s``, restarting the watchdog if it has exited."""
+        message = f"group {group_id}\n".encode() + _encode_deadline(until_s)
         try:
             self._input.write(message)
         except BrokenPipeError:
-            # The watchdog was killed, or exited after killing the group. Record whether it fired before its
-            # output pipe is replaced.
-            self.has_fired()
+            # The watchdog was killed, or exited after killing the group. Read its stdout before replacing it.
+            self._read_fired_notification()
             self._kill_watchdog()
             self._spawn_watchdog()
             self._input.write(message)
 
     def has_fired(self) -> bool:
-        """Return whether the watchdog has started to stop the group. It reports that on its stdout."""
+        """Return whether the watchdog has started to stop the group."""
+        self._read_fired_notification()
+        return self._has_fired
+
+    def _read_fired_notification(self) -> None:
+        """Set ``_has_fired`` if the watchdog has written anything to its stdout."""
         if not self._output.closed and self._output.read():
             self._has_fired = True
-        return self._has_fired
 
     def reap(self) -> None:
         """Reap the watchdog if it was killed, because its zombie would block the reaper in ``orphans.py``."""
@@ -213,17 +232,22 @@ class ProcessGroup:
                 self._process.returncode = os.waitstatus_to_exitcode(status)
                 self._terminal.reclaim_terminal()
         code = self._process.returncode
-        return code if code is None or code >= 0 else 128 - code
+        if code is not None and code < 0:
+            signum = -code
+            return _SIGNAL_EXIT_CODE_BASE + signum
+        return code
 
     def has_exited(self) -> bool:
         """Return whether all processes in the group have exited.
 
-        Zombies count as exited, because PID 1 of a container may never reap them.
+        Zombies count as exited, because PID 1 of a container may never reap them. If only zombies are found,
+        the group gets a final SIGKILL.
         """
-        # Signal 0 only tests whether the group exists.
-        if not watchdog.signal_group(self._process.pid, 0):
+        group_exists = watchdog.signal_group(self._process.pid, _NULL_SIGNAL)
+        if not group_exists:
             return True
-        if set(self._read_process_states()) != {b"Z"}:
+        has_only_zombies = set(self._read_process_states()) == {_ZOMBIE}
+        if not has_only_zombies:
             return False
         # Kill any process that was forked during the scan of /proc, and was therefore missed.
         self.signal_all(signal.SIGKILL)
@@ -235,8 +259,9 @@ class ProcessGroup:
             with suppress(OSError):
                 if os.getpgid(int(path.name)) == self._process.pid:
                     # A process whose main thread has exited looks like a zombie, even if other threads run.
-                    if len(list((path / "task").iterdir())) > 1:
-                        yield b"R"
+                    thread_count = len(list((path / "task").iterdir()))
+                    if thread_count > 1:
+                        yield _RUNNING
                     else:
                         # The format is "PID (NAME) STATE ...".
                         _, _, after_name = (path / "stat").read_bytes().rpartition(b") ")
@@ -377,12 +402,15 @@ class ChildProcess:
         SIGTERM and SIGINT also start the grace period. Other signals don't, because they may only request a
         reload or a status report.
         """
-        if signum not in _STOP_SIGNALS:
-            self._send_signal(signum)
-            if signum in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
-                # These signals terminate this process between jobs, so they must also stop it after this job.
-                self._on_stop()
+        if signum in _STOP_SIGNALS:
+            self._handle_stop_signal(signum)
             return
+        self._send_signal(signum)
+        if signum in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
+            # An idle worker would die from these signals, so a busy worker must exit after its job.
+            self._on_stop()
+
+    def _handle_stop_signal(self, signum: int) -> None:
         is_first_request = not self.stop_requested
         self.stop_requested = True
         if is_first_request and self._on_stop is not None:
@@ -438,14 +466,14 @@ def supervise_command(
     finish.
     """
     with (
-        _buffer_signals() as (forwarded_signals, pending_signals),
+        _buffer_signals() as (handled_signals, buffered_signals),
         spawn_process_group(command, variables, grace_s, lease, stdin) as group,
     ):
         child = ChildProcess(group, grace_s, time_limit_s, on_stop)
         try:
-            for signum in forwarded_signals:
+            for signum in handled_signals:
                 signal.signal(signum, child.suspend if signum == signal.SIGTSTP else child.forward_signal)
-            for signum in pending_signals:
+            for signum in buffered_signals:
                 child.forward_signal(signum)
             yield child
         finally:
@@ -480,21 +508,24 @@ def spawn_process_group(
 def _buffer_signals() -> Iterator[tuple[list[int], list[int]]]:
     """Buffer signals while the command starts, and restore the previous handlers when the block exits.
 
-    Yields the signals to forward to the command, and the list in which incoming signals are buffered. That
-    list starts with SIGTERM if one arrived before the block, for example while a job was being claimed.
-    Ignored signals (as under ``nohup``) stay ignored, both here and in the command.
+    Yields two lists:
+
+    - The signals that this process handles. Ignored signals (as under ``nohup``) are left out, so they stay
+      ignored, both here and in the command.
+    - The signals received so far, which grows as more arrive. It starts with SIGTERM if that arrived before
+      the block, for example while a job was being claimed.
     """
-    pending_signals: list[int] = []
+    buffered_signals: list[int] = []
     handlers = {
         signum: signal.getsignal(signum) for signum in (*_STOP_SIGNALS, *_OTHER_SIGNALS, signal.SIGTSTP)
     }
     previous_handlers = {signum: handler for signum, handler in handlers.items() if handler != signal.SIG_IGN}
     for signum in previous_handlers:
-        signal.signal(signum, lambda signum, frame: pending_signals.append(signum))
+        signal.signal(signum, lambda signum, frame: buffered_signals.append(signum))
     if has_seen_sigterm(handlers[signal.SIGTERM]):
-        pending_signals.insert(0, signal.SIGTERM)
+        buffered_signals.insert(0, signal.SIGTERM)
     try:
-        yield list(previous_handlers), pending_signals
+        yield list(previous_handlers), buffered_signals
     finally:
         for signum, handler in previous_handlers.items():
             signal.signal(signum, handler)

@@ -129,8 +129,8 @@ class _DebouncedEnvironment:
         self._prefixes = prefixes
         self._settle_s = settle_s
 
-        # Pending changes take effect at the earlier of these times. Each further change postpones only the
-        # first one. Both are ``inf`` while no change is pending.
+        # Pending changes take effect at the earlier of these times. With --settle 1s, these are 1 s after the
+        # latest change, and 10 s after the first. Both are ``inf`` while no change is pending.
         self._settles_at_s = inf
         self._overdue_at_s = inf
         self.variables = self._build_variables()

@@ -71,7 +71,7 @@ def format_dead_letter_row(letter: DeadLetter) -> list[str]:
 
 
 def format_group_row(group: DeadLetterGroup) -> list[str]:
-    """Return the cells for ``GROUP_COLUMNS``."""
+    """Return the cells for ``DEAD_LETTER_GROUP_COLUMNS``."""
     return [
         str(group.count),
         _escape_text(group.task),

@@ -52,7 +52,7 @@ _LATE_RENEWAL_MESSAGE = (
 class LockTarget:
     """The lock or election to acquire. ``str()`` describes it for messages, such as "the lock NAME".
 
-    ``label`` is "lock" or "leadership of". ``limit`` is the maximum number of holders of a semaphore.
+    ``label`` is "lock" or "leadership of". ``max_holders`` is set only for a semaphore.
     """
 
     api: Locks | Elections
@@ -135,11 +135,11 @@ def run_under_lock(
             # From now on, a forced release of the lock also counts as a loss of the lease.
             lease.track_lock(holder.fencing_token)
 
-            variables = {
+            env_vars = {
                 "RAFTKV_FENCING_TOKEN": str(holder.fencing_token),
                 "RAFTKV_HELD_LEASE": str(lease.id),
             }
-            child = run_under_lease(lease, command, variables, supervision, ttl_s=lease.ttl_s)
+            child = run_under_lease(lease, command, env_vars, supervision, ttl_s=lease.ttl_s)
 
             # Here and below, ``client.stop`` shortens the timeout of the release in the ``finally`` block.
             if child.stop_requested:
@@ -191,11 +191,11 @@ def acquire_with_lease(target: LockTarget, lease: int, wait_s: float, value: byt
 class _LockWaiter:
     """Lock acquisition across several attempts, each with a new lease, within a total time of ``wait_s``.
 
-    The retry policy has three stages:
+    An early error usually means a misconfiguration, so retries become more tolerant in three stages:
 
-    - Until the first lease is granted, no error is retried.
-    - From then on, transient errors are retried (``retries_at_startup``).
-    - Once a lease was lost, all errors except permanent ones are retried (``has_started``).
+    1. Until the first lease is granted, no error is retried.
+    2. From then on, transient errors are retried.
+    3. Once a lease was lost, all errors except permanent ones are retried.
     """
 
     def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
@@ -207,6 +207,7 @@ class _LockWaiter:
 
     def acquire(self, lease: KeptLease) -> Holder:
         """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""
+        # A lease was granted, so enter retry stage 2.
         self._retry_state.retries_at_startup = True
         if self._wait_s and sys.stderr.isatty():
             # Try without waiting first, so that the notice appears only if the lock is held.
@@ -220,15 +221,16 @@ class _LockWaiter:
         while not (future.done() or lease.lost):
             wait([future], _POLL_S)
 
-        # If the lease is lost, a successful response may be stale and is ignored. If the request failed, its
-        # own error is raised instead.
-        if lease.lost and not (future.done() and future.exception()):
-            raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
+        if lease.lost:
+            # A successful response may be stale by now. A failed request raises its own error below.
+            request_failed = future.done() and future.exception() is not None
+            if not request_failed:
+                raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
         return future.result()
 
     def sleep_or_raise(self, error: RaftkvError) -> None:
         """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
-        # These errors imply that the cluster accepted an earlier request, so the configuration is valid.
+        # Enter retry stage 3: the cluster accepted an earlier request, so the configuration is valid.
         if isinstance(error, LockLost | NoSuchLease):
             self._retry_state.has_started = True
         with show_client_warnings():

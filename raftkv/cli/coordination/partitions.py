@@ -158,10 +158,14 @@ def _format_owner_changes(tables: Iterator[PartitionTable]) -> Iterator[str]:
     previous: dict[int, Holder] = {}
     for table in tables:
         current = table.owners
-        for label, owners, other_owners in (("lost", previous, current), ("gained", current, previous)):
-            for partition, owner in owners.items():
-                if other_owners.get(partition) != owner:
-                    yield "\t".join(
-                        (click.style(label, fg=COLOURS[label]), *_format_owner_row(partition, owner))
-                    )
+        for partition, owner in previous.items():
+            if current.get(partition) != owner:
+                yield _format_change_line("lost", partition, owner)
+        for partition, owner in current.items():
+            if previous.get(partition) != owner:
+                yield _format_change_line("gained", partition, owner)
         previous = current
+
+
+def _format_change_line(label: str, partition: int, owner: Holder) -> str:
+    return "\t".join((click.style(label, fg=COLOURS[label]), *_format_owner_row(partition, owner)))

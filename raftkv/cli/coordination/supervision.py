@@ -129,7 +129,7 @@ def run_under_lease(
     """Run ``command`` while ``lease`` is valid, and return once its whole process group has exited.
 
     ``variables`` are added to the command's environment, and ``ttl_s`` is the lease's TTL. ``on_stop`` is
-    only for jobs: see ``run_job``.
+    only for jobs: see ``run_job_command``.
 
     Raises ``CommandAborted`` if the lease was lost or about to expire, and ``CommandSpawnFailed`` if no
     process can be created. A failed exec doesn't raise: it sets the result's ``start_error``.

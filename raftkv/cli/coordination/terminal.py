@@ -57,8 +57,8 @@ class TerminalJobControl:
             self._is_command_in_foreground = False
             self._set_foreground_group(self._group, os.getpgrp())
 
-    def _set_foreground_group(self, owner: int, group: int) -> bool:
-        """Move the terminal from process group ``owner`` to ``group``, and return whether that succeeded."""
+    def _set_foreground_group(self, from_pgid: int, to_pgid: int) -> bool:
+        """Make ``to_pgid`` the foreground group if ``from_pgid`` is now, and return whether that worked."""
         try:
             terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
         except OSError:
@@ -66,9 +66,9 @@ class TerminalJobControl:
         # Block SIGTTOU, which would suspend a background process that changes the foreground group.
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTTOU,))
         try:
-            if os.tcgetpgrp(terminal) != owner:
+            if os.tcgetpgrp(terminal) != from_pgid:
                 return False
-            os.tcsetpgrp(terminal, group)
+            os.tcsetpgrp(terminal, to_pgid)
         except OSError:
             return False
         finally:

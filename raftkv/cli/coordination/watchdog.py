@@ -54,6 +54,9 @@ READ_BYTES = 65536
 # Sending this signal only tests whether its target exists.
 NULL_SIGNAL = 0
 
+# The process group id until the first ``group`` line arrives.
+NO_GROUP = 0
+
 
 def time_since_boot_s() -> float:
     """Read a monotonic clock that keeps running while the machine is suspended."""
@@ -63,59 +66,65 @@ def time_since_boot_s() -> float:
 
 
 def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
-    """Run the main loop of ``watch`` mode, as described in the module docstring."""
-    # 0 until the first ``group`` line arrives.
-    group = 0
-    until_s = float("inf")
-    leader_signaled = False
+    """Run the main loop of ``watch`` mode, as described in the module docstring.
+
+    Example: the lease deadline is at 100 s, and the leads are 5 s and 1 s. Unless the deadline is extended,
+    SIGTERM is sent at 95 s and SIGKILL at 99 s. If the parent dies at 80 s, the deadline becomes 85 s, so
+    SIGTERM is sent immediately and SIGKILL at 84 s.
+    """
+    group = NO_GROUP
+    lease_deadline_s = float("inf")
+    leader_got_sigterm = False
+    group_got_sigterm = False
     is_stdin_open = True
     partial_line = b""
-    group_signaled = False
     while True:
-        # Send the signals that are due.
         now_s = time_since_boot_s()
-        if group and now_s >= until_s - sigkill_lead_s:
+        has_command = group != NO_GROUP
+        sigterm_at_s = lease_deadline_s - sigterm_lead_s
+        sigkill_at_s = lease_deadline_s - sigkill_lead_s
+
+        # Send the signals that are due.
+        if has_command and now_s >= sigkill_at_s:
             report_stopping()
             kill_deadline_s = now_s + KILL_TIMEOUT_S
             while signal_group(group, signal.SIGKILL) and time_since_boot_s() < kill_deadline_s:
                 time.sleep(POLL_S)
             return
-        if group and not leader_signaled and now_s >= until_s - sigterm_lead_s:
-            leader_signaled = True
+        if has_command and not leader_got_sigterm and now_s >= sigterm_at_s:
+            leader_got_sigterm = True
             report_stopping()
             signal_group_leader(group, signal.SIGTERM)
 
             # Resume the group, because a suspended process can't handle SIGTERM.
             signal_group(group, signal.SIGCONT)
-        if leader_signaled and not group_signaled and not signal_group_leader(group, NULL_SIGNAL):
-            # The leader has exited, so stop the remaining processes.
-            group_signaled = True
-            signal_group(group, signal.SIGTERM)
-        if leader_signaled and not signal_group(group, NULL_SIGNAL):
-            return
+        if leader_got_sigterm and not group_got_sigterm:
+            is_leader_alive = signal_group_leader(group, NULL_SIGNAL)
+            if not is_leader_alive:
+                group_got_sigterm = True
+                signal_group(group, signal.SIGTERM)
+        if leader_got_sigterm:
+            is_group_alive = signal_group(group, NULL_SIGNAL)
+            if not is_group_alive:
+                return
 
-        # Wait for input, or until the next signal is due.
-        if not group:
-            wait_s = POLL_S
-        elif leader_signaled:
-            wait_s = until_s - sigkill_lead_s - now_s
-        else:
-            wait_s = until_s - sigterm_lead_s - now_s
-
-        # Never use one long wait: on Linux, the timeout doesn't advance while the process is paused.
-        readable, _, _ = select.select([STDIN_FD] if is_stdin_open else [], [], [], min(wait_s, POLL_S))
+        # Wait for input, or until the next signal is due. Never use one long wait: on Linux, the timeout
+        # doesn't advance while the process is paused.
+        next_signal_at_s = sigkill_at_s if leader_got_sigterm else sigterm_at_s
+        wait_s = min(next_signal_at_s - now_s, POLL_S) if has_command else POLL_S
+        readable, _, _ = select.select([STDIN_FD] if is_stdin_open else [], [], [], wait_s)
         if not readable:
             continue
         chunk = os.read(STDIN_FD, READ_BYTES)
         if chunk:
             *lines, partial_line = (partial_line + chunk).split(b"\n")
-            updates = dict(map(bytes.split, lines))
+            updates = dict(line.split() for line in lines)
             group = int(updates.get(b"group", group))
-            until_s = float(updates.get(b"until", until_s))
-        elif group:
-            # EOF: move the deadline up, so that SIGTERM is due now.
+            lease_deadline_s = float(updates.get(b"until", lease_deadline_s))
+        elif has_command:
+            # EOF: the parent has died. Shorten the deadline, so that SIGTERM is due now.
             is_stdin_open = False
-            until_s = min(until_s, time_since_boot_s() + sigterm_lead_s)
+            lease_deadline_s = min(lease_deadline_s, time_since_boot_s() + sigterm_lead_s)
         else:
             # EOF before a command was started: there is nothing to stop.
             return

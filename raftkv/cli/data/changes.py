@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import dropwhile, islice, takewhile
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv import Client, Difference, GetRange, Item, KeyVersion, Txn
 from raftkv.client.encoding import encode_field, encode_key
@@ -23,9 +23,17 @@ SYNC_MESSAGE_TYPE = "text/x-sync-message"
 
 _PAGE_VERSIONS = 100
 
-# Revision and time. The revision alone isn't unique, because each Raft group of a sharded store has its own
-# counter.
-_TransactionId = tuple[int, datetime | None]
+
+class _TransactionId(NamedTuple):
+    """A transaction's identity. The revision isn't enough: each group of a sharded store counts its own."""
+
+    revision: int
+    time: datetime | None
+
+
+class _KeyChange(NamedTuple):
+    key: str
+    version: KeyVersion
 
 
 def is_sync_message(item: Item | None) -> bool:
@@ -65,7 +73,7 @@ class ChangeHistoryReader:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        # A cache of the sync messages, by directory and transaction.
+        # The message texts, by directory and transaction.
         self._messages: dict[str, dict[_TransactionId, bytes]] = {}
 
     def annotate_version(self, key: str, version: KeyVersion) -> AnnotatedChange:
@@ -79,45 +87,46 @@ class ChangeHistoryReader:
 
     def list_for_prefix(self, prefix: bytes, limit: int) -> list[AnnotatedChange]:
         """Return the newest ``limit`` changes to keys that start with ``prefix``."""
-        # Find the revision of each key's last change, for both deleted and existing keys.
-        last_revisions = {deleted.key: deleted.revision for deleted in self._client.history.deleted(prefix)}
-
-        # A keys-only scan won't do, because it omits the revisions along with the values.
-        last_revisions |= {item.key: item.mod_revision for item in self._client.scan(prefix)}
+        last_revisions = self._read_last_revisions(prefix)
 
         # Revisions of different groups aren't comparable, so sort by time if the prefix spans shards.
         revisions_are_comparable = is_in_one_shard(self._client, prefix)
 
-        def newest_first(change: tuple[str, KeyVersion]) -> tuple[float, int, str]:
-            key, version = change
+        def newest_first(change: _KeyChange) -> tuple[float, int, str]:
+            version = change.version
             time_s = 0 if revisions_are_comparable or version.time is None else version.time.timestamp()
-            return -time_s, -version.revision, key
+            return -time_s, -version.revision, change.key
 
-        changes: list[tuple[str, KeyVersion]] = []
-        messages: list[tuple[str, KeyVersion]] = []
+        changes: list[_KeyChange] = []
+        message_writes: list[_KeyChange] = []
 
         # Visit the most recently changed keys first, and stop once no further key can be among the newest.
+        # For example, with a limit of 2 and revisions 9 and 7 listed, stop at a key last changed at 6.
         for key in sorted(last_revisions, key=lambda key: (-last_revisions[key], key)):
             if revisions_are_comparable and len(changes) == limit:
-                _, oldest_listed = changes[-1]
-                if last_revisions[key] < oldest_listed.revision:
+                oldest_listed_revision = changes[-1].version.revision
+                if last_revisions[key] < oldest_listed_revision:
                     break
             for version in islice(self._iter_versions(key), limit):
                 if is_sync_message(version.item):
-                    messages.append((key, version))
+                    message_writes.append(_KeyChange(key, version))
                 else:
-                    changes.append((key, version))
+                    changes.append(_KeyChange(key, version))
             changes = sorted(changes, key=newest_first)[:limit]
 
-        # List a sync message as a separate change only if no other listed change is from its transaction.
-        listed_txns = {_get_transaction_id(version) for _, version in changes}
-        changes += [
-            (key, version) for key, version in messages if _get_transaction_id(version) not in listed_txns
-        ]
-        return [self.annotate_version(*change) for change in sorted(changes, key=newest_first)[:limit]]
+        # A sync message normally annotates its transaction's changes. If none is listed, list the message.
+        listed_txns = {_get_transaction_id(change.version) for change in changes}
+        for write in message_writes:
+            if _get_transaction_id(write.version) not in listed_txns:
+                changes.append(write)
+        changes.sort(key=newest_first)
+        return [self.annotate_version(change.key, change.version) for change in changes[:limit]]
 
     def list_for_diff(self, difference: Difference, limit: int, *, until_now: bool) -> list[AnnotatedChange]:
         """Return up to ``limit`` changes that led to ``difference``, newest first.
+
+        For example, a key was written at revisions 3, 5, 8 and 12. For its difference between revisions 4 and
+        10, the result is the changes at 8 and 5.
 
         ``difference`` holds one key's items at the start and end of a diff, or None where the key didn't
         exist. It can't come from a keys-only diff, which omits the items. ``until_now`` means that the diff
@@ -151,8 +160,17 @@ class ChangeHistoryReader:
         else:
             # The key may have been recreated and deleted again since the end of the diff. Only the oldest
             # deletion is certain to be in range, so list just that one.
-            selected = [version for version in versions if version.item is None][-1:]
+            deletions = [version for version in versions if version.item is None]
+            selected = [deletions[-1]] if deletions else []
         return [self.annotate_version(difference.key, version) for version in selected]
+
+    def _read_last_revisions(self, prefix: bytes) -> dict[str, int]:
+        """Return the revision of each key's last change, for both deleted and existing keys."""
+        deleted = {entry.key: entry.revision for entry in self._client.history.deleted(prefix)}
+
+        # A keys-only scan won't do, because it omits the revisions along with the values.
+        existing = {item.key: item.mod_revision for item in self._client.scan(prefix)}
+        return deleted | existing
 
     def _iter_versions(self, key: str) -> Iterator[KeyVersion]:
         """Yield all retained versions of ``key``, newest first."""
@@ -176,4 +194,4 @@ class ChangeHistoryReader:
 
 
 def _get_transaction_id(version: KeyVersion) -> _TransactionId:
-    return version.revision, version.time
+    return _TransactionId(version.revision, version.time)

@@ -67,7 +67,7 @@ def read_source(path: Path) -> dict[bytes, StoredSetting]:
 
 
 def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
-    """Return a YAML source that ``read_source`` would parse into exactly ``values``.
+    """Return a YAML source that ``read_sync_source`` would parse into exactly ``values``.
 
     Raises ``CliError`` if a name can't be represented in a source.
     """
@@ -82,16 +82,19 @@ def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
 
 def is_hidden(name: bytes) -> bool:
     """Return whether any path segment of ``name`` starts with a dot."""
-    return b"/." in b"/" + name
+    return any(segment.startswith(b".") for segment in name.split(b"/"))
 
 
 def _build_unique_dict(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    """Return the pairs as a dict. Raises ``ValueError`` if a name occurs twice."""
     items = list(pairs)
-    for name, count in Counter(name for name, _ in items).items():
+    _require_unique_names(name for name, _ in items)
+    return dict(items)
+
+
+def _require_unique_names(names: Iterable[Any]) -> None:
+    for name, count in Counter(names).items():
         if count > 1:
             raise ValueError(f"{os.fsdecode(name)!r} occurs twice")
-    return dict(items)
 
 
 # -- directories ---------------------------------------------------------------------------------------------
@@ -190,7 +193,11 @@ def _load_yaml(text: str) -> Any:
 
 
 def _flatten_settings(mapping: Any, name_prefix: str = "") -> Iterator[tuple[bytes, StoredSetting]]:
-    """Flatten nested mappings into ``(name, value)`` pairs, joining the levels of a name with slashes."""
+    """Flatten nested mappings into ``(name, value)`` pairs, joining the levels of a name with slashes.
+
+    For example, ``{"db": {"port": 5432, "options": {}}}`` yields ``db/port`` with the value ``5432``, and
+    ``db/options`` with the value ``{}``.
+    """
     if not isinstance(mapping, dict):
         raise ValueError("it must be a mapping of names to values")
     for part, value in _stringify_keys(mapping).items():
@@ -280,10 +287,11 @@ class _YamlConstructor(SafeConstructor):
 
     def flatten_mapping(self, node: MappingNode) -> None:
         # ruamel.yaml doesn't check for duplicate keys in a mapping that uses a "<<" merge
-        # (findings/ruamel-yaml-merge-hides-duplicates.sh), so let ``_build_unique_dict`` raise for them.
-        # Pairs that were already merged come first in ``node.value``, and may be overridden.
-        explicit_pairs = node.value[len(node.merge or ()) :]
-        _build_unique_dict((name.value, None) for name, _ in explicit_pairs if isinstance(name, ScalarNode))
+        # (findings/ruamel-yaml-merge-hides-duplicates.sh). Pairs that were already merged come first in
+        # ``node.value``, and may be overridden.
+        merged_count = len(node.merge or ())
+        explicit_pairs = node.value[merged_count:]
+        _require_unique_names(name.value for name, _ in explicit_pairs if isinstance(name, ScalarNode))
         super().flatten_mapping(node)
 
     def construct_number(self, node: ScalarNode) -> _NumberLiteral:
@@ -328,8 +336,10 @@ def _dump_yaml(document: dict[str, Any]) -> str:
 
 def _to_yaml_value(setting: StoredSetting) -> Any:
     """Return a YAML value that parses back to the same bytes and content type as ``setting``."""
-    text = setting.value if setting.content_type == BYTES_TYPE else _decode_if_utf8(setting.value)
-    if setting.content_type != LITERAL_TYPE or isinstance(text, bytes):
+    if setting.content_type == BYTES_TYPE or not _is_utf8(setting.value):
+        return setting.value
+    text = setting.value.decode()
+    if setting.content_type != LITERAL_TYPE:
         return text
     with suppress(ValueError, YAMLError):
         value = setting.parse_value()
@@ -338,21 +348,22 @@ def _to_yaml_value(setting: StoredSetting) -> Any:
         tag = {int: "int", float: "float", date: "timestamp", datetime: "timestamp"}.get(type(value))
         if tag and text not in ("inf", "-inf", "nan"):
             value = ScalarNode(f"tag:yaml.org,2002:{tag}", text)
-        # Use the native YAML value only if it survives a round trip.
-        reloaded = _load_yaml(_dump_yaml({"a": value}))
-        if list(_flatten_settings(reloaded)) == [(b"a", setting)]:
+        if _survives_yaml_round_trip(value, setting):
             return value
 
     # Fall back to ``!literal``: YAML has no time-of-day type, and would lose the layout of hand-edited JSON.
     return ScalarNode("!literal", text, style='"')
 
 
+def _survives_yaml_round_trip(value: Any, expected: StoredSetting) -> bool:
+    """Return whether ``value``, exported under an arbitrary name, is read back as ``expected``."""
+    reloaded = _load_yaml(_dump_yaml({"a": value}))
+    return list(_flatten_settings(reloaded)) == [(b"a", expected)]
+
+
 def _is_utf8(data: bytes) -> bool:
-    return isinstance(_decode_if_utf8(data), str)
-
-
-def _decode_if_utf8(data: bytes) -> str | bytes:
     try:
-        return data.decode()
+        data.decode()
     except UnicodeDecodeError:
-        return data
+        return False
+    return True

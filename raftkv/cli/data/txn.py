@@ -64,7 +64,7 @@ def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
         _print_results(response)
         click.echo(f"revision {response.get('revision')}")
 
-    # The results can be missing after a retry (see ``_submit_request``). Then any operation may have failed.
+    # After a retry, the results are missing if they were too large to store. Any operation may have failed.
     if response.get("results") is None:
         raise SystemExit(ExitCode.UNKNOWN)
     if any("error" in result for result in response["results"]):

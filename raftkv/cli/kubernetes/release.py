@@ -32,6 +32,9 @@ from raftkv.client.calls.cluster import Members
 _RESTORE_ANNOTATION = "raftkv/restore"
 _UNCHANGED = "Nothing was changed"
 
+# The ordinal of a member or volume that isn't part of this release. It is lower than every real ordinal.
+_EXTERNAL_ORDINAL = -1
+
 
 @dataclass(frozen=True, slots=True)
 class ReleaseChange:
@@ -81,13 +84,14 @@ class HelmRelease:
             raise CliError(
                 f"Upgrade refused: {resize_reason}. {_UNCHANGED}. Add --set members={current_replicas}"
             )
-        elif not is_restore:
+        elif is_restore:
+            if change.replicas < current_replicas:
+                raise CliError(
+                    f"Restore refused: it can't remove members. {_UNCHANGED}. "
+                    f"Restore with --set members={current_replicas}, and scale down afterwards"
+                )
+        else:
             self._prepare_upgrade(change, current_replicas)
-        elif change.replicas < current_replicas:
-            raise CliError(
-                f"Restore refused: it can't remove members. {_UNCHANGED}. "
-                f"Restore with --set members={current_replicas}, and scale down afterwards"
-            )
 
     def _make_rollback_error(self, reason: str) -> CliError:
         # Helm 4.2 leaves the release pending if this hook fails, and then rejects all upgrades.
@@ -98,8 +102,8 @@ class HelmRelease:
 
     def _prepare_installation(self, change: ReleaseChange) -> None:
         # An earlier installation may have left volumes behind, and each of their members needs a pod.
-        highest_ordinal = max(self._list_member_resources("persistentvolumeclaims"), default=-1)
-        min_replicas = highest_ordinal + 1
+        claims = self._list_member_resources("persistentvolumeclaims")
+        min_replicas = max(claims) + 1 if claims else 0
         if min_replicas > change.replicas:
             raise CliError(
                 f"Installation refused: there are disks of {min_replicas} members, "
@@ -114,13 +118,16 @@ class HelmRelease:
                 self._create_secret("tls", {file.name: file.read_text() for file in files})
 
     def _create_secret(self, suffix: str, files: dict[str, str]) -> None:
-        """Create the Secret, unless it exists."""
         name = f"{self._name}-{suffix}"
         if self._kubernetes.request("POST", "secrets", {"metadata": {"name": name}, "stringData": files}):
             click.echo(f"Created the Secret {name}")
 
     def _prepare_upgrade(self, change: ReleaseChange, current_replicas: int) -> None:
-        """Check that the remaining members are healthy, then remove surplus members and their volumes."""
+        """Check that the remaining members are healthy, then remove surplus members and their volumes.
+
+        For example, to scale the release "kv" from 5 replicas to 3, kv-0 to kv-2 must be healthy, and kv-3
+        and kv-4 are removed. A member outside this release must be healthy too, and is never removed.
+        """
         # The pods with ordinals below this count exist both before and after the upgrade.
         retained_count = min(current_replicas, change.replicas)
         _require_no_blockers(list(self._describe_unready_pods(range(retained_count))))
@@ -129,22 +136,21 @@ class HelmRelease:
                 membership = client.members()
             except RaftkvError as error:
                 raise _make_upgrade_error([f"the cluster doesn't respond ({error})"]) from error
-            # A member's id is its pod's name. A member outside this release gets the ordinal -1, so it must
-            # be healthy, and is never removed.
+            # A member's id is its pod's name.
             ordinals = {member.id: self._parse_ordinal(member.id) for member in membership.members}
             if change.may_scale:
                 leaving = [node for node, ordinal in ordinals.items() if ordinal >= change.replicas]
 
                 # Members with higher ordinals needn't be healthy. Either they are leaving, or the StatefulSet
                 # was scaled down manually and this upgrade brings their pods back.
-                required = {node for node, ordinal in ordinals.items() if ordinal < retained_count}
+                must_be_healthy = {node for node, ordinal in ordinals.items() if ordinal < retained_count}
             else:
                 leaving = []
-                required = set(ordinals)
+                must_be_healthy = set(ordinals)
 
             # Every retained pod must also be a member.
-            required |= {f"{self._name}-{ordinal}" for ordinal in range(retained_count)}
-            _require_no_blockers(list(_describe_unready_members(membership, sorted(required))))
+            must_be_healthy |= {f"{self._name}-{ordinal}" for ordinal in range(retained_count)}
+            _require_no_blockers(list(_describe_unready_members(membership, sorted(must_be_healthy))))
             # Remove unhealthy members first, so that the healthy ones remain a majority.
             for node in sorted(leaving, key=lambda node: membership[node].healthy):
                 client.remove_member(node)
@@ -173,14 +179,14 @@ class HelmRelease:
             if "deletionTimestamp" in resource["metadata"]:
                 continue
             ordinal = self._parse_ordinal(resource["metadata"]["name"])
-            if ordinal >= 0:
+            if ordinal != _EXTERNAL_ORDINAL:
                 resources[ordinal] = resource
         return resources
 
     def _parse_ordinal(self, name: str) -> int:
-        """Return the StatefulSet ordinal in a member or volume name, or -1 if it isn't in this release."""
+        """Return the StatefulSet ordinal in a member or volume name, such as 2 for "kv-2" or "data-kv-2"."""
         match = re.fullmatch(rf"(?:data-)?{re.escape(self._name)}-([0-9]+)", name)
-        return int(match[1]) if match else -1
+        return int(match[1]) if match else _EXTERNAL_ORDINAL
 
 
 def _describe_unready_members(membership: Members, required: Sequence[str]) -> Iterator[str]:

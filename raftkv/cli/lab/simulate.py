@@ -87,7 +87,7 @@ def simulate(
         raise click.UsageError("With --history, each seed chooses its groups: leave out --groups.")
     if record is not None:
         write_trace(record, [record_story(first, fault_numbers, consensus, groups, history)])
-    started = time.perf_counter()
+    started_at_s = time.perf_counter()
     totals = _simulate_seeds(
         first,
         seeds,
@@ -98,7 +98,7 @@ def simulate(
         history=history,
         trace=trace,
     )
-    elapsed_s = time.perf_counter() - started
+    elapsed_s = time.perf_counter() - started_at_s
     click.echo(
         f"{seeds} seeds, {len(totals.failed_seeds)} failed; {totals.events} events, "
         f"{totals.virtual_ms / 1000:.0f} virtual s in {elapsed_s:.1f} s "
@@ -191,7 +191,8 @@ def _simulate_seeds(
                     _show_minimized_failure(
                         shrink(report, play_only=play_seed), len(report.faults), repeat_options, echo
                     )
-            if (report.failure is not None and len(totals.failed_seeds) <= MAX_SHOWN_FAILURES) or trace:
+            is_shown_failure = report.failure is not None and len(totals.failed_seeds) <= MAX_SHOWN_FAILURES
+            if is_shown_failure or trace:
                 echo(report.trace)
                 echo(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
     return totals

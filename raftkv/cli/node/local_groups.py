@@ -27,11 +27,11 @@ def resolve_group_directories(data_dir: Path, group_count: int, node_count: int)
 
     Raises ``CliError`` if the existing data in ``data_dir`` has a different node count, or more groups.
     """
-    # The number of groups that already have a directory.
-    existing = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
-    if existing > group_count:
+    existing_groups = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
+    if existing_groups > group_count:
         raise CliError(
-            f"{data_dir} has the data of {existing} groups: use --groups {existing}, or another --data-dir"
+            f"{data_dir} has the data of {existing_groups} groups: "
+            f"use --groups {existing_groups}, or another --data-dir"
         )
     if group_count > 1 and _count_node_directories(data_dir):
         raise CliError(
@@ -39,13 +39,16 @@ def resolve_group_directories(data_dir: Path, group_count: int, node_count: int)
             f"mkdir {data_dir}/g1 && mv {data_dir}/n* {data_dir}/g1"
         )
     directories = (
-        {"": data_dir} if group_count == 1 and not existing else _build_group_paths(data_dir, group_count)
+        {"": data_dir}
+        if group_count == 1 and not existing_groups
+        else _build_group_paths(data_dir, group_count)
     )
     for directory in directories.values():
         # If the node count changed, majorities of the old and the new cluster might not overlap.
-        if (size := _count_node_directories(directory)) not in (0, node_count):
+        if (existing_nodes := _count_node_directories(directory)) not in (0, node_count):
             raise CliError(
-                f"{directory} has the data of {size} nodes: use --nodes {size}, or another --data-dir"
+                f"{directory} has the data of {existing_nodes} nodes: "
+                f"use --nodes {existing_nodes}, or another --data-dir"
             )
     return directories
 

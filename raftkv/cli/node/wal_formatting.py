@@ -8,7 +8,7 @@ membership if the entry's kind is CONFIG, and otherwise a batch of commands. Tha
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.base.text import format_count
 from raftkv.cli.output import escape_bytes
@@ -22,6 +22,15 @@ _NESTED_COMMAND_FIELDS = ("then", "otherwise", "commands")
 
 # The maximum number of bytes shown of an undecodable command.
 _MAX_SHOWN_BYTES = 200
+
+
+class _DecodedBatch(NamedTuple):
+    # ``node.incarnation.sequence``, such as "n1.2.57". The incarnation counts the node's starts. None if the
+    # payload is empty or undecodable.
+    batch_id: str | None
+
+    # The commands as JSON objects. None if the payload is undecodable.
+    commands: list[dict[str, Any]] | None
 
 
 def record_to_json(record: Any) -> dict[str, Any]:
@@ -67,20 +76,16 @@ def _format_membership(data: bytes) -> list[str] | None:
         return None
 
 
-def describe_batch(data: bytes) -> tuple[str | None, list[dict[str, Any]] | None]:
-    """Decode a batch into ``(id, commands as JSON objects)``.
-
-    The id has the form ``node.incarnation.sequence``, where the incarnation counts the node's starts. The
-    result is ``(None, [])`` for an empty payload, and ``(None, None)`` for an undecodable one.
-    """
+def describe_batch(data: bytes) -> _DecodedBatch:
+    """Decode a log entry's batch of commands. An undecodable payload doesn't raise."""
     if not data:
-        return None, []
+        return _DecodedBatch(batch_id=None, commands=[])
     try:
         batch = decode_batch(data)
     except ValueError:
-        return None, None
+        return _DecodedBatch(batch_id=None, commands=None)
     batch_id = f"{batch.node}.{batch.incarnation}.{batch.seq}"
-    return batch_id, [command_to_json(command) for command in batch.commands]
+    return _DecodedBatch(batch_id, [command_to_json(command) for command in batch.commands])
 
 
 def command_to_json(command: memoryview) -> dict[str, Any]:
@@ -118,7 +123,11 @@ def format_commands(commands: list[dict[str, Any]]) -> str:
 
 
 def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the words and phrases that summarize a command from ``command_to_json``."""
+    """Yield the words and phrases that summarize a command from ``command_to_json``.
+
+    For example, ``{"op": "put", "key": "a", "value": "xyz", "lease": 7}`` yields "put", "a", "(3 B)" and
+    "lease=7".
+    """
     op = command["op"]
     if op == "unknown":
         yield f"unknown {command['command']}"
