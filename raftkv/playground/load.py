@@ -82,7 +82,9 @@ class WriteLoadGenerator:
 
         Returns whether the check passed, and a message for the user.
         """
-        acknowledged, failed, unknown = (keys.copy() for keys in self.keys_by_outcome.values())
+        acknowledged = self.keys_by_outcome["acknowledged"].copy()
+        failed = self.keys_by_outcome["failed"].copy()
+        unknown = self.keys_by_outcome["unknown"].copy()
         passed = False
         if (stored := await self._fetch_stored_keys()) is None:
             text = "The keys can't be read without a quorum. Repair the cluster, and check again."

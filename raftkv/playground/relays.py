@@ -2,9 +2,9 @@
 
 Each node reaches each peer through a dedicated relay, which can break the link in two ways:
 
-- *block* holds back all data, which looks like a network that drops packets.
-- *reset* aborts the connections on one node's side and rejects new ones. The other node notices nothing, so
-  its connections are left half-open.
+- ``block`` holds back all data, which looks like a network that drops packets.
+- ``abort_and_reject_connections`` acts on one node's side only. The other node notices nothing, so its
+  connections are left half-open.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class TcpRelay:
             writer.transport.abort()
 
     def heal(self) -> None:
-        """Undo ``block`` and ``reset``: accept connections and forward data again."""
+        """Accept connections and forward data again."""
         self._is_rejecting = False
         self._forwarding.set()
 
@@ -128,7 +128,7 @@ class TcpRelay:
                 await writer.drain()
 
     def reserve_transfer_time_s(self, size_bytes: int, receiver: RelayEndpoint, now_s: float) -> float:
-        """Reserve bandwidth to ``receiver``. Return the delay until this and all earlier data has arrived."""
+        """Reserve the link to ``receiver``. Return the seconds until this and earlier data has arrived."""
         start_at_s = max(now_s, self._idle_at_s[receiver.name])
         self._idle_at_s[receiver.name] = start_at_s + size_bytes / self.bytes_per_s
         return self._idle_at_s[receiver.name] - now_s

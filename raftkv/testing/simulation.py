@@ -130,14 +130,11 @@ def simulate(
             arguments = outer_signature.bind(*args, **kwargs).arguments
             cli_options = options.current
             runner = _SeedRunner(lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms)
-            # ``cli_options.test`` is pytest's ``path::name`` of the running test, or "" outside of pytest.
+            # The selector is pytest's ``path::name`` of the running test, or "" outside of pytest.
             title = cli_options.test.rpartition("/")[2] or function.__name__
             # A replay takes precedence over a seed count, and the command line over the decorator.
-            failure = runner.run_seeds(
-                cli_options.replay or replay_spec or cli_options.seeds or seeds,
-                cli_options.record or record,
-                title,
-            )
+            count_or_replay = cli_options.replay or replay_spec or cli_options.seeds or seeds
+            failure = runner.run_seeds(count_or_replay, cli_options.record or record, title)
             if failure is not None:
                 raise failure
 
@@ -226,18 +223,15 @@ class _SeedRunner:
         def try_faults(faults: frozenset[int]) -> list[int] | None:
             """Return the faults that were actually injected, or None unless the run fails in the same way."""
             run = self._run_seed(failed_run.seed, faults)
-            return (
-                _get_fault_numbers(run) if _get_failure_kind(run) == _get_failure_kind(failed_run) else None
-            )
+            if _get_failure_kind(run) != _get_failure_kind(failed_run):
+                return None
+            return _get_fault_numbers(run)
 
         # A "busy" run exceeded the step limit. Don't shrink it, because every attempt would be slow.
         if _get_failure_kind(failed_run) == "busy":
             return failed_run
-        return self._run_seed(
-            failed_run.seed,
-            frozenset(minimize_faults(_get_fault_numbers(failed_run), try_faults)),
-            show_variables=True,
-        )
+        minimal_faults = frozenset(minimize_faults(_get_fault_numbers(failed_run), try_faults))
+        return self._run_seed(failed_run.seed, minimal_faults, show_variables=True)
 
 
 def _get_failure_kind(run: ProgramRun) -> str | None:
@@ -252,9 +246,12 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
     assert run.failure is not None
     fault_count = len(_get_fault_numbers(run))
     replay = ReplaySpec(run.seed, frozenset(_get_fault_numbers(run)))
-    faults = {0: "without any fault", 1: "with 1 fault"}.get(fault_count, f"with {fault_count} faults")
+    faults_text = {0: "without any fault", 1: "with 1 fault"}.get(fault_count, f"with {fault_count} faults")
     console = Console(width=_REPORT_WIDTH, color_system=None, force_jupyter=False, highlight=False)
-    parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", render_story(_abridge_story(run), console)]
+    parts = [
+        f"Seed {run.seed} fails {faults_text}:\n  {run.failure}",
+        render_story(_abridge_story(run), console),
+    ]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
         # Show only the frames of the user's code, unless there are none.
@@ -285,11 +282,10 @@ def _abridge_story(run: ProgramRun) -> Story:
     state_changes = [index for index, step in enumerate(steps) if step.state]
     selected = {*range(len(steps) - _LAST_STEPS, len(steps)), *state_changes[:_FIRST_STATE_CHANGES]}
     for fault in run.faults.injected:
-        # The index of the first step at or after the fault.
-        index = sum(step.at_ms < round(fault.at_ms) for step in steps)
-        selected.update(
-            range(max(0, index - _STEPS_BEFORE_FAULT), min(len(steps), index + _STEPS_AFTER_FAULT))
-        )
+        fault_position = sum(1 for step in steps if step.at_ms < round(fault.at_ms))
+        start = max(0, fault_position - _STEPS_BEFORE_FAULT)
+        end = min(len(steps), fault_position + _STEPS_AFTER_FAULT)
+        selected.update(range(start, end))
     story.steps = []
     gap_start = 0
     for index in sorted(selected):

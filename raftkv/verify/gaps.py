@@ -7,10 +7,12 @@ An operation's ``call`` and ``end`` are the times of its request and its respons
 - An *unknown write* is a write whose client never learned whether it was applied.
 - A revision is *missing* if no completed write has it, so an unknown write must have produced it.
 
-A write can only have produced a revision if it was called before every response that reports this revision or
-a later one. Each missing revision therefore has a *deadline* for the call, and deadlines never decrease as
-revisions grow. If a response shows a key whose ``mod_revision`` (the revision of its last change) is a
-missing revision, that revision must belong to a put of that key: an *observed put*.
+For example, the completed writes have revisions 1, 2 and 4, so revision 3 is missing. The first response with
+revision 3 or higher arrived at 7 s, so some unknown write must have been called by 7 s. That is the
+revision's *call deadline*. Deadlines never decrease as revisions grow.
+
+If a response also shows that key "a" was last changed at revision 3, the write must be a put of "a": an
+*observed put*. Otherwise, revision 3 is *unobserved*, and may have changed any key with an unknown write.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
 from raftkv.verify.history import Cas, ConditionNotMet, Delete, Item, ListResult, Operation, Put, ReadResult
@@ -27,10 +29,7 @@ from raftkv.verify.verdict import LinearizabilityViolation
 
 @dataclass(frozen=True, slots=True)
 class ObservedPut:
-    """A put with an unknown outcome, whose effect is visible in the response of the operation ``source``.
-
-    The put must have been called by ``deadline_s``.
-    """
+    """A put with an unknown outcome, whose effect is visible in another operation's response."""
 
     key: bytes
     item: Item
@@ -43,12 +42,11 @@ class RevisionGaps:
     """The missing revisions of a history, and the unknown writes that may have produced them.
 
     Attributes:
-        puts: The observed puts, by revision.
-        missing: All other missing revisions, in ascending order.
-        deadlines: The call deadline of each revision in ``missing``.
-        first_write: Per key, the earliest call time of an unknown write that isn't matched to an observed
-            put.
-        first_delete: Like ``first_write``, but only for deletes.
+        observed_puts: The observed puts, by revision.
+        unobserved_revisions: All other missing revisions, in ascending order.
+        call_deadlines_s: The call deadline of each unobserved revision.
+        first_write_call_s: Per key, the earliest call of an unknown write that isn't an observed put.
+        first_delete_call_s: Per key, the earliest call of an unknown delete.
     """
 
     puts: dict[int, ObservedPut]
@@ -57,17 +55,17 @@ class RevisionGaps:
     first_write: dict[bytes, float] = field(default_factory=dict)
     first_delete: dict[bytes, float] = field(default_factory=dict)
 
-    def may_hide_write(self, key: bytes, since: int, until: int, *, only_deletes: bool = False) -> bool:
-        """Return whether an unknown write may have changed ``key`` at a revision in (``since``, ``until``].
-
-        With ``only_deletes``, only unknown deletes are considered.
-        """
-        first_call = (self.first_delete if only_deletes else self.first_write).get(key)
-        # Checking the last missing revision in the range is enough, because it has the latest deadline.
-        index = bisect_right(self.missing, until) - 1
-        if first_call is None or index < 0:
+    def may_hide_write(
+        self, key: bytes, after_revision: int, last_revision: int, *, only_deletes: bool = False
+    ) -> bool:
+        """Return whether an unknown write may have changed ``key`` in ``(after_revision, last_revision]``."""
+        first_calls_s = self.first_delete if only_deletes else self.first_write
+        first_call_s = first_calls_s.get(key)
+        # Checking the last unobserved revision in the range is enough, because it has the latest deadline.
+        index = bisect_right(self.missing, last_revision) - 1
+        if first_call_s is None or index < 0:
             return False
-        return self.missing[index] > since and first_call <= self.deadlines[index]
+        return self.missing[index] > after_revision and first_call_s <= self.deadlines[index]
 
 
 def match_missing_revisions(
@@ -93,28 +91,7 @@ def match_missing_revisions(
         return earliest_ends[bisect_left(revisions, revision)]
 
     # Step 1: collect the observed puts, and match each to an unknown write.
-    gaps = RevisionGaps(puts={})
-    for key, item, operation in _iter_observed_items(completed):
-        mod_revision = item.mod_revision
-        if mod_revision is None or mod_revision in writes:
-            # ``revisions.py`` checks this item when it replays the completed writes.
-            continue
-        if mod_revision in external_revisions:
-            raise LinearizabilityViolation(
-                f"key {key!r} has revision {mod_revision}, which is another client's", operation
-            )
-        if mod_revision < 1 or mod_revision > (operation.revision or 0):
-            raise LinearizabilityViolation(
-                f"key {key!r} has revision {mod_revision}, later than its response", operation
-            )
-        previous = gaps.puts.get(mod_revision)
-        if previous is not None and previous.key != key:
-            raise LinearizabilityViolation(
-                f"revision {mod_revision} changed two keys", previous.source, operation
-            )
-        merged_item = item if previous is None else previous.item.fill_missing_from(item)
-        source = previous.source if previous else operation
-        gaps.puts[mod_revision] = ObservedPut(key, merged_item, source, find_deadline_s(mod_revision))
+    gaps = RevisionGaps(_collect_observed_puts(writes, completed, external_revisions, find_deadline_s))
     unmatched = _match_puts(gaps.puts, unknown_writes)
 
     # Step 2: check that enough unknown writes are left for the other missing revisions.
@@ -133,9 +110,9 @@ def match_missing_revisions(
     gaps.deadlines = [find_deadline_s(revision) for revision in gaps.missing]
     # Step 3: check that those writes were called in time. Each missing revision needs its own write, so pair
     # the earliest calls with the earliest deadlines.
-    calls = sorted(op.call for op in unmatched)
-    for revision, deadline, call in zip(gaps.missing, gaps.deadlines, calls, strict=False):
-        if call > deadline:
+    call_times_s = sorted(op.call for op in unmatched)
+    for revision, deadline_s, call_s in zip(gaps.missing, gaps.deadlines, call_times_s, strict=False):
+        if call_s > deadline_s:
             culprit = completed[bisect_left(revisions, revision)]
             reason = f"revision {revision} was returned before any write that could produce it was called"
             raise LinearizabilityViolation(reason, culprit)
@@ -145,6 +122,38 @@ def match_missing_revisions(
         if isinstance(operation.action, Delete):
             gaps.first_delete.setdefault(operation.key or b"", operation.call)
     return gaps
+
+
+def _collect_observed_puts(
+    writes: dict[int, Operation],
+    completed: list[Operation],
+    external_revisions: Collection[int],
+    find_deadline_s: Callable[[int], float],
+) -> dict[int, ObservedPut]:
+    """Return the observed puts by revision. Raise ``LinearizabilityViolation`` if one is impossible."""
+    puts: dict[int, ObservedPut] = {}
+    for key, item, operation in _iter_observed_items(completed):
+        mod_revision = item.mod_revision
+        if mod_revision is None or mod_revision in writes:
+            # ``revisions.py`` checks this item when it replays the completed writes.
+            continue
+        if mod_revision in external_revisions:
+            raise LinearizabilityViolation(
+                f"key {key!r} has revision {mod_revision}, which is another client's", operation
+            )
+        if mod_revision < 1 or mod_revision > (operation.revision or 0):
+            raise LinearizabilityViolation(
+                f"key {key!r} has revision {mod_revision}, later than its response", operation
+            )
+        previous = puts.get(mod_revision)
+        if previous is not None and previous.key != key:
+            raise LinearizabilityViolation(
+                f"revision {mod_revision} changed two keys", previous.source, operation
+            )
+        merged_item = item if previous is None else previous.item.fill_missing_from(item)
+        first_observer = operation if previous is None else previous.source
+        puts[mod_revision] = ObservedPut(key, merged_item, first_observer, find_deadline_s(mod_revision))
+    return puts
 
 
 def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, Item, Operation]]:
@@ -163,27 +172,31 @@ def _match_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -
     """Match each observed put to an unknown put, and return the unmatched unknown writes.
 
     Each observed put takes the latest call that meets its deadline, because the earlier calls can explain
-    more of the other gaps. Observed puts are handled in revision order, except that those whose value wasn't
-    observed (None) come last, because they match any value.
+    more of the other gaps. Raises ``LinearizabilityViolation`` if an observed put has no match.
     """
-    puts_by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
+    unknown_puts_by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
     for operation in sorted(unknown_writes, key=lambda op: op.call):
         if isinstance(operation.action, Put | Cas):
-            puts_by_key[operation.action.key].append(operation)
+            unknown_puts_by_key[operation.action.key].append(operation)
     matched_ids: set[int] = set()
-    for revision, observed in sorted(puts.items(), key=lambda pair: (pair[1].item.value is None, pair[0])):
-        candidates = puts_by_key[observed.key]
-        matches = [
+    # Puts whose value wasn't observed match any value, so they choose last.
+    revisions_with_value = sorted(revision for revision, put in puts.items() if put.item.value is not None)
+    revisions_without_value = sorted(revision for revision, put in puts.items() if put.item.value is None)
+    for revision in revisions_with_value + revisions_without_value:
+        observed = puts[revision]
+        candidates = unknown_puts_by_key[observed.key]
+        matching_indexes = [
             index
             for index, op in enumerate(candidates)
             if op.call <= observed.deadline_s
             and observed.item.value in (None, getattr(op.action, "value", None))
         ]
-        if not matches:
+        if not matching_indexes:
             detail = "" if observed.item.value is None else f" with value {observed.item.value[:40]!r}"
             reason = (
                 f"key {observed.key!r} was put at revision {revision}{detail}, but no client requested that"
             )
             raise LinearizabilityViolation(reason, observed.source)
-        matched_ids.add(id(candidates.pop(matches[-1])))
+        latest_match = candidates.pop(matching_indexes[-1])
+        matched_ids.add(id(latest_match))
     return [op for op in unknown_writes if id(op) not in matched_ids]

@@ -1,29 +1,23 @@
 """Linearizability checker: searches for an order of operations that fits both real time and a model.
 
-The algorithm is Wing and Gong's backtracking search with Lowe's cache, as in Porcupine (checker.go). Each key
-is searched separately, because a history is linearizable if and only if each key's subhistory is (Herlihy and
-Wing's locality). A list page counts as a read of each key that it covers. The ``revisions`` module checks
-that those reads are from a single point in time, and that stale reads show a past state.
-
 An operation's ``call`` and ``end`` are its call and return times. A *completed* operation has a result. An
 *unknown write* may or may not have been applied. A *model* specifies one key: its ``step`` returns the state
 after an operation, or None if the operation isn't possible in the given state.
 
-- Completed operations form a doubly linked list, sorted by return time. An operation is *eligible* to be
-  linearized next if it was called before the earliest remaining return. Linearizing unlinks it, and
-  backtracking links it again.
-- An operation that changes nothing is linearized as soon as the model accepts it, without trying
-  alternatives.
-- If the model orders operations by revision (the store's change counter, which responses report), the search
-  follows that order, called the *chain*.
-- Each combination of linearized operations (a bit set) and resulting state is cached, and never explored
-  twice.
-- An unknown write has no return time. It is tried after the completed candidates, and never has to be
-  linearized.
-- A register is first searched greedily, with each put directly before the reads of its value. If all values
-  are distinct, this finds an order without backtracking (Gibbons and Korach, "Testing shared memories",
-  section 4).
-- Time and memory are limited. The result is UNDECIDED if a limit is reached.
+The search *linearizes* one operation at a time, by appending it to the order. An operation is *eligible* to
+come next if no remaining operation returned before its call. For example::
+
+    put 1        called at 0 s, returns at 3 s
+    put 2        called at 1 s, returns at 4 s
+    get -> 1     called at 5 s, returns at 6 s
+
+At first, only the puts are eligible. After "put 1, put 2", the model rejects the get. The search backtracks,
+and finds "put 2, put 1, get". If it runs out of time or memory, the result is UNDECIDED.
+
+This is Wing and Gong's algorithm with Lowe's cache, as in Porcupine (checker.go). Each key is searched
+separately, because a history is linearizable if and only if each key's subhistory is (Herlihy and Wing's
+locality). A list page counts as a read of each key that it covers. The ``revisions`` module checks that those
+reads are from a single point in time, and that stale reads show a past state.
 """
 
 from __future__ import annotations
@@ -34,6 +28,7 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import accumulate
+from typing import NamedTuple
 
 from raftkv.verify.history import (
     Action,
@@ -66,6 +61,13 @@ class _SearchLimitReached(Exception):
     """The search exceeded its time or memory limit."""
 
 
+class _KeyOperation(NamedTuple):
+    """An operation on one key. The fields differ only for a list page, which yields one read per key."""
+
+    single_key: Operation
+    original: Operation
+
+
 def check(
     history: Iterable[Operation],
     model: Model | None = None,
@@ -80,34 +82,30 @@ def check(
     deadline_s = time.monotonic() + timeout_s
     model = model or KeyValue()
     operations = [operation for operation in history if _affects_linearizability(operation)]
-    pairs_by_key = _partition_by_key(operations)
-    for key in sorted(pairs_by_key, key=lambda key: len(pairs_by_key[key])):
-        pairs = pairs_by_key[key]
-        resolved = _resolve_unknown_puts([single_key_op for single_key_op, _ in pairs])
+    operations_by_key = _partition_by_key(operations)
+    for key in sorted(operations_by_key, key=lambda key: len(operations_by_key[key])):
+        key_operations = operations_by_key[key]
+        resolved = _resolve_unknown_puts([op.single_key for op in key_operations])
         verdict = _check_key(key, _LinearizationSearch(resolved, model, deadline_s, cache_bytes))
         if not verdict:
             # Report the original operations, not the per-key reads and resolved puts derived from them.
-            originals = {derived: original for derived, (_, original) in zip(resolved, pairs, strict=True)}
+            originals = {derived: op.original for derived, op in zip(resolved, key_operations, strict=True)}
             culprits = tuple(originals[op] for op in verdict.culprits)
             order = tuple(originals[op] for op in verdict.order)
             return replace(verdict, culprits=culprits, order=order)
     return LINEARIZABLE
 
 
-def _partition_by_key(operations: list[Operation]) -> dict[bytes, list[tuple[Operation, Operation]]]:
-    """Group operations by key, as pairs of ``(single-key operation, original operation)``.
-
-    The two differ only for list pages, which are split into one read per key.
-    """
-    pairs_by_key: defaultdict[bytes, list[tuple[Operation, Operation]]] = defaultdict(list)
+def _partition_by_key(operations: list[Operation]) -> dict[bytes, list[_KeyOperation]]:
+    operations_by_key: defaultdict[bytes, list[_KeyOperation]] = defaultdict(list)
     for operation in operations:
         if operation.key is not None:
-            pairs_by_key[operation.key].append((operation, operation))
-    keys = sorted(pairs_by_key)
+            operations_by_key[operation.key].append(_KeyOperation(operation, original=operation))
+    keys = sorted(operations_by_key)
     for operation in operations:
         for key, read in _expand_page_to_reads(operation, keys):
-            pairs_by_key[key].append((read, operation))
-    return pairs_by_key
+            operations_by_key[key].append(_KeyOperation(read, original=operation))
+    return operations_by_key
 
 
 def _expand_page_to_reads(operation: Operation, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Operation]]:
@@ -167,8 +165,8 @@ def _affects_linearizability(operation: Operation) -> bool:
 
 def _check_key(key: bytes, search: _LinearizationSearch) -> Verdict:
     try:
-        bounds = _CONSECUTIVE_UNKNOWN_LIMITS if search.unknown else (0,)
-        is_linearizable = search.run_greedily() or any(search.run(bound) for bound in bounds)
+        streak_limits = _CONSECUTIVE_UNKNOWN_LIMITS if search.unknown else (0,)
+        is_linearizable = search.run_greedily() or any(search.run(limit) for limit in streak_limits)
     except _SearchLimitReached as error:
         return Verdict(CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck, search.longest_order)
     if is_linearizable:
@@ -177,26 +175,51 @@ def _check_key(key: bytes, search: _LinearizationSearch) -> Verdict:
     return Verdict(CheckResult.NOT_LINEARIZABLE, reason, search.stuck, search.longest_order)
 
 
-# A compact representation of the set of linearized operations:
-#
-# - ``first``: the index of the first remaining completed operation. All earlier ones are linearized.
-# - ``window``: a bit set of the linearized completed operations, with bit 0 for ``first``. It only needs as
-#   many bits as there are concurrent operations.
-# - ``unknown_bits``: a bit set of the linearized unknown writes.
-# - ``chain_position``: the number of linearized operations from the revision chain.
-_LinearizedSet = tuple[int, int, int, int]  # (first, window, unknown_bits, chain_position)
-_NOTHING_LINEARIZED: _LinearizedSet = (0, 0, 0, 0)
-# A frame of the search stack: the index of a linearized operation, followed by the values to restore when
-# backtracking (model state, linearized set, number of consecutive unknown writes, untried candidates).
-_Frame = tuple[int, Hashable, _LinearizedSet, int, Iterator[tuple[int, Hashable]]]
+class _LinearizedSet(NamedTuple):
+    """The set of linearized operations, in a form that is compact enough for cache keys.
+
+    For example, if the completed operations 0, 1, 2 and 5 are linearized, ``first_remaining`` is 3 and
+    ``completed_bits`` is 0b100. That takes only as many bits as there are concurrent operations.
+    """
+
+    # All completed operations before this index are linearized.
+    first_remaining: int
+    # Bit i is set if the completed operation ``first_remaining + i`` is linearized.
+    completed_bits: int
+    # Bit i is set if the i-th unknown write is linearized.
+    unknown_bits: int
+    # The number of linearized operations from the revision chain.
+    chain_position: int
+
+
+_NOTHING_LINEARIZED = _LinearizedSet(0, 0, 0, 0)
+
+
+class _Frame(NamedTuple):
+    """A frame of the search stack: the chosen operation, and the values to restore when undoing it."""
+
+    operation_index: int
+    state: Hashable
+    linearized: _LinearizedSet
+    unknown_streak: int
+    untried_candidates: Iterator[tuple[int, Hashable]]
 
 
 class _LinearizationSearch:
     """The backtracking search for a linearization of the operations on one key.
 
-    Operations are identified by index: first the ``completed`` operations in order of return, then
-    the unknown writes (``unknown``) in order of call. After a failure, ``longest_order`` is the longest valid
-    order that was found, and ``stuck`` holds the operations that couldn't extend it.
+    Operations are identified by index: first the ``completed`` operations in order of return, then the
+    ``unknown_writes`` in order of call.
+
+    - The remaining completed operations form a doubly linked list. Linearizing unlinks an operation, and
+      backtracking links it again. The search succeeds when the list is empty.
+    - An unknown write has no return time, and never has to be linearized.
+    - If the model orders operations by revision (the store's change counter, which responses report), the
+      search follows that order, called the *revision chain*.
+    - Each combination of linearized operations and model state is cached, and never explored twice.
+
+    After a failure, ``longest_order`` is the longest valid order that was found, and ``stuck_operations`` are
+    the operations that couldn't extend it.
     """
 
     def __init__(
@@ -214,32 +237,36 @@ class _LinearizationSearch:
         self._deadline_s = deadline_s
         # Each cache entry also needs one bit per unknown write.
         self._max_cached = max(1, cache_bytes // (_ENTRY_BYTES + len(self.unknown) // 8))
-        # ``_earliest_call[i]`` is the earliest call time in ``completed[i:]``. A scan of the list can stop at
-        # ``i`` if even that call is too late.
-        calls = accumulate((op.call for op in reversed(self.completed)), min)
-        self._earliest_call = [*calls][::-1]
-        # The chain: completed operations sorted by revision, with each write before the reads of its
-        # revision.
-        chain = sorted(
-            (op.revision, not op.has_changed_store, op.call, index)
-            for index, op in enumerate(self.completed)
-            if model.by_revision and op.revision is not None
-        )
-        self._chain = [self.completed[index] for *_, index in chain]
+        # Element i is the earliest call time in ``completed[i:]``. A scan for eligible operations can stop at
+        # i if even that call is too late.
+        self._earliest_call = list(accumulate((op.call for op in reversed(self.completed)), min))
+        self._earliest_call.reverse()
+        chain_indexes = self._sort_indexes_by_revision() if model.by_revision else []
+        self._chain = [self.completed[index] for index in chain_indexes]
         # Each completed operation's position in the chain, or None if it isn't in the chain.
         self._chain_positions: list[int | None] = [None] * len(self.completed)
-        for position, (*_, index) in enumerate(chain):
+        for position, index in enumerate(chain_indexes):
             self._chain_positions[index] = position
         self._previous_equivalent_masks = self._find_previous_equivalent_writes()
         # The circular linked list of remaining completed operations. ``len(completed)`` is its sentinel.
         self._next: list[int] = []
         self._previous: list[int] = []
 
+    def _sort_indexes_by_revision(self) -> list[int]:
+        """Order the completed operations that have a revision. A write precedes its revision's reads."""
+        sort_keys = {
+            index: (op.revision, not op.has_changed_store, op.call)
+            for index, op in enumerate(self.completed)
+            if op.revision is not None
+        }
+        return sorted(sort_keys, key=lambda index: sort_keys[index])
+
     def _find_previous_equivalent_writes(self) -> list[int]:
         """Return, for each unknown write, the bit mask of the previous equivalent write, or 0 if none.
 
         An unknown write that can take effect now can also take effect later, so the search only needs to try
         the earliest unused one of several equivalent writes. Values that were never observed count as equal.
+        For example, "put x, delete, put y" yields ``[0, 0, 0b001]`` if neither x nor y was observed.
         """
         items = [op.result.item for op in self.completed if isinstance(op.result, ReadResult)]
         observed_values = {item.value for item in items if item is not None}
@@ -250,10 +277,11 @@ class _LinearizationSearch:
         previous_masks = []
         for index, operation in enumerate(self.unknown):
             action = operation.action
-            # The flag distinguishes "any unobserved value" from a real empty value.
-            effect: tuple[Action, bool] = (action, False)
+            has_unobserved_value = False
             if isinstance(action, Put | Cas) and action.value not in observed_values:
-                effect = (replace(action, value=b""), True)
+                has_unobserved_value = True
+                action = replace(action, value=b"")
+            effect = (action, has_unobserved_value)
             previous_masks.append(last_mask_by_effect.get(effect, 0))
             last_mask_by_effect[effect] = 1 << index
         return previous_masks
@@ -267,11 +295,17 @@ class _LinearizationSearch:
         self._next[self._previous[index]] = self._next[index]
         self._previous[self._next[index]] = self._previous[index]
 
+    def _relink(self, index: int) -> None:
+        """Undo the latest ``_unlink``. The operation still points to its former neighbors."""
+        self._next[self._previous[index]] = index
+        self._previous[self._next[index]] = index
+
     def run_greedily(self) -> bool:
         """Try to linearize a register without backtracking, and return whether that succeeded.
 
-        Among the puts that can come next, choose one whose reads can all follow it immediately. False doesn't
-        prove that no order exists, and is always the result for other models.
+        Among the puts that can come next, choose one whose reads can all follow it immediately. If all values
+        are distinct, this finds an order (Gibbons and Korach, "Testing shared memories", section 4). False
+        doesn't prove that no order exists, and is always the result for other models.
         """
         if not isinstance(self._model, Register):
             return False
@@ -315,11 +349,11 @@ class _LinearizationSearch:
         stack: list[_Frame] = []
         linearized = _NOTHING_LINEARIZED
         unknown_streak = 0
-        steps = 0
+        iterations = 0
         candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
         while remaining:
-            steps += 1
-            if steps % _STEPS_PER_LIMIT_CHECK == 0:
+            iterations += 1
+            if iterations % _STEPS_PER_LIMIT_CHECK == 0:
                 self._check_limits(len(cache))
             candidate = next(candidates, None)
             if candidate is None:
@@ -329,8 +363,7 @@ class _LinearizationSearch:
                     return False
                 index, state, linearized, unknown_streak, candidates = stack.pop()
                 if index < completed_count:
-                    # Link the operation again. It still points to its former neighbors.
-                    self._next[self._previous[index]] = self._previous[self._next[index]] = index
+                    self._relink(index)
                     remaining += 1
                 continue
             index, next_state = candidate
@@ -338,7 +371,7 @@ class _LinearizationSearch:
             if (next_linearized, next_state) in cache:
                 continue
             cache.add((next_linearized, next_state))
-            stack.append((index, state, linearized, unknown_streak, candidates))
+            stack.append(_Frame(index, state, linearized, unknown_streak, candidates))
             if index < completed_count:
                 self._unlink(index)
                 remaining -= 1
@@ -350,15 +383,18 @@ class _LinearizationSearch:
 
     def _mark_linearized(self, linearized: _LinearizedSet, index: int) -> _LinearizedSet:
         """Return ``linearized`` with ``index`` added. Call this before unlinking ``index``."""
-        first, window, unknown_bits, chain_position = linearized
+        first_remaining, completed_bits, unknown_bits, chain_position = linearized
         if index >= len(self.completed):
             unknown_bits |= 1 << (index - len(self.completed))
-            return first, window, unknown_bits, chain_position
-        new_first = self._next[index] if index == first else first
-        if self._chain_positions[index] is not None:
-            chain_position += 1
-        window |= 1 << (index - first)
-        return new_first, window >> (new_first - first), unknown_bits, chain_position
+        else:
+            completed_bits |= 1 << (index - first_remaining)
+            if index == first_remaining:
+                # Advance past all linearized operations at the front, and drop their bits.
+                first_remaining = self._next[index]
+                completed_bits >>= first_remaining - index
+            if self._chain_positions[index] is not None:
+                chain_position += 1
+        return _LinearizedSet(first_remaining, completed_bits, unknown_bits, chain_position)
 
     def _iter_candidates(
         self, state: Hashable, linearized: _LinearizedSet, try_unknown: bool
@@ -369,8 +405,7 @@ class _LinearizationSearch:
         set.
         """
         step = self._model.step
-        completed_count = len(self.completed)
-        _, _, unknown_bits, chain_position = linearized
+        chain_position = linearized.chain_position
         state_changes = []
         for index in self._iter_eligible_operations():
             # An operation of the chain may only be linearized when it is the next one in the chain.
@@ -385,30 +420,40 @@ class _LinearizationSearch:
                 if next_state is not None:
                     state_changes.append((index, next_state))
         yield from state_changes
-        if not try_unknown:
-            return
+        if try_unknown:
+            yield from self._iter_unknown_write_candidates(state, linearized)
+
+    def _iter_unknown_write_candidates(
+        self, state: Hashable, linearized: _LinearizedSet
+    ) -> Iterator[tuple[int, Hashable]]:
+        """Yield ``(index, resulting state)`` for each unknown write that can take effect next."""
+        chain_position = linearized.chain_position
         next_in_chain = self._chain[chain_position] if chain_position < len(self._chain) else None
-        first = self._next[completed_count]
-        earliest_return = self.completed[first].end if first < completed_count else math.inf
-        for index, operation in enumerate(self.unknown):
-            if operation.call > earliest_return:
+        earliest_return = self._get_earliest_remaining_return_s()
+        for position, write in enumerate(self.unknown):
+            if write.call > earliest_return:
                 return
-            previous_mask = self._previous_equivalent_masks[index]
-            # Skip a write that is already linearized, or whose earlier equivalent is still unused.
-            if (unknown_bits >> index) & 1 or (unknown_bits & previous_mask) != previous_mask:
+            is_linearized = linearized.unknown_bits & (1 << position)
+            has_unused_equivalent = self._previous_equivalent_masks[position] & ~linearized.unknown_bits
+            if is_linearized or has_unused_equivalent:
                 continue
-            next_state = step(state, operation)
+            next_state = self._model.step(state, write)
+            if next_state is None:
+                continue
             # An applied write uses up a revision, which must not rule out the chain's next operation.
-            if next_state is not None and (
-                next_in_chain is None or self._model.leaves_room(next_state, next_in_chain)
-            ):
-                yield completed_count + index, next_state
+            if next_in_chain is None or self._model.leaves_room(next_state, next_in_chain):
+                yield len(self.completed) + position, next_state
+
+    def _get_earliest_remaining_return_s(self) -> float:
+        sentinel = len(self.completed)
+        first_remaining = self._next[sentinel]
+        return math.inf if first_remaining == sentinel else self.completed[first_remaining].end
 
     def _iter_eligible_operations(self) -> Iterator[int]:
         """Yield the index of each linked operation that was called by the earliest remaining return."""
         sentinel = len(self.completed)
         index = self._next[sentinel]
-        earliest_return = self.completed[index].end if index < sentinel else math.inf
+        earliest_return = self._get_earliest_remaining_return_s()
         while index < sentinel and self._earliest_call[index] <= earliest_return:
             if self.completed[index].call <= earliest_return:
                 yield index
@@ -419,11 +464,12 @@ class _LinearizationSearch:
         if self.stuck and len(stack) <= len(self.longest_order):
             return
         operations = [*self.completed, *self.unknown]
-        self.longest_order = tuple(operations[index] for index, _, _, _, _ in stack)
+        self.longest_order = tuple(operations[frame.operation_index] for frame in stack)
         stuck = [self.completed[index] for index in self._iter_eligible_operations()]
         # Include the next operation of the chain, which may have been called too late to be eligible.
-        _, _, _, chain_position = linearized
-        self.stuck = tuple(dict.fromkeys([*stuck, *self._chain[chain_position : chain_position + 1]]))
+        if linearized.chain_position < len(self._chain):
+            stuck.append(self._chain[linearized.chain_position])
+        self.stuck = tuple(dict.fromkeys(stuck))
 
     def _check_limits(self, cache_size: int) -> None:
         if time.monotonic() >= self._deadline_s:

@@ -73,8 +73,8 @@ class Register:
             case Delete(condition=None), None:
                 return () if state else None
             case Delete(condition=None), DeleteResult(deleted):
-                # ``deleted`` must be 1 if the key existed, and 0 otherwise.
-                return () if deleted == len(state) else None
+                expected_deleted = 1 if state else 0
+                return () if deleted == expected_deleted else None
             case Get(), ReadResult(item=None):
                 return state if not state else None
             case Get(), ReadResult(item) if item is not None:
@@ -85,27 +85,46 @@ class Register:
         return True
 
 
+def _encode_lower_bound(revision: int) -> int:
+    """Encode "``revision`` or later" for a ``KeyState``, where exact revisions are never negative."""
+    return -revision
+
+
+def _is_exact_revision(stored: int) -> bool:
+    return stored >= 0
+
+
+def _is_revision_compatible(stored: int, observed: int) -> bool:
+    """Return whether ``observed`` fits ``stored``, which is an exact revision or an encoded lower bound."""
+    if _is_exact_revision(stored):
+        return observed == stored
+    lower_bound = -stored
+    return observed >= lower_bound
+
+
 class KeyState(NamedTuple):
     """The state of a key in a store with revisions.
 
-    ``create`` and ``mod`` are the revisions at which the key was created and last modified, and ``version``
-    counts its puts. All three are 0 if the key doesn't exist. A revision that was set by an unknown write is
-    stored as -n, meaning "n or later", until a response reveals its exact value. ``floor`` is a lower bound
-    for the store's revision.
+    ``version`` counts the key's puts. If the key doesn't exist, the version, ``create_revision`` and
+    ``mod_revision`` are 0.
+
+    After an unknown write, those two revisions may be only lower bounds. For example, an unknown put that
+    follows revision 4 sets ``mod_revision`` to "5 or later". If a read then shows that the key was modified
+    at revision 7, the state is *refined* to exactly 7.
     """
 
     value: bytes
-    create: int
-    mod: int
+    create_revision: int
+    mod_revision: int
     version: int
-    floor: int
+    min_store_revision: int
 
     @property
     def is_absent(self) -> bool:
         return self.version == 0
 
 
-_INITIAL_STATE = KeyState(value=b"", create=0, mod=0, version=0, floor=0)
+_INITIAL_STATE = KeyState(value=b"", create_revision=0, mod_revision=0, version=0, min_store_revision=0)
 
 
 class KeyValue:
@@ -126,18 +145,18 @@ class KeyValue:
             revision for revision in range(1, self._last_revision) if revision not in used_revisions
         ]
 
-    def _next_free_revision(self, floor: int) -> int:
-        """Return the lowest revision above ``floor`` that an unknown write could have."""
-        index = bisect_right(self._free_revisions, floor)
+    def _next_free_revision(self, after_revision: int) -> int:
+        """Return the lowest revision above ``after_revision`` that an unknown write could have."""
+        index = bisect_right(self._free_revisions, after_revision)
         if index < len(self._free_revisions):
             return self._free_revisions[index]
-        return max(floor, self._last_revision) + 1
+        return max(after_revision, self._last_revision) + 1
 
     def step(self, state: KeyState, operation: Operation) -> KeyState | None:
         action = operation.action
         result = operation.result
         revision = operation.revision
-        if revision is not None and revision < state.floor:
+        if revision is not None and revision < state.min_store_revision:
             return None
         match action, result:
             case Get(), ReadResult():
@@ -160,8 +179,8 @@ class KeyValue:
         if following.revision is None:
             return True
         if following.has_changed_store:
-            return state.floor < following.revision
-        return state.floor <= following.revision
+            return state.min_store_revision < following.revision
+        return state.min_store_revision <= following.revision
 
 
 def _apply_put(
@@ -171,12 +190,15 @@ def _apply_put(
     version = state.version + 1
     if result and result.version not in (None, version):
         return None
-    if revision is not None and revision <= state.floor:
+    if revision is None:
+        revision = next_free_revision(state.min_store_revision)
+        mod_revision = _encode_lower_bound(revision)
+    elif revision > state.min_store_revision:
+        mod_revision = revision
+    else:
         return None
-    floor = next_free_revision(state.floor) if revision is None else revision
-    # If the put's revision wasn't observed, store "``floor`` or later" as a negative number.
-    mod = -floor if revision is None else revision
-    return KeyState(value, mod if state.is_absent else state.create, mod, version, floor)
+    create_revision = mod_revision if state.is_absent else state.create_revision
+    return KeyState(value, create_revision, mod_revision, version, min_store_revision=revision)
 
 
 def _apply_delete(
@@ -184,26 +206,32 @@ def _apply_delete(
 ) -> KeyState | None:
     revision = result.revision if result else None
     if result and result.deleted == 0:
-        return _advance_revision_floor(state, revision) if state.is_absent else None
-    if state.is_absent or (revision is not None and revision <= state.floor):
+        return _refine_store_revision(state, revision) if state.is_absent else None
+    if state.is_absent:
         return None
-    return _INITIAL_STATE._replace(floor=next_free_revision(state.floor) if revision is None else revision)
+    if revision is None:
+        revision = next_free_revision(state.min_store_revision)
+    elif revision <= state.min_store_revision:
+        return None
+    return _INITIAL_STATE._replace(min_store_revision=revision)
 
 
 def _apply_read(state: KeyState, read: ReadResult) -> KeyState | None:
     item = read.item
-    if item is None or state.is_absent:
-        return _advance_revision_floor(state, read.revision) if item is None and state.is_absent else None
+    if item is None:
+        return _refine_store_revision(state, read.revision) if state.is_absent else None
+    if state.is_absent:
+        return None
     if item.value not in (None, state.value) or item.version not in (None, state.version):
         return None
-    refined = _observe_mod_revision(state, item.mod_revision, read.revision)
+    refined = _refine_mod_revision(state, item.mod_revision, read.revision)
     if refined is None or item.create_revision is None:
         return refined
-    create = item.create_revision
-    # The key can't have been created after its last modification, if that revision is known exactly.
-    if not _is_revision_compatible(refined.create, create) or (refined.mod >= 0 and create > refined.mod):
+    if not _is_revision_compatible(refined.create_revision, item.create_revision):
         return None
-    return refined._replace(create=create)
+    if _is_exact_revision(refined.mod_revision) and item.create_revision > refined.mod_revision:
+        return None
+    return refined._replace(create_revision=item.create_revision)
 
 
 def _apply_failed_condition(
@@ -211,52 +239,58 @@ def _apply_failed_condition(
 ) -> KeyState | None:
     if condition is None:
         return None
-    refined = _observe_mod_revision(state, result.mod_revision, result.revision)
+    refined = _refine_mod_revision(state, result.mod_revision, result.revision)
     if refined is None:
         return None
-    if refined.mod < 0 and condition.kind not in (ConditionKind.EXISTS, ConditionKind.ABSENT):
-        # The key's exact revision is unknown, so the condition may indeed have failed.
-        return refined
-    return None if condition.holds(refined.mod) else refined
+    if _can_evaluate_condition(refined, condition) and condition.holds(refined.mod_revision):
+        return None
+    return refined
+
+
+def _can_evaluate_condition(state: KeyState, condition: Condition) -> bool:
+    tests_only_existence = condition.kind in (ConditionKind.EXISTS, ConditionKind.ABSENT)
+    return tests_only_existence or _is_exact_revision(state.mod_revision)
 
 
 def _assume_condition(state: KeyState, condition: Condition | None) -> KeyState | None:
     """Refine ``state`` with the knowledge that ``condition`` held. Return None if that is impossible."""
     if condition is None:
         return state
-    # The condition can be evaluated if the key's exact revision is known, or only its existence matters.
-    if state.mod >= 0 or condition.kind in (ConditionKind.EXISTS, ConditionKind.ABSENT):
-        return state if condition.holds(state.mod) else None
+    if _can_evaluate_condition(state, condition):
+        return state if condition.holds(state.mod_revision) else None
     if condition.kind is ConditionKind.REVISION_NOT_IN:
         # Be lenient and leave the state unchanged, because it can't represent excluded revisions.
         return state
     # REVISION_IN: if only one of the listed revisions is possible, it is the key's exact revision.
-    possible = [revision for revision in condition.revisions if _is_revision_compatible(state.mod, revision)]
+    possible = [
+        revision for revision in condition.revisions if _is_revision_compatible(state.mod_revision, revision)
+    ]
     if len(possible) == 1:
-        return _observe_mod_revision(state, possible[0], None)
+        return _refine_mod_revision(state, possible[0], store_revision=None)
     return state if possible else None
 
 
-def _observe_mod_revision(state: KeyState, mod: int | None, revision: int | None) -> KeyState | None:
-    """Refine ``state`` with a response that showed the mod revision ``mod`` at store revision ``revision``.
-
-    Returns None if the response contradicts the state.
-    """
-    if mod is None:
-        return _advance_revision_floor(state, revision)
-    if not _is_revision_compatible(state.mod, mod) or (revision is not None and mod > revision):
+def _refine_mod_revision(
+    state: KeyState, mod_revision: int | None, store_revision: int | None
+) -> KeyState | None:
+    """Refine ``state`` with the revisions that a response showed. Return None if they contradict it."""
+    if mod_revision is None:
+        return _refine_store_revision(state, store_revision)
+    if not _is_revision_compatible(state.mod_revision, mod_revision):
         return None
-    # A key at version 1 was created by its last modification.
-    create = mod if state.version == 1 else state.create
-    return _advance_revision_floor(
-        state._replace(mod=mod, create=create, floor=max(state.floor, mod)), revision
+    if store_revision is not None and mod_revision > store_revision:
+        return None
+    refined = state._replace(
+        mod_revision=mod_revision,
+        # A key at version 1 was created by its last modification.
+        create_revision=mod_revision if state.version == 1 else state.create_revision,
+        min_store_revision=max(state.min_store_revision, mod_revision),
     )
+    return _refine_store_revision(refined, store_revision)
 
 
-def _is_revision_compatible(expected: int, observed: int) -> bool:
-    """Return whether ``observed`` matches ``expected``, where -n means "n or later"."""
-    return observed == expected if expected >= 0 else observed >= -expected
-
-
-def _advance_revision_floor(state: KeyState, revision: int | None) -> KeyState:
-    return state if revision is None or revision <= state.floor else state._replace(floor=revision)
+def _refine_store_revision(state: KeyState, revision: int | None) -> KeyState:
+    """Refine ``state`` with the knowledge that the store has reached ``revision``."""
+    if revision is None or revision <= state.min_store_revision:
+        return state
+    return state._replace(min_store_revision=revision)

@@ -46,16 +46,13 @@ def render_text(history: Iterable[Operation], verdict: Verdict) -> str:
     """
     operations = select_relevant_operations(history, verdict)
     layout = _TimelineLayout(operations)
-    # Each row is ``(labels, bar, is_culprit)``.
-    rows = [
-        ((op.client, format_operation(op), format_result(op)), layout.render_bar(op), op in verdict.culprits)
-        for op in operations
-    ]
-    widths = [max(map(len, column)) for column in zip(*(labels for labels, *_ in rows), strict=True)]
+    rows = [(op.client, format_operation(op), format_result(op)) for op in operations]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [*textwrap.wrap(verdict.reason, _REASON_COLUMNS), ""]
-    for labels, bar, is_culprit in rows:
+    for operation, labels in zip(operations, rows, strict=True):
+        marker = "!" if operation in verdict.culprits else " "
         cells = (f"{label:<{width}}" for label, width in zip(labels, widths, strict=True))
-        lines.append(f"{'!' if is_culprit else ' '} {'  '.join(cells)}  {bar}".rstrip())
+        lines.append(f"{marker} {'  '.join(cells)}  {layout.render_bar(operation)}".rstrip())
     if verdict.order:
         lines += ["", "the longest order that fits:"]
         if len(verdict.order) > MAX_ORDER_OPERATIONS:

@@ -11,13 +11,13 @@ effect, so the order of operations is already known and only needs to be validat
    all writes up to its revision. This includes stale reads, which show a past state.
 
 The store must start empty, and the history must include all writes, except those whose revisions are passed
-to ``check`` separately. Operations without a revision aren't checked, so ``revision or 0`` below only
-satisfies the type checker. An ``Item`` is a key's value and metadata; a field that is None wasn't observed.
+to ``check`` separately. Operations without a revision aren't checked. An ``Item`` is a key's value and
+metadata; a field that is None wasn't observed.
 
-A legal history is never rejected, but an illegal one may pass. If a revision is missing between two responses
-about a key, and an unknown write to that key was requested, there may be a *hidden write* between them. This
-check accepts anything that a hidden write could explain; the search in ``linearizability`` is exact in that
-case.
+A legal history is never rejected, but an illegal one may pass. Suppose that a key is put at revision 4, and a
+read at revision 6 finds it absent. If no response explains revision 5, and a delete of that key timed out,
+the delete may be a *hidden write* at revision 5. This check accepts anything that a hidden write could
+explain; the search in ``linearizability`` is exact in that case.
 """
 
 from __future__ import annotations
@@ -66,27 +66,39 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
             reason = f"a write has revision {revision}, which is another client's"
             raise LinearizabilityViolation(reason, writes[revision])
         gaps = match_missing_revisions(writes, completed, unknown_writes, others)
-        # Rule 3: replay the writes, and check each read after the last write that it should see.
-        replayer = _HistoryReplayer(gaps)
-        reads = deque(
-            sorted((op for op in completed if not op.has_changed_store), key=lambda op: op.revision or 0)
-        )
-        for revision in sorted({*writes, *gaps.puts}):
-            while reads and (reads[0].revision or 0) < revision:
-                replayer.check_read(reads.popleft())
-            replayer.apply_write(revision, writes.get(revision))
-        for operation in reads:
-            replayer.check_read(operation)
+        _replay_and_check_responses(writes, completed, gaps)
     except LinearizabilityViolation as violation:
         return violation.verdict
     return LINEARIZABLE
+
+
+def _get_revision(operation: Operation) -> int:
+    """Return the revision of an operation that is known to have one."""
+    return operation.revision or 0
+
+
+def _replay_and_check_responses(
+    writes: dict[int, Operation], completed: list[Operation], gaps: RevisionGaps
+) -> None:
+    """Check rule 3: replay the writes, and check each read after the last write that it should see."""
+    replayer = _HistoryReplayer(gaps)
+    reads = deque(sorted((op for op in completed if not op.has_changed_store), key=_get_revision))
+    for revision in sorted({*writes, *gaps.puts}):
+        while reads and _get_revision(reads[0]) < revision:
+            replayer.check_read(reads.popleft())
+        if revision in writes:
+            replayer.apply_completed_write(revision, writes[revision])
+        else:
+            replayer.apply_observed_put(revision)
+    for operation in reads:
+        replayer.check_read(operation)
 
 
 def _index_writes_by_revision(completed: list[Operation]) -> dict[int, Operation]:
     writes: dict[int, Operation] = {}
     for operation in completed:
         if operation.has_changed_store:
-            revision = operation.revision or 0
+            revision = _get_revision(operation)
             if revision < 1:
                 raise LinearizabilityViolation("a write has revision 0, that of the empty store", operation)
             if revision in writes:
@@ -105,13 +117,13 @@ def _check_real_time_order(completed: list[Operation]) -> None:
     position = 0
     for operation in sorted(completed, key=lambda op: op.call):
         while by_end[position].end < operation.call:
-            if highest is None or (by_end[position].revision or 0) > (highest.revision or 0):
+            if highest is None or _get_revision(by_end[position]) > _get_revision(highest):
                 highest = by_end[position]
             position += 1
         if highest is None or operation.is_stale_read:
             continue
-        revision = operation.revision or 0
-        floor = highest.revision or 0
+        revision = _get_revision(operation)
+        floor = _get_revision(highest)
         if operation.has_changed_store and revision <= floor:
             reason = f"a write has revision {revision}, but {floor} was returned before it was called"
             raise LinearizabilityViolation(reason, highest, operation)
@@ -122,7 +134,7 @@ def _check_real_time_order(completed: list[Operation]) -> None:
 
 @dataclass(slots=True)
 class _KnownKeyState:
-    """A key's last known ``item`` (None if absent), as shown by ``source`` at revision ``since``."""
+    """A key's last known ``item`` (None if absent), and the operation whose response showed it."""
 
     item: Item | None
     since: int
@@ -138,16 +150,14 @@ class _HistoryReplayer:
         # Sorted in ascending order.
         self._existing_keys: list[bytes] = []
 
-    def apply_write(self, revision: int, operation: Operation | None) -> None:
-        """Check and apply the write at ``revision``.
+    def apply_observed_put(self, revision: int) -> None:
+        """Check and apply the unknown put at ``revision``, whose effect another response revealed."""
+        put = self._gaps.puts[revision]
+        item = self._check_and_complete_item(put.key, put.item, revision, put.source)
+        self._set_key_state(put.key, item, revision, put.source)
 
-        ``operation`` is None for an unknown put whose effect another response revealed (see ``gaps.puts``).
-        """
-        if operation is None:
-            put = self._gaps.puts[revision]
-            item = self._check_and_complete_item(put.key, put.item, revision, put.source)
-            self._set_key_state(put.key, item, revision, put.source)
-            return
+    def apply_completed_write(self, revision: int, operation: Operation) -> None:
+        """Check and apply a put or delete whose own response reported ``revision``."""
         action = operation.action
         result = operation.result
         if not isinstance(action, Put | Delete):
@@ -192,37 +202,42 @@ class _HistoryReplayer:
         """Check an operation that changed nothing: a read, a failed condition or a no-op delete."""
         action = operation.action
         result = operation.result
-        revision = operation.revision or 0
+        revision = _get_revision(operation)
         match result:
             case ReadResult(item):
                 self._observe_key(operation.key or b"", item, revision, operation)
             case DeleteResult():
                 self._observe_key(operation.key or b"", None, revision, operation)
             case ConditionNotMet(mod_revision):
-                key = operation.key or b""
-                # The response shows the key's mod revision: 0 if the key is absent, None if not observed.
-                if mod_revision is not None:
-                    self._observe_key(
-                        key, Item(mod_revision=mod_revision) if mod_revision else None, revision, operation
-                    )
-                state = self._get_key_state(key)
-                condition = getattr(action, "condition", None)
-                may_have_changed = self._gaps.may_hide_write(key, state.since, revision)
-                if not may_have_changed and (
-                    condition is None or _condition_holds(condition, state.item, if_unknown=False)
-                ):
-                    raise self._make_violation(operation, state, "rejected, although its condition held")
+                self._check_failed_condition(mod_revision, revision, operation)
             case ListResult():
                 assert isinstance(action, List)
                 self._observe_page(action, result, revision, operation)
+
+    def _check_failed_condition(self, mod_revision: int | None, revision: int, operation: Operation) -> None:
+        """Check that a write was rightly rejected.
+
+        ``mod_revision`` is from the response: 0 if the key is absent, and None if it wasn't observed.
+        """
+        key = operation.key or b""
+        if mod_revision is not None:
+            item = None if mod_revision == 0 else Item(mod_revision=mod_revision)
+            self._observe_key(key, item, revision, operation)
+        state = self._get_key_state(key)
+        condition = getattr(operation.action, "condition", None)
+        may_have_changed = self._gaps.may_hide_write(key, state.since, revision)
+        if not may_have_changed and _condition_holds(condition, state.item, if_unknown=False):
+            raise self._make_violation(operation, state, "rejected, although its condition held")
 
     def _observe_key(self, key: bytes, item: Item | None, revision: int, operation: Operation) -> None:
         """Check that ``key`` can be ``item`` (None: absent) at ``revision``, and record the observation."""
         state = self._get_key_state(key)
         # Only a response without a mod revision can reveal a hidden write, because a put whose revision was
         # observed has already been replayed.
-        may_reveal = item is None or item.mod_revision is None
-        if may_reveal and self._gaps.may_hide_write(key, state.since, revision, only_deletes=item is None):
+        lacks_mod_revision = item is None or item.mod_revision is None
+        if lacks_mod_revision and self._gaps.may_hide_write(
+            key, state.since, revision, only_deletes=item is None
+        ):
             self._set_key_state(key, item, revision, operation)
             return
         merged = _merge_items(state.item, item)
@@ -247,19 +262,19 @@ class _HistoryReplayer:
         for key, item in result.items:
             self._observe_key(key, item, revision, operation)
         listed_keys = set(keys)
-        covered, beyond = split_keys_at_page_end(page, result, self._existing_keys)
-        for key in covered:
+        covered_keys, keys_beyond_page = split_keys_at_page_end(page, result, self._existing_keys)
+        for key in covered_keys:
             if key not in listed_keys:
                 self._observe_key(key, None, revision, operation)
         # If any revision is unaccounted for, a hidden write may have created a further key.
-        if result.more and not beyond and not self._gaps.missing:
+        if result.more and not keys_beyond_page and not self._gaps.missing:
             raise LinearizabilityViolation(
                 "a page says that there are more keys, but there are none", operation
             )
-        if result.more is False and beyond:
-            state = self._get_key_state(beyond[0])
-            if not self._gaps.may_hide_write(beyond[0], state.since, revision, only_deletes=True):
-                reason = f"a page says that there are no more keys, but {beyond[0]!r} follows"
+        if result.more is False and keys_beyond_page:
+            state = self._get_key_state(keys_beyond_page[0])
+            if not self._gaps.may_hide_write(keys_beyond_page[0], state.since, revision, only_deletes=True):
+                reason = f"a page says that there are no more keys, but {keys_beyond_page[0]!r} follows"
                 raise self._make_violation(operation, state, reason)
 
     def _get_key_state(self, key: bytes) -> _KnownKeyState:
@@ -293,8 +308,8 @@ def _condition_holds(condition: Condition | None, item: Item | None, *, if_unkno
     """Return whether ``condition`` holds for ``item``, or ``if_unknown`` if its mod revision is unknown."""
     if condition is None:
         return True
-    mod = 0 if item is None else item.mod_revision
-    return if_unknown if mod is None else condition.holds(mod)
+    mod_revision = 0 if item is None else item.mod_revision
+    return if_unknown if mod_revision is None else condition.holds(mod_revision)
 
 
 def _is_in_page_range(page: List, key: bytes) -> bool:
