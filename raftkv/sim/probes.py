@@ -2,7 +2,7 @@
 
 The simulator counts an event with ``world.probes[name] += 1``, so search for a name to find its exact
 condition. A probe that is never hit means that its scenario went untested; ``find_missed_probes`` lists such
-probes. Some probes are log messages of the nodes, which ``record_logs`` counts and adds to the trace.
+probes. Some probes are log messages of the nodes, which ``redirect_logs_to_trace`` counts.
 """
 
 from __future__ import annotations

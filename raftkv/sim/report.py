@@ -50,7 +50,7 @@ class SimulationReport:
     virtual_ms: float
     # The number of client requests, by outcome.
     outcomes: Mapping[str, int]
-    size: int  # number of nodes
+    size: int
 
     # The injected faults, in order of injection.
     faults: tuple[ScheduledFault, ...] = ()

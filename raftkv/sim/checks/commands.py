@@ -28,7 +28,6 @@ from raftkv.state_machine.commands.commands import (
     Once,
     OnceForClient,
     Revoke,
-    Tick,
     UserCommand,
 )
 from raftkv.state_machine.commands.operations import (
@@ -53,6 +52,8 @@ REUSED_LEASE = 77
 
 # In a grant, this id lets the state machine choose one.
 _ANY_LEASE = 0
+# In a put, this id means that the key has no lease.
+_NO_LEASE = 0
 
 _MAX_QUEUED_RETRIES = 8
 _MAX_ATTEMPTS = 4
@@ -90,12 +91,13 @@ class GeneratedCommand:
     # The highest acknowledged revision when the command was first sent.
     min_revision: int
 
-    # When the command was first sent.
     started_ms: float
 
     # A unique value that is written if and only if the command is applied. Only a single put without an
     # idempotency key has one.
     value: bytes | None = None
+
+    # The command's own idempotency key. None if it has none, or deliberately reuses another command's key.
     idempotency_key: str | None = None
 
     # Releases a numbered idempotency key, which declares that the client won't retry the command.
@@ -151,12 +153,12 @@ class CommandGenerator:
             command = replace(random.choice(self._released), release_key=None, is_late=True)
         else:
             kind = random.choices(list(_COMMAND_WEIGHTS), list(_COMMAND_WEIGHTS.values()))[0]
-            # ``Tick`` is a placeholder. The calls below replace it, and fill in the other fields.
-            command = GeneratedCommand(Tick(), min_revision, self._world.now_ms)
             if kind == "once":
-                self._draw_idempotent_command(command, mod_revisions)
+                command = self._draw_idempotent_command(min_revision, mod_revisions)
             else:
-                command.data = self._draw_single_or_batch(kind, mod_revisions, command)
+                data = self._draw_single_or_batch(kind, mod_revisions)
+                unique_value = data.value if isinstance(data, Put) else None
+                command = GeneratedCommand(data, min_revision, self._world.now_ms, unique_value)
         command.attempts += 1
         return command
 
@@ -170,54 +172,66 @@ class CommandGenerator:
         retry_probability = 0.9 if outcome != "ok" else 0.4
         if command.attempts < _MAX_ATTEMPTS and self._random.random() < retry_probability:
             self._retries.append(command)
-            if len(self._retries) <= _MAX_QUEUED_RETRIES:
-                return
-            # The queue is full, so evict its oldest command, and release that command's key instead.
-            command = self._retries.popleft()
+            if len(self._retries) > _MAX_QUEUED_RETRIES:
+                self._release_numbered_key(self._retries.popleft())
+        else:
+            self._release_numbered_key(command)
+
+    def _release_numbered_key(self, command: GeneratedCommand) -> None:
+        """Declare that ``command`` won't be retried, if it has a numbered idempotency key."""
         if command.release_key is not None:
             command.release_key()
             self._released.append(command)
 
-    def _draw_idempotent_command(self, command: GeneratedCommand, mod_revisions: dict[bytes, int]) -> None:
-        """Fill in ``command`` with a random write under a numbered, user-chosen or reused idempotency key."""
+    def _draw_idempotent_command(
+        self, min_revision: int, mod_revisions: dict[bytes, int]
+    ) -> GeneratedCommand:
+        """Return a random write under a numbered, user-chosen or reused idempotency key.
+
+        Its ``unique_value`` stays None: even if one attempt fails, a retry may write the value.
+        """
         random = self._random
         kind = random.choice(("txn", "batch", "put", "increment", "increment", "expensive"))
-        inner = self._draw_single_or_batch(kind, mod_revisions, command)
+        write = self._draw_single_or_batch(kind, mod_revisions)
 
-        # Don't track the value: even if this attempt fails, a retry may write it.
-        command.value = None
         user_chosen_keys = [key for key in self.first_results if not key.startswith("client:")]
+        release: Callable[[], object] | None = None
+        is_reused = False
         if random.random() < 0.6:
-            client_index = random.randrange(len(self._key_generators))
-            if random.random() < 0.05:
-                # Simulate that the client program exits and a new one starts.
-                self._key_generators[client_index] = self._new_key_generator()
-            # The key stays allocated across retries, so a ``with`` block can't be used.
-            key_context = self._key_generators[client_index].allocate_key()
-            key = command.idempotency_key = key_context.__enter__()
-            command.release_key = partial(key_context.__exit__, None, None, None)
+            idempotency_key, release = self._allocate_numbered_key()
         elif user_chosen_keys and random.random() < 0.2:
             # Reuse the key of a different request, which the store must reject.
-            key = random.choice(user_chosen_keys)
+            idempotency_key = random.choice(user_chosen_keys)
+            is_reused = True
         else:
-            key = command.idempotency_key = f"t{self._count}"
+            idempotency_key = f"t{self._count}"
         self._count += 1
-        command.data = make_idempotent(key, fingerprint=b"%d" % self._count, command=inner)
+        return GeneratedCommand(
+            make_idempotent(idempotency_key, fingerprint=b"%d" % self._count, command=write),
+            min_revision,
+            self._world.now_ms,
+            idempotency_key=None if is_reused else idempotency_key,
+            release_key=release,
+        )
 
-    def _draw_single_or_batch(
-        self, kind: str, mod_revisions: dict[bytes, int], command: GeneratedCommand
-    ) -> BatchableCommand | Batch:
+    def _allocate_numbered_key(self) -> tuple[str, Callable[[], object]]:
+        """Return a random client's next idempotency key, and the function that releases the key."""
+        client_index = self._random.randrange(len(self._key_generators))
+        if self._random.random() < 0.05:
+            # Simulate that the client program exits and a new one starts.
+            self._key_generators[client_index] = self._new_key_generator()
+        # The key stays allocated across retries, so a ``with`` block can't be used.
+        allocation = self._key_generators[client_index].allocate_key()
+        return allocation.__enter__(), partial(allocation.__exit__, None, None, None)
+
+    def _draw_single_or_batch(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand | Batch:
         if kind != "batch":
-            return self._draw_single(kind, mod_revisions, command)
+            return self._draw_single(kind, mod_revisions)
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "expensive"), k=2)
-        parts = [self._draw_single(part_kind, mod_revisions, command) for part_kind in kinds]
-        command.value = None
+        parts = [self._draw_single(part_kind, mod_revisions) for part_kind in kinds]
         return Batch([*parts, Delete(self.draw_key())])
 
-    def _draw_single(
-        self, kind: str, mod_revisions: dict[bytes, int], command: GeneratedCommand
-    ) -> BatchableCommand:
-        """Return a random command of the given kind. For a put, also record its value in ``command``."""
+    def _draw_single(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand:
         random = self._random
         match kind:
             case "txn":
@@ -226,8 +240,7 @@ class CommandGenerator:
                 otherwise = [self._draw_operation(depth=1) for _ in range(random.randint(0, 4))]
                 return Txn(compares, then, otherwise)
             case "put":
-                command.value = self._draw_unique_value()
-                return self._draw_put(command.value)
+                return self._draw_put(self._draw_unique_value())
             case "increment":
                 return self._draw_increment()
             case "delete_range":
@@ -317,7 +330,8 @@ class CommandGenerator:
 
     def _draw_unique_value(self) -> bytes:
         self._count += 1
-        return b"v%d:" % self._count + bytes(self._random.randint(0, min(20, self._plan.value_bytes)))
+        padding_bytes = self._random.randint(0, min(20, self._plan.value_bytes))
+        return b"v%d:" % self._count + bytes(padding_bytes)
 
     def _draw_expensive_operation(self) -> Operation:
         """Return an operation whose cost is close to the work limit."""
@@ -346,7 +360,7 @@ class CommandGenerator:
 
     def _draw_expensive_puts(self, lease: int) -> list[Operation]:
         keys = self._random.sample(_EXPENSIVE_KEYS, self._random.randint(1, 12))
-        shared_lease = self._random.choice((0, lease))  # 0 means no lease
+        shared_lease = self._random.choice((_NO_LEASE, lease))
         return [Put(key, self._draw_unique_value(), lease=shared_lease) for key in keys]
 
     def _draw_expensive_compare(self) -> Compare:

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple, assert_never, cast
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.checks.model_state import (
     ABSENT,
-    RELEASED,
     ROW_COST,
     ClientResults,
     IdempotencyModel,
@@ -95,8 +94,9 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# An entry stops revoking expired leases at 1/8 of its work limit, and postpones commands beyond 1/4. For both
-# thresholds, the limit is capped at ``SHORT_WORK``, an amount that other clients hardly notice.
+# Two thresholds keep a log entry short. Both are fractions of its work limit, capped at ``SHORT_WORK`` (about
+# 10 ms of work). With a limit of 8,000 steps, the entry stops revoking expired leases once it has used 1,000.
+# Beyond 2,000, it postpones all commands except lease renewals and those that are exempt from the budget.
 _EXPIRY_WORK_DIVISOR = 8
 _POSTPONE_WORK_DIVISOR = 4
 
@@ -107,7 +107,19 @@ _PENDING_KEYS_PER_WORK_UNIT = 8
 _MAX_NUMBER_CHARACTERS = 20
 _NUMBER_LIMIT = 1 << 63
 
+# In a grant, this id requests the next free one.
+_ANY_LEASE = 0
+
+# Every key in a job queue's range is a job, except for three kinds of markers, which are attached to a
+# worker's lease. The examples are for a range that starts at "q/".
+_CLAIM_SUFFIX = b"/claim"  # "q/job1/claim": a worker has claimed "q/job1"
+_WAITER_PREFIX = b"waiting/"  # "q/waiting/w1": worker w1 is waiting for a job
+_WAITER_PREFIX_END = b"waiting0"  # "0" is the character after "/"
+_RECEIPT_PREFIX = b"handed/"  # "q/handed/7": a *receipt*, which tells the worker with lease 7 its job
 _MAX_RECEIPT_BYTES = 2048
+
+# Each claim increases a job's version, so version 1 means that the job was never claimed.
+_FIRST_CLAIMED_VERSION = 2
 
 _UNLIMITED = ModelWorkBudget(float("inf"))
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
@@ -131,14 +143,13 @@ class ModelSummary(NamedTuple):
     """The model's state after a log entry, without the keys, for comparison with the real state machine."""
 
     revision: int = 0
-    level: int = 1  # the feature level, which determines the commands that the cluster supports
+    level: int = 1  # determines the commands that the cluster supports
     time_ms: int = 0
     compacted: int = 0  # the revision up to which history was discarded
     checksum: int = 0  # of the keys
     next_lease: int = 1
     leases: Mapping[int, ModelLease] = {}
 
-    # The number of stored idempotency keys.
     idempotency_keys: int = 0
     # The results stored for clients' retries, by client.
     clients: Mapping[str, ClientResults] = {}
@@ -173,7 +184,7 @@ class StoreModel:
         self._written_values: set[bytes] = set()
         # The remaining fields describe the current entry and command.
         self._work_limit = 0  # per command
-        self._work_used = 0  # by the whole entry
+        self._work_used = 0
         self._budget = _UNLIMITED
         self._user = ""
         # The command's uncommitted changes (``ABSENT`` for a deletion), and the values that it has put.
@@ -189,7 +200,7 @@ class StoreModel:
             checksum=self.keys.checksum,
             next_lease=self._next_lease,
             leases=self._leases,
-            idempotency_keys=len(self.idempotency.idempotency_keys),
+            idempotency_keys=len(self.idempotency.results_by_key),
             clients=self.idempotency.clients,
         )
 
@@ -212,8 +223,9 @@ class StoreModel:
             for lease_id, lease in self._leases.items()
             if lease.expires_ms <= time_ms
         ]
+        expiry_threshold = min(work_limit, SHORT_WORK) // _EXPIRY_WORK_DIVISOR
         for _, lease_id in sorted(expired):
-            if self._work_used >= min(work_limit, SHORT_WORK) // _EXPIRY_WORK_DIVISOR:
+            if self._work_used >= expiry_threshold:
                 break
             self._work_used += OPERATION_COST
             self._revoke_lease(lease_id)
@@ -277,16 +289,19 @@ class StoreModel:
             case KeepAlive(lease) | Revoke(lease) if lease not in self._leases:
                 return self._make_rejection(RejectionCode.NO_SUCH_LEASE)
             case KeepAlive(lease):
-                ttl_ms = self._leases[lease].ttl_ms
-                renewed = self._leases[lease]._replace(expires_ms=self._time_ms + ttl_ms)
-                self._leases = {**self._leases, lease: renewed}
-                return LeaseResult(lease, ttl_ms, renewed.expires_ms)
+                return self._renew_lease(lease)
             case Revoke(lease):
                 return RevokeResult(self._revoke_lease(lease), self.keys.revision)
             case Etcd() | FromHome() | Custom():
                 raise InvariantViolation(f"the model doesn't cover this command: {command!r}")
             case _:
                 return self._execute_atomically(command, budget)
+
+    def _renew_lease(self, lease_id: int) -> LeaseResult:
+        lease = self._leases[lease_id]
+        expires_ms = self._time_ms + lease.ttl_ms
+        self._leases = {**self._leases, lease_id: lease._replace(expires_ms=expires_ms)}
+        return LeaseResult(lease_id, lease.ttl_ms, expires_ms)
 
     def _execute_in_batch(self, command: Command, budget: ModelWorkBudget) -> Result:
         if is_budget_exempt(command):
@@ -299,15 +314,16 @@ class StoreModel:
     def _execute_idempotent(self, command: Once | OnceForClient) -> Result:
         """Execute a command that has an idempotency key, or return the stored result if this is a retry."""
         scoped_key = self.idempotency.resolve_scoped_key(command, self._user)
-        stored = self.idempotency.lookup_result(scoped_key, command, self._time_ms)
-        if stored is RELEASED:
-            # The client has declared that it won't retry this command, so this is a delayed duplicate.
-            return self._make_rejection(RejectionCode.KEY_RELEASED)
+        if isinstance(command, OnceForClient):
+            self.idempotency.advance_watermark(scoped_key, command, self._time_ms)
+            if self.idempotency.is_key_released(scoped_key, command):
+                # The client has declared that it won't retry this command, so this is a delayed duplicate.
+                return self._make_rejection(RejectionCode.KEY_RELEASED)
+        stored = self.idempotency.get_stored_result(scoped_key, command)
         if stored is not None:
-            stored_fingerprint, result = stored
-            if stored_fingerprint != command.fingerprint:
+            if stored.fingerprint != command.fingerprint:
                 return self._make_rejection(RejectionCode.KEY_REUSED)
-            return cast(Result, result)
+            return cast(Result, stored.result)
         result = self.execute(command.command)
         self.idempotency.store_result(scoped_key, command, self._time_ms, result)
         return result
@@ -340,7 +356,9 @@ class StoreModel:
             self._written_values.add(value)
         if pending:
             self.keys.apply_changes(pending)
-        # An implicit lease is removed as soon as no key is attached to it.
+        self._remove_unused_implicit_leases()
+
+    def _remove_unused_implicit_leases(self) -> None:
         if any(state.is_implicit for state in self._leases.values()):
             leases_in_use = {version.lease for version in self.keys.current.values()}
             self._leases = {
@@ -375,34 +393,23 @@ class StoreModel:
                 return GetResult(None if current.value is None else _to_item(current), self._current_revision)
             case GetRange(start, end, limit, reverse, keys_only):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
-                rows = [(key, _to_item(version)) for key, version in self._read_range(start, end)]
-                self._budget.spend_or_exhaust(ROW_COST * min(limit, len(rows)))
-                if reverse:
-                    rows.reverse()
-                if keys_only:
-                    rows = [(key, item._replace(value=b"")) for key, item in rows]
-                return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._current_revision)
+                return self._get_range(start, end, limit, reverse=reverse, keys_only=keys_only)
             case DeleteRange(start, end, limit):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
-                in_range = self._read_range(start, end)
-                # A limit of 0 means the whole range. With a limit, fewer keys may be deleted to fit the
-                # budget.
-                leases = [item.lease for _, item in in_range[: limit or None]]
-                removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
-                for key, _ in in_range[:removed]:
-                    self._remove_key(key)
-                return DeleteResult(removed, self._current_revision, more=removed < len(in_range))
+                return self._delete_range(start, end, limit)
             case Increment(key, by):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
                 return self._increment(key, by)
             case Claim(start, end, lease, waiter):
                 # A claim changes two keys: the job and its claim key.
                 self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
-                uses_waiters = waiter or not lease
-                self._budget.spend(RANGE_COST + CHANGE_COST if uses_waiters else 0)
-                if lease:
-                    return self._claim_job(start, end, lease, waiter)
-                return self._assign_job_to_waiter(start, end)
+                # A worker claims a job under its own lease. A claim without one acts for a waiting worker.
+                is_for_waiting_worker = not lease
+                if waiter or is_for_waiting_worker:
+                    self._budget.spend(RANGE_COST + CHANGE_COST)
+                if is_for_waiting_worker:
+                    return self._assign_job_to_waiter(start, end)
+                return self._claim_job(start, end, lease, waiter)
             case Grant(lease, ttl_ms):
                 self._budget.spend(GRANT_COST)
                 if lease in self._leases:
@@ -423,11 +430,35 @@ class StoreModel:
     ) -> PutResult:
         self._check_condition(key, condition)
         if ttl_ms:
-            lease = self._grant_lease(0, ttl_ms, is_implicit=True)
+            lease = self._grant_lease(_ANY_LEASE, ttl_ms, is_implicit=True)
         elif lease and lease not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
         self._pending_values.append(value)
-        return PutResult(self.keys.revision + 1, self._set_key(key, value, lease), lease)
+        version = self._set_key(key, value, lease)
+        return PutResult(self.keys.revision + 1, version, lease)
+
+    def _get_range(
+        self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool
+    ) -> RangeResult:
+        rows = [(key, _to_item(version)) for key, version in self._read_range(start, end)]
+        self._budget.spend_or_exhaust(ROW_COST * min(limit, len(rows)))
+        if reverse:
+            rows.reverse()
+        if keys_only:
+            rows = [(key, item._replace(value=b"")) for key, item in rows]
+        has_more = len(rows) > limit
+        return RangeResult(tuple(rows[:limit]), has_more, self._current_revision)
+
+    def _delete_range(self, start: bytes, end: bytes | None, limit: int) -> DeleteResult:
+        """Delete up to ``limit`` keys, or fewer to fit the budget. A limit of 0 means the whole range."""
+        rows = self._read_range(start, end)
+        is_page = limit != 0
+        candidates = rows[:limit] if is_page else rows
+        row_leases = [version.lease for _, version in candidates]
+        delete_count = self._budget.spend_on_deletion(row_leases, is_page=is_page)
+        for key, _ in rows[:delete_count]:
+            self._remove_key(key)
+        return DeleteResult(delete_count, self._current_revision, more=delete_count < len(rows))
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         current = self._get_current_version(key)
@@ -438,59 +469,48 @@ class StoreModel:
         value = int(digits) + by
         if abs(value) >= _NUMBER_LIMIT:
             raise self._make_abort_error(RejectionCode.NUMBER_TOO_LARGE)
-        return IncrementResult(
-            value, self.keys.revision + 1, self._set_key(key, b"%d" % value, current.lease)
-        )
+        version = self._set_key(key, b"%d" % value, current.lease)
+        return IncrementResult(value, self.keys.revision + 1, version)
 
     def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
-        """Claim the first unclaimed job for ``lease``. If there is none, register ``waiter``, if given.
-
-        Every key in the range is a job, except for these markers, which are attached to a worker's lease:
-
-        - ``<job key>/claim``: the worker has claimed the job.
-        - ``<start>waiting/<waiter>``: the worker is waiting for a job.
-        - ``<start>handed/<lease id>``: a *receipt*, which tells a waiting worker the job assigned to it.
-        """
+        """Claim the first unclaimed job for ``lease``. If there is none, register ``waiter``, if given."""
         if lease not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
-        if (key := self._find_unclaimed_job(start, end)) is None:
+        waiter_key = start + _WAITER_PREFIX + waiter
+        job_key = self._find_unclaimed_job(start, end)
+        if job_key is None:
             if waiter:
-                self._set_key(start + b"waiting/" + waiter, b"", lease)
+                self._set_key(waiter_key, b"", lease)
             return ClaimResult(None, self._current_revision)
-        if waiter and self._get_current_version(start + b"waiting/" + waiter).value is not None:
-            self._remove_key(start + b"waiting/" + waiter)
-        return ClaimResult((key, self._set_claim(key, lease)), self._current_revision)
+        if waiter and self._get_current_version(waiter_key).value is not None:
+            self._remove_key(waiter_key)
+        job = self._set_claim(job_key, lease)
+        return ClaimResult((job_key, job), self._current_revision)
 
     def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
-        """Assign the first unclaimed job to the first waiter, unless the job has been claimed before.
-
-        The receipt contains ``<key length>:<key><value>``, or nothing if the job is too large.
-        """
-        # "0" is the character after "/", so this range covers the prefix "waiting/".
-        waiters = self._read_range(start + b"waiting/", start + b"waiting0")
+        """Assign the first unclaimed job to the first waiter, unless the job has been claimed before."""
+        waiters = self._read_range(start + _WAITER_PREFIX, start + _WAITER_PREFIX_END)
         if not waiters:
             return ClaimResult(None, self._current_revision)
         waiter_key, waiter = waiters[0]
-        key = self._find_unclaimed_job(start, end) if waiter.lease else None
-        if key is None or self._get_current_version(key).version > 1:
+        job_key = self._find_unclaimed_job(start, end) if waiter.lease else None
+        if job_key is None or self._get_current_version(job_key).version >= _FIRST_CLAIMED_VERSION:
             return ClaimResult(None, self._current_revision)
         self._remove_key(waiter_key)
-        lease = waiter.lease
-        item = self._set_claim(key, lease)
-        receipt = b"%d:" % len(key) + key + item.value if len(key + item.value) <= _MAX_RECEIPT_BYTES else b""
-        self._set_key(start + b"handed/%d" % lease, receipt, lease)
-        return ClaimResult((key, item._replace(value=b"")), self._current_revision)
+        job = self._set_claim(job_key, waiter.lease)
+        receipt_key = start + _RECEIPT_PREFIX + b"%d" % waiter.lease
+        self._set_key(receipt_key, _encode_receipt(job_key, job.value), waiter.lease)
+        return ClaimResult((job_key, job._replace(value=b"")), self._current_revision)
 
     def _find_unclaimed_job(self, start: bytes, end: bytes | None) -> bytes | None:
         rows = dict(self._read_range(start, end))
+        marker_prefixes = (start + _WAITER_PREFIX, start + _RECEIPT_PREFIX)
         for key in rows:
             self._budget.spend(ROW_COST)
-            claim_key = key + b"/claim"
-            is_job = not (
-                key.endswith(b"/claim") or key.startswith((start + b"waiting/", start + b"handed/"))
-            )
+            is_marker = key.endswith(_CLAIM_SUFFIX) or key.startswith(marker_prefixes)
+            claim_key = key + _CLAIM_SUFFIX
             is_claim_key_in_range = not end or claim_key < end
-            if is_job and is_claim_key_in_range and claim_key not in rows:
+            if not is_marker and is_claim_key_in_range and claim_key not in rows:
                 return key
         return None
 
@@ -498,10 +518,10 @@ class StoreModel:
         """Create the claim key for a job, and rewrite the job so that its version counts the claim."""
         job = self._get_current_version(key)
         self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_full_kib(job.value or b""))
-        self._set_key(key + b"/claim", b"", lease)
+        self._set_key(key + _CLAIM_SUFFIX, b"", lease)
         version = self._set_key(key, job.value or b"", job.lease)
-        # Version 1 means never claimed, so use 2 even if the current command created the job.
-        self._pending[key] = self._pending[key]._replace(version=max(2, version))
+        # A job that the current command created still has version 1, but must count as claimed too.
+        self._pending[key] = self._pending[key]._replace(version=max(_FIRST_CLAIMED_VERSION, version))
         return _to_item(self._pending[key])
 
     def _set_key(self, key: bytes, value: bytes, lease: int) -> int:
@@ -523,8 +543,9 @@ class StoreModel:
             del self._pending[key]
 
     def _grant_lease(self, lease: int, ttl_ms: int, *, is_implicit: bool) -> int:
-        """Create a lease and return its id, which is the next free one if ``lease`` is 0."""
-        lease = lease or self._next_lease
+        """Create a lease and return its id."""
+        if lease == _ANY_LEASE:
+            lease = self._next_lease
         self._next_lease = max(self._next_lease, lease + 1)
         self._leases = {
             **self._leases,
@@ -543,6 +564,7 @@ class StoreModel:
         return self._pending.get(key) or self.keys.current.get(key, ABSENT)
 
     def _read_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
+        """Return the existing keys of a range in order, and spend the cost of merging in pending changes."""
         self._budget.spend(len(self._pending) // _PENDING_KEYS_PER_WORK_UNIT)
         keys = sorted(key for key in {**self.keys.current, **self._pending} if key >= start)
         rows = [(key, self._get_current_version(key)) for key in keys if end is None or key < end]
@@ -587,6 +609,13 @@ class StoreModel:
         read_cost = compute_read_cost(visited) if target == CompareTarget.VALUE else 0
         self._budget.spend_or_exhaust(ROW_VISIT_COST * len(visited) + read_cost)
         return holds
+
+
+def _encode_receipt(job_key: bytes, job_value: bytes) -> bytes:
+    """Return ``<key length>:<key><value>``, such as ``6:q/job1hello``, or nothing if the job is too large."""
+    if len(job_key) + len(job_value) > _MAX_RECEIPT_BYTES:
+        return b""
+    return b"%d:" % len(job_key) + job_key + job_value
 
 
 def _version_matches(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from struct import pack
-from typing import Any, Final, NamedTuple, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 from zlib import crc32
 
 from raftkv.state_machine.commands.commands import Command, Once, OnceForClient
@@ -29,21 +29,15 @@ _KIB = 1024
 # Set in the last header field of a row that has a lease.
 LEASED_FLAG = 1 << 31
 
-# Sentinel for the result of a command whose client has released the idempotency key, and so won't retry.
-RELEASED: Final = object()
-
 
 class KeyVersion(NamedTuple):
-    """One version of a key. ``modified`` and ``created`` are revisions.
-
-    If the key doesn't exist, ``value`` is None and all other fields are 0.
-    """
+    """One version of a key. If the key doesn't exist, ``value`` is None and all other fields are 0."""
 
     modified: int
     value: bytes | None
     created: int
-    version: int
-    lease: int
+    version: int  # the number of writes since the key was created
+    lease: int  # the lease id, or 0 for none
 
 
 ABSENT = KeyVersion(0, None, 0, 0, 0)
@@ -88,23 +82,33 @@ class KeyHistory:
 
     def apply_changes(self, pending: Mapping[bytes, KeyVersion]) -> None:
         """Apply the ``pending`` changes as the next revision."""
-        change: dict[bytes, tuple[KeyVersion, KeyVersion]] = {}
-        self.changes.append(change)
+        revision_changes: dict[bytes, tuple[KeyVersion, KeyVersion]] = {}
+        self.changes.append(revision_changes)
         for key, after in pending.items():
             before = self.current.pop(key, ABSENT)
             if after.value is not None:
                 self.current[key] = after
             if after != before:
-                change[key] = before, after
+                revision_changes[key] = before, after
                 self._history.setdefault(key, []).append(after._replace(modified=self.revision))
                 self.checksum = self._add_to_checksum(self.checksum, key, after)
 
     def _add_to_checksum(self, checksum: int, key: bytes, new: KeyVersion) -> int:
         if new.value is None:
             return crc32(key, checksum ^ self.revision)
-        lease = pack("<Q", new.lease) if new.lease else b""
-        row = pack("<QQQI", new.created, new.modified, new.version, LEASED_FLAG if lease else 0) + lease
-        return crc32(row + new.value, crc32(key, checksum))
+        lease_id = pack("<Q", new.lease) if new.lease else b""
+        flags = LEASED_FLAG if new.lease else 0
+        header = pack("<QQQI", new.created, new.modified, new.version, flags)
+        return crc32(header + lease_id + new.value, crc32(key, checksum))
+
+
+class ModelStoredResult(NamedTuple):
+    """A command's result, stored so that a retry gets the same result."""
+
+    stored_at_ms: int  # cluster time
+    # A hash of the request, which reveals the reuse of an idempotency key for another request.
+    fingerprint: bytes
+    result: Any
 
 
 class ClientResults(NamedTuple):
@@ -112,76 +116,71 @@ class ClientResults(NamedTuple):
 
     # The cluster time of the client's latest command.
     used_ms: int
-    # The low watermark: the client has released all lower sequence numbers, and won't retry them.
+    # The client has *released* all lower sequence numbers: it won't retry their commands.
     low: int
-    results: Mapping[int, tuple[int, bytes, Any]]  # sequence number -> (time, fingerprint, result)
+    results: Mapping[int, ModelStoredResult]  # by sequence number
 
 
 class IdempotencyModel:
     """Stored results by idempotency key. Expiry isn't modeled, as no run lasts an hour of cluster time.
 
     ``Once`` wraps a command with a string key, and ``OnceForClient`` wraps a command with a numbered key.
-    Each result is stored with its request's fingerprint, a hash that reveals the reuse of a key for another
-    request.
     """
 
     def __init__(self) -> None:
-        self.idempotency_keys: list[tuple[str, int, bytes, Any]] = []  # (name, time, fingerprint, result)
+        # The results of ``Once`` commands by scoped key, oldest first.
+        self.results_by_key: dict[str, ModelStoredResult] = {}
 
         # Copy-on-write, because ``ModelSummary`` objects share this dict.
         self.clients: dict[str, ClientResults] = {}
 
     def resolve_scoped_key(self, command: Once | OnceForClient, user: str) -> str:
-        """Return the user-scoped name under which the command's idempotency key or client id is stored.
+        """Return the *scoped key*: the command's string key or client id, prefixed with a user name.
 
-        Each user has a separate namespace, but a name without a user matches the same name of any user.
+        Each user has a separate namespace, so Alice's "t1" doesn't match Bob's "t1". A "t1" without a user
+        matches both, whether it is the stored key or the requested one. An exact match takes precedence.
         """
         if isinstance(command, Once):
-            names = [name for name, _, _, _ in self.idempotency_keys]
-            key = command.idempotency_key
+            stored_keys = list(self.results_by_key)
+            bare_key = command.idempotency_key
         else:
-            names = list(self.clients)
-            key = command.client
-        exact_name = f"{user}\n{key}" if user else key
-        matches = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
-        # The exact name takes precedence over other matches, and is also the name for a new key.
-        return matches[0] if matches and exact_name not in names else exact_name
+            stored_keys = list(self.clients)
+            bare_key = command.client
+        exact_key = f"{user}\n{bare_key}" if user else bare_key
+        if exact_key in stored_keys:
+            return exact_key
+        if user:
+            return bare_key if bare_key in stored_keys else exact_key
+        matches_of_any_user = [key for key in stored_keys if key.endswith(f"\n{bare_key}")]
+        return min(matches_of_any_user, default=exact_key)
 
-    def lookup_result(self, name: str, command: Once | OnceForClient, time_ms: int) -> Any:
-        """Return the (fingerprint, result) stored for the command's idempotency key, or None if it is new.
-
-        For a numbered key, first discard the results that the client has released, and return ``RELEASED`` if
-        the command's own key was released.
-        """
-        if isinstance(command, Once):
-            for stored_name, _, fingerprint, result in self.idempotency_keys:
-                if stored_name == name:
-                    return fingerprint, result
-            return None
-        seq = command.seq
-        low = command.low
-        if name not in self.clients:
-            return None
-        low = max(low, self.clients[name].low)
-        results = {number: result for number, result in self.clients[name].results.items() if number >= low}
-        self.clients = {**self.clients, name: ClientResults(time_ms, low, results)}
-        if seq < low:
-            return RELEASED
-        if seq not in results:
-            return None
-        _, fingerprint, result = results[seq]
-        return fingerprint, result
-
-    def store_result(self, name: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
-        if isinstance(command, Once):
-            self.idempotency_keys.append((name, time_ms, command.fingerprint, result))
+    def advance_watermark(self, scoped_key: str, command: OnceForClient, time_ms: int) -> None:
+        """Update a known client's low watermark and last use, and discard the results that it released."""
+        client = self.clients.get(scoped_key)
+        if client is None:
             return
-        seq = command.seq
-        low = command.low
-        fingerprint = command.fingerprint
-        client = self.clients.get(name, ClientResults(time_ms, low, {}))
-        results = {**client.results, seq: (time_ms, fingerprint, result)}
-        self.clients = {**self.clients, name: client._replace(results=results)}
+        low_watermark = max(command.low, client.low)
+        results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
+        self.clients = {**self.clients, scoped_key: ClientResults(time_ms, low_watermark, results)}
+
+    def is_key_released(self, scoped_key: str, command: OnceForClient) -> bool:
+        client = self.clients.get(scoped_key)
+        return client is not None and command.seq < client.low
+
+    def get_stored_result(self, scoped_key: str, command: Once | OnceForClient) -> ModelStoredResult | None:
+        if isinstance(command, Once):
+            return self.results_by_key.get(scoped_key)
+        client = self.clients.get(scoped_key)
+        return None if client is None else client.results.get(command.seq)
+
+    def store_result(self, scoped_key: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
+        stored = ModelStoredResult(time_ms, command.fingerprint, result)
+        if isinstance(command, Once):
+            self.results_by_key[scoped_key] = stored
+            return
+        client = self.clients.get(scoped_key, ClientResults(time_ms, command.low, results={}))
+        results = {**client.results, command.seq: stored}
+        self.clients = {**self.clients, scoped_key: client._replace(results=results)}
 
 
 class ModelBudgetExceeded(Exception):
@@ -194,17 +193,15 @@ class ModelWorkBudget:
     The model shares the cost constants of ``state_machine/commands/cost.py``, but implements the rules
     independently, here and in ``model.py``:
 
-    - Each operation, comparison and lease grant has a fixed cost. A range has a fixed cost, plus one step per
-      8 keys that its transaction has changed, plus a cost per row that it visits or returns. Reading and
-      writing are charged per full KiB. Costs that don't depend on the store's contents are charged before the
-      operation starts.
-    - Single puts and deletes are free, and so is a read of less than a KiB in a batch. A batch is also
-      charged the cost of a plain put for each of its commands.
-    - Each log entry carries a work limit. A command that exceeds it changes nothing. A range that exceeds the
-      limit consumes the remaining budget.
-    - An entry revokes expired leases until it has used an eighth of the limit. Once it has used more than a
-      quarter, further commands are postponed, except for free commands and lease renewals. For these two
-      thresholds, the limit is capped at ``SHORT_WORK``, the steps that take about 10 ms.
+    - The budget starts at the work limit that the log entry carries. A command that exceeds it changes
+      nothing.
+    - Each operation, comparison and lease grant has a fixed cost. Reading and writing are charged per full
+      KiB. Costs that don't depend on the store's contents are charged before the operation starts.
+    - A range has a fixed cost, plus one step per 8 keys that its transaction has changed, plus a cost per row
+      that it visits or returns. A range that exceeds the budget uses all of it up.
+    - Outside a transaction, a single-key delete is exempt, and so is a put without a lease or TTL.
+    - A ``Batch`` is charged ``PLAIN_COST`` per command, in addition to the commands' own costs. In a batch, a
+      read of less than a KiB is exempt too.
     """
 
     def __init__(self, steps: float) -> None:
@@ -216,31 +213,41 @@ class ModelWorkBudget:
         self.remaining -= steps
 
     def spend_or_exhaust(self, steps: int) -> None:
-        """Charge ``steps`` like ``spend``, but if the budget is insufficient, empty it before raising."""
+        """Spend ``steps``. Unlike in ``spend``, a failure uses up the rest of the budget."""
+        self._exhaust_and_raise_if_over_budget(steps)
+        self.remaining -= steps
+
+    def spend_on_deletion(self, row_leases: Sequence[int], *, is_page: bool) -> int:
+        """Spend the cost of deleting the rows of a range, and return the number of rows to delete.
+
+        ``row_leases`` holds each row's lease id, or 0. The budget must cover the base cost of all rows. A
+        paginated delete (``is_page``) is then halved until the budget also covers the extra cost of leases.
+
+        For example, 10 leased rows cost 60 steps, plus 80 for their leases. With 100 steps left, the page
+        shrinks to 5 rows, which cost 70. With 50 steps left, the delete fails.
+        """
+        base_cost = ROW_COST + ROW_DELETE_COST
+        self._exhaust_and_raise_if_over_budget(base_cost * len(row_leases))
+        row_costs = [base_cost + (GRANT_COST if lease else 0) for lease in row_leases]
+        while is_page and len(row_costs) > 1 and sum(row_costs) > self.remaining:
+            row_costs = row_costs[: len(row_costs) // 2]
+        self.spend_or_exhaust(sum(row_costs))
+        return len(row_costs)
+
+    def _exhaust_and_raise_if_over_budget(self, steps: int) -> None:
         if steps > self.remaining:
             self.remaining = 0
-        self.spend(steps)
-
-    def spend_on_deletion(self, leases: Sequence[int], *, is_page: bool) -> int:
-        """Charge for deleting the rows of a range, and return the number of rows to delete.
-
-        ``leases`` holds each row's lease id, or 0. A paginated delete (``is_page``) is halved until the
-        budget also covers the extra cost of its leased rows.
-        """
-        costs = [ROW_COST + ROW_DELETE_COST + (GRANT_COST if lease else 0) for lease in leases]
-        # Too expensive even without leases. With an empty budget, the charge below fails despite any halving.
-        if (ROW_COST + ROW_DELETE_COST) * len(costs) > self.remaining:
-            self.remaining = 0
-        while is_page and len(costs) > 1 and sum(costs) > self.remaining:
-            costs = costs[: len(costs) // 2]
-        self.spend_or_exhaust(sum(costs))
-        return len(costs)
+            raise ModelBudgetExceeded
 
 
 def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
     """Return the total encoded size of ``rows`` in full KiB, each of which costs one step."""
-    values = [(row.value, _LEASE_BYTES if row.lease else 0) for row in rows if row.value is not None]
-    return sum(_HEADER_BYTES + lease_bytes + len(value) for value, lease_bytes in values) // _KIB
+    total_bytes = 0
+    for row in rows:
+        if row.value is not None:
+            lease_bytes = _LEASE_BYTES if row.lease else 0
+            total_bytes += _HEADER_BYTES + lease_bytes + len(row.value)
+    return total_bytes // _KIB
 
 
 def count_full_kib(value: bytes) -> int:

@@ -52,11 +52,12 @@ class PaxosChecker:
         last_processed = max(self._last_accepted.get((acceptor, ballot), 0), self._last_chosen)
         self._last_accepted[acceptor, ballot] = max(match_index, last_processed)
         # Walk the log backwards, following each entry's link to the previous entry's term.
-        value: int = ballot
+        entry_term: int = ballot
         for index in range(match_index, last_processed, -1):
-            self._accept_slot(acceptor, ballot, index, value)
-            # The bootstrap entries aren't in ``_entries``, so the value stays the same for them.
-            _, value = self._entries.get((index, value), (None, value))
+            self._accept_slot(acceptor, ballot, index, value=entry_term)
+            # The bootstrap entries aren't in ``_entries``, so the term stays the same for them.
+            if (index, entry_term) in self._entries:
+                _, entry_term = self._entries[index, entry_term]
 
     def _accept_slot(self, name: NodeId, ballot: Term, index: int, value: int) -> None:
         acceptor = self._acceptors.setdefault((index, name), Acceptor())

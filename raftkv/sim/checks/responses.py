@@ -7,7 +7,6 @@ checks that the results follow from the log.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -69,7 +68,7 @@ class ResponseChecker:
         """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``."""
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
             # A client releases an idempotency key when it stops retrying. Only a delayed duplicate of its
-            # request (``is_late``) can arrive after that.
+            # request can arrive after that.
             if not command.is_late:
                 raise InvariantViolation("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
@@ -93,11 +92,12 @@ class ResponseChecker:
         # Linearizability: ``min_revision`` is the highest revision acknowledged before the command was sent.
         if not isinstance(result, LeaseResult) and revision < command.min_revision:
             raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
-        parts: Sequence[UserCommand] = sent.commands if isinstance(sent, Batch) else [sent]
-        results = result.results if isinstance(sent, Batch) else (result,)
-        # ``results`` is None if this is a retry, and the results were too large to store.
-        for part, part_result in zip(parts, results or (), strict=results is not None):
-            self._check_changes(command, part, part_result)
+        if not isinstance(sent, Batch):
+            self._check_changes(command, sent, result)
+        # A batch's ``results`` are None if this is a retry, and they were too large to store.
+        elif result.results is not None:
+            for part, part_result in zip(sent.commands, result.results, strict=True):
+                self._check_changes(command, part, part_result)
         return int(revision)
 
     def _check_changes(self, command: GeneratedCommand, part: UserCommand, result: Any) -> None:
@@ -122,14 +122,14 @@ class ResponseChecker:
 
     def _record_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
         """Record the earliest permitted expiry of the lease that ``result`` grants or renews, if any."""
-        # The patterns bind ``lease`` and ``ttl_ms``. A put with a TTL creates its own lease.
-        match sent, result:
-            case _, LeaseResult(lease=lease, ttl_ms=ttl_ms):
-                pass
-            case Put(ttl_ms=ttl_ms), PutResult(lease=lease) if ttl_ms:
-                pass
-            case _:
-                return
+        if isinstance(result, LeaseResult):
+            ttl_ms = result.ttl_ms
+        elif isinstance(sent, Put) and isinstance(result, PutResult) and sent.ttl_ms:
+            # A put with a TTL creates its own lease.
+            ttl_ms = sent.ttl_ms
+        else:
+            return
+        lease = result.lease
         self._commands.recent_leases.append(lease)
         # Clients grant ``REUSED_LEASE`` repeatedly, so that id doesn't identify a single lease.
         if lease != REUSED_LEASE:
@@ -204,12 +204,15 @@ def _collect_expected_changes(expected: dict[bytes, bytes | None], command: User
             expected[key] = b"%d" % value
         case Txn(_, then, otherwise), TxnResult(succeeded=succeeded, results=results):
             branch = then if succeeded else otherwise
-            for operation, operation_result in zip(branch, results or (), strict=results is not None):
-                _collect_expected_changes(expected, operation, operation_result)
+            if results is not None:
+                for operation, operation_result in zip(branch, results, strict=True):
+                    _collect_expected_changes(expected, operation, operation_result)
         # The effect of any other operation depends on the previous state, so skip the keys it may write.
         case _ if isinstance(command, Operation):
-            for start, end, *_ in (span for span in command.spans() if span.writes):
-                for key in [key for key in expected if start <= key and (end is None or key < end)]:
+            written_spans = [span for span in command.spans() if span.writes]
+            for start, end, *_ in written_spans:
+                affected_keys = [key for key in expected if start <= key and (end is None or key < end)]
+                for key in affected_keys:
                     del expected[key]
 
 

@@ -179,9 +179,8 @@ class SafetyChecker:
         durable.unconfirmed = []
         durable.snapshot_index = snapshot.index if snapshot else Index(0)
 
-        # Later startups can't use snapshots that precede the start of the log on disk. Until now,
-        # ``installed_index`` may have been an estimate, if the previous startup was interrupted (see
-        # ``DurableState.record_interrupted_startup``).
+        # ``installed_index`` is the lowest snapshot index that a later startup may use: the start of the log
+        # on disk. This replaces any estimate made by ``DurableState.record_interrupted_startup``.
         durable.installed_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
@@ -197,15 +196,17 @@ class SafetyChecker:
     def check_repair(self, name: NodeId, startup: StartupState) -> None:
         """Check a startup that has detected corruption. Called before ``check_restart``.
 
-        Either the node has lost nothing, or it must have moved to a later term and know where its log ended.
+        A node that has lost data must have moved to a later term, because it may have forgotten a vote. It
+        must also know where its log used to end: if it had 9 entries and recovers 6, it must remember that
+        its log reached entry 9.
         """
         durable = self._disks[name]
         entries = self._reconstruct_full_log(startup)
         snapshot = startup.applied if startup.applied.index else None
         possible_states = durable, durable.with_unconfirmed_writes()
-        if any(
-            (startup.hard_state, entries) == state.predict_recovery(snapshot) for state in possible_states
-        ):
+        recovered = startup.hard_state, entries
+        has_lost_nothing = any(recovered == state.predict_recovery(snapshot) for state in possible_states)
+        if has_lost_nothing:
             return
         if startup.hard_state.current_term <= durable.hard_state.current_term:
             raise InvariantViolation(
@@ -222,8 +223,11 @@ class SafetyChecker:
 
     def _check_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
         """Check that a log starts at index 1, or immediately after a committed entry."""
-        entry = self.committed[boundary.index - 1] if 0 < boundary.index <= len(self.committed) else None
-        if boundary != (SnapshotMeta(entry.index, entry.term, entry.time_ms) if entry else NO_SNAPSHOT):
+        expected = NO_SNAPSHOT
+        if 0 < boundary.index <= len(self.committed):
+            entry = self.committed[boundary.index - 1]
+            expected = SnapshotMeta(entry.index, entry.term, entry.time_ms)
+        if boundary != expected:
             raise InvariantViolation(f"{name} begins its log after {boundary}, which was never committed")
 
     def on_entries_replaced(self) -> None:
@@ -233,30 +237,23 @@ class SafetyChecker:
             self._check_durability()
 
     def _check_durability(self) -> None:
-        last = self.committed[-1]
+        last_committed = self.committed[-1]
         for voters in self._voter_sets:
-            check_durability(last, [self._disks[voter].get_durable_entries(last) for voter in voters])
+            check_durability(
+                last_committed, [self._disks[voter].get_durable_entries(last_committed) for voter in voters]
+            )
 
     def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
         """Check the invariants after a turn of ``node`` has produced ``ready``."""
         name = node.node_id
         role = node.role
-        boundary = node.log.boundary
         if isinstance(role, Leader):
             if ready.membership is not None:
                 self._check_new_learners(node, role)
             check_election_safety(self._leaders, name, node.current_term)
             if node.current_term not in self._leaders:
                 self._check_new_leader(node, role)
-        if ready.installed_snapshot is not None and self._disks[name].has_entry(ready.installed_snapshot):
-            raise InvariantViolation(
-                f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
-            )
-        if boundary is not self._boundaries.get(name):
-            self._check_boundary(name, boundary)
-            if boundary.index > self._disks[name].snapshot_index:
-                raise InvariantViolation(f"{name} removes its log up to {boundary} without a snapshot")
-            self._boundaries[name] = boundary
+        self._check_log_compaction(node, ready)
         if ready.write is not None and ready.write.entries:
             self._check_log_matching(node, ready.write.entries)
             highest_commit = max(len(self.committed), node.commit_index)
@@ -266,6 +263,20 @@ class SafetyChecker:
         self._check_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
         for entry in ready.committed:
             self._check_committed(entry, f"state machine safety: {name} applies")
+
+    def _check_log_compaction(self, node: ConsensusNode, ready: Ready) -> None:
+        """Check that a node installs only a snapshot that it needs, and compacts only up to a snapshot."""
+        name = node.node_id
+        boundary = node.log.boundary
+        if ready.installed_snapshot is not None and self._disks[name].has_entry(ready.installed_snapshot):
+            raise InvariantViolation(
+                f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
+            )
+        if boundary is not self._boundaries.get(name):
+            self._check_boundary(name, boundary)
+            if boundary.index > self._disks[name].snapshot_index:
+                raise InvariantViolation(f"{name} removes its log up to {boundary} without a snapshot")
+            self._boundaries[name] = boundary
 
     def _check_new_learners(self, node: ConsensusNode, leader: Leader) -> None:
         """Check that the leader's match index for a new learner doesn't exceed the learner's durable log.
@@ -291,9 +302,10 @@ class SafetyChecker:
         votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
         # The leader's own vote is read from its disk, because a single node sends no messages.
         votes[name] = self._disks[name].hard_state.voted_for
-        # The voters are taken from the log before the leader's first entry, not from the previous turn: a
-        # Paxos candidate may have learned of them in the turn in which it wins.
-        check_election_quorum(name, node.membership_at(Index(leader.term_start_index - 1)), votes)
+        # Use the membership just before the leader's first entry. The one from its previous turn may be
+        # outdated, because a Paxos candidate can receive membership entries together with the winning vote.
+        membership_at_election = node.membership_at(Index(leader.term_start_index - 1))
+        check_election_quorum(name, membership_at_election, votes)
         # A node may win its election late, after later terms have committed more entries. It only needs the
         # entries that were committed in earlier terms.
         required_entries = [
@@ -360,40 +372,47 @@ class SafetyChecker:
             return
         check_commit_monotonic(name, old_commit, new_commit)
         self._commit_indexes[name] = new_commit
-        highest_commit = len(self.committed)
-        start = max(old_commit, node.log.boundary.index)
-        for entry in node.log.slice(Index(start + 1), _NO_BYTE_LIMIT, new_commit):
+        old_cluster_commit = len(self.committed)
+        first_unchecked = Index(max(old_commit, node.log.boundary.index) + 1)
+        for entry in node.log.slice(first_unchecked, _NO_BYTE_LIMIT, new_commit):
             if entry.index > len(self.committed):
-                self.committed.append(entry)
-                new_batches = 1 if entry.kind is EntryKind.BATCH else 0
-                self.batch_counts.append(self.batch_counts[-1] + new_batches)
-                self._commit_terms.append(node.current_term)
-                if entry.kind is EntryKind.CONFIG:
-                    self._world.probes["members changed"] += 1
+                self._record_committed_entry(entry, node.current_term)
             else:
                 self._check_committed(entry, f"commit: {name} commits")
         if len(self.committed) < new_commit:
             raise InvariantViolation(f"commit: {name} commits {new_commit}, beyond the end of its log")
-        if len(self.committed) > highest_commit:
-            self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
-            if self._world.has_details:
-                self._world.record_step(name, f"commits entry {new_commit}")
-            # Use the voters from the node's previous turn, because the commit itself may have changed the
-            # membership in this turn.
-            self._voter_sets = self._memberships.get(name, node.membership).voter_sets
-            if isinstance(node.role, Leader):
-                durable_entries = self._disks[name].entries
-                self._paxos.check_commit(
-                    name, node.current_term, new_commit, durable_entries, self._voter_sets
-                )
-            self._check_durability()
-            self.on_commit(name)
+        if len(self.committed) > old_cluster_commit:
+            self._on_cluster_commit_advanced(node, new_commit)
+
+    def _record_committed_entry(self, entry: Entry, commit_term: Term) -> None:
+        self.committed.append(entry)
+        new_batches = 1 if entry.kind is EntryKind.BATCH else 0
+        self.batch_counts.append(self.batch_counts[-1] + new_batches)
+        self._commit_terms.append(commit_term)
+        if entry.kind is EntryKind.CONFIG:
+            self._world.probes["members changed"] += 1
+
+    def _on_cluster_commit_advanced(self, node: ConsensusNode, new_commit: Index) -> None:
+        """Trace a commit that ``node`` is the first to make, and check that a quorum has the entries."""
+        name = node.node_id
+        self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
+        if self._world.has_details:
+            self._world.record_step(name, f"commits entry {new_commit}")
+        # Use the voters from the node's previous turn, because the commit itself may have changed the
+        # membership in this turn.
+        self._voter_sets = self._memberships.get(name, node.membership).voter_sets
+        if isinstance(node.role, Leader):
+            durable_entries = self._disks[name].entries
+            self._paxos.check_commit(name, node.current_term, new_commit, durable_entries, self._voter_sets)
+        self._check_durability()
+        self.on_commit(name)
 
     def check_sent_messages(self, sender: NodeId, envelopes: Sequence[messages.Envelope]) -> None:
         """Check that the sender has persisted the state that its votes and acknowledgements promise."""
         for envelope in envelopes:
-            # A rejected vote promises nothing. The other two message types have no ``granted`` field.
-            if isinstance(envelope.message, PROMISE_MESSAGES) and getattr(envelope.message, "granted", True):
+            message = envelope.message
+            is_rejected_vote = isinstance(message, messages.RequestVoteReply) and not message.granted
+            if isinstance(message, PROMISE_MESSAGES) and not is_rejected_vote:
                 self._check_promise(sender, envelope)
 
     def _check_promise(self, sender: NodeId, promise: messages.Envelope) -> None:
@@ -413,12 +432,13 @@ class SafetyChecker:
                         f"{sender} acknowledges {message.match_index}, which isn't on disk"
                     )
             case messages.RequestVote():
-                last = durable.entries[-1] if durable.entries else None
-                tail = (last.term, last.index) if last else (0, 0)
-                if same_term and tail < (message.last_log_term, message.last_log_index):
+                last_entry = durable.entries[-1] if durable.entries else None
+                durable_log_end = (last_entry.term, last_entry.index) if last_entry else (0, 0)
+                if same_term and durable_log_end < (message.last_log_term, message.last_log_index):
                     raise InvariantViolation(f"{sender} is a candidate with a log that its disk doesn't have")
                 self._check_vote(term, sender, sender, on_disk)
-                if message.transfer and sender not in self._timeout_now_targets.get(Term(term - 1), ()):
+                transfer_targets = self._timeout_now_targets.get(Term(term - 1), ())
+                if message.transfer and sender not in transfer_targets:
                     raise InvariantViolation(f"transfer: no leader asked {sender} to lead term {term}")
             case _:
                 # A granted ``RequestVoteReply``.
@@ -452,24 +472,26 @@ def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, di
 
 
 def check_membership_changes(
-    node: ConsensusNode, entries: Sequence[Entry], committed: int, forced: Container[NodeId]
+    node: ConsensusNode, entries: Sequence[Entry], highest_commit: int, force_promoted: Container[NodeId]
 ) -> None:
     """Check the membership changes among ``entries``, which were just appended to the node's log.
 
-    ``committed`` is the highest commit index of any node. Only the ``forced`` nodes may become voters without
-    a registered incarnation.
+    ``highest_commit`` is the highest commit index of any node. Only the ``force_promoted`` nodes may become
+    voters without a registered incarnation.
     """
     config_entries = [entry for entry in entries if entry.kind is EntryKind.CONFIG]
     if not config_entries:
         return
-    first_uncommitted = Index(max(committed, node.log.boundary.index) + 1)
-    pending = [
+    first_uncommitted = Index(max(highest_commit, node.log.boundary.index) + 1)
+    uncommitted_changes = [
         entry.index
         for entry in node.log.slice(first_uncommitted, _NO_BYTE_LIMIT)
         if entry.kind is EntryKind.CONFIG
     ]
-    if len(pending) > 1:
-        raise InvariantViolation(f"{node.node_id} has membership changes at {pending}, after {committed}")
+    if len(uncommitted_changes) > 1:
+        raise InvariantViolation(
+            f"{node.node_id} has membership changes at {uncommitted_changes}, after {highest_commit}"
+        )
     if node.membership != decode_membership(config_entries[-1].data):
         raise InvariantViolation(f"{node.node_id} doesn't use the last membership of its log")
     role = node.role
@@ -486,7 +508,11 @@ def check_membership_changes(
         after = decode_membership(entry.data)
         check_membership_transition(before, after)
         for voter in after.voters:
-            if voter not in before.voters and after.get_incarnation(voter) is None and voter not in forced:
+            if (
+                voter not in before.voters
+                and after.get_incarnation(voter) is None
+                and voter not in force_promoted
+            ):
                 raise InvariantViolation(
                     f"identity: {voter} becomes a voter without a registered incarnation"
                 )

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NoReturn, Protocol
+from typing import NamedTuple, NoReturn, Protocol
 
 from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
 from raftkv.consensus.node import ConsensusNode
@@ -34,10 +34,15 @@ SLACK_MS = 2.0
 # Tolerance for floating-point errors in conversions between clocks.
 ROUNDING_MS = 1e-6
 
-_LastHeartbeat = tuple[Term, int]
-"""The term and the cluster time of a heartbeat."""
 
-_NO_HEARTBEAT: _LastHeartbeat = (Term(0), 0)
+class _TermAndTime(NamedTuple):
+    """A cluster time from a heartbeat or a log entry. In comparisons, the time from the newer term wins."""
+
+    term: Term
+    cluster_time_ms: int
+
+
+_NO_HEARTBEAT = _TermAndTime(Term(0), cluster_time_ms=0)
 
 
 class ClockedServer(Protocol):
@@ -60,11 +65,11 @@ class ClockedServer(Protocol):
 
 @dataclass(slots=True)
 class _LeaderState:
-    """A leader's state when it was elected, or when it was last known to be able to commit."""
+    """A leader's clock, cluster time and log position at one instant."""
 
     term: Term
     at_ms: float  # by the leader's own clock
-    time_ms: int  # cluster time
+    time_ms: int
     commit_index: Index
     last_index: Index
     # When the latest heartbeat round that a quorum has confirmed started, by the leader's clock.
@@ -78,17 +83,16 @@ class ClusterTimeChecker:
         self._max_rate = 1 + clock_drift
 
         # The latest heartbeat that each node has received since it started.
-        self._heartbeats: dict[NodeId, _LastHeartbeat] = {}
+        self._heartbeats: dict[NodeId, _TermAndTime] = {}
 
         # The latest heartbeat received by any node that granted its vote, by (candidate, term).
-        self._voters_heartbeats: dict[tuple[NodeId, Term], _LastHeartbeat] = {}
-        self._leaders: dict[NodeId, _LeaderState] = {}
+        self._voters_heartbeats: dict[tuple[NodeId, Term], _TermAndTime] = {}
 
-        # The term of the latest commit.
+        # Each leader as observed at its election, or when it last proved that it is able to commit.
+        self._leaders: dict[NodeId, _LeaderState] = {}
         self._term = Term(0)
 
-        # How far cluster time was ahead of the fastest possible clock: the minimum over all commits so far.
-        # If a later commit is further ahead, cluster time has outrun that clock in between.
+        # The lowest value of (cluster time - fastest possible clock) at any commit so far.
         self._min_ahead_ms = float("inf")
 
     def on_node_started(self, name: NodeId) -> None:
@@ -100,13 +104,11 @@ class ClusterTimeChecker:
         message = envelope.message
         if isinstance(message, Heartbeat) and envelope.term >= node.current_term:
             name = node.node_id
-            self._heartbeats[name] = max(
-                self._heartbeats.get(name, _NO_HEARTBEAT), (envelope.term, message.time_ms)
-            )
+            heartbeat = _TermAndTime(envelope.term, message.time_ms)
+            self._heartbeats[name] = max(self._heartbeats.get(name, _NO_HEARTBEAT), heartbeat)
         elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
             voter_heartbeat = self._heartbeats.get(envelope.sender, _NO_HEARTBEAT)
-            heartbeat_term, _ = voter_heartbeat
-            if envelope.term == node.current_term and heartbeat_term < envelope.term:
+            if envelope.term == node.current_term and voter_heartbeat.term < envelope.term:
                 candidacy = node.node_id, envelope.term
                 self._voters_heartbeats[candidacy] = max(
                     self._voters_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
@@ -117,28 +119,34 @@ class ClusterTimeChecker:
 
         Must be called whenever the leader may have learned that it is able to commit.
         """
-        time_ms = node.cluster_time_ms
-        at_ms = leader.clock_ms
-        assert time_ms is not None
+        cluster_time_ms = node.cluster_time_ms
+        clock_ms = leader.clock_ms
+        assert cluster_time_ms is not None
         current = _LeaderState(
-            node.current_term, at_ms, time_ms, node.commit_index, node.log.last_index, role.confirmed_ms
+            node.current_term,
+            clock_ms,
+            cluster_time_ms,
+            node.commit_index,
+            node.log.last_index,
+            role.confirmed_ms,
         )
-        previous = self._leaders.get(node.node_id)
-        if previous is None or previous.term != current.term:
-            self._check_term_start(node, role, time_ms)
+        baseline = self._leaders.get(node.node_id)
+        if baseline is None or baseline.term != current.term:
+            self._check_term_start(node, role, cluster_time_ms)
             self._leaders[node.node_id] = current
             return
-        has_committed = current.commit_index > previous.commit_index
-        max_advance_ms = node.timing.election_timeout_min_ms
-        if time_ms > previous.time_ms + min(at_ms - previous.at_ms, max_advance_ms) + SLACK_MS:
-            raise InvariantViolation(f"cluster time: {node.node_id} advances it from {previous} to {current}")
+        has_committed = current.commit_index > baseline.commit_index
+        elapsed_ms = clock_ms - baseline.at_ms
+        max_advance_ms = min(elapsed_ms, node.timing.election_timeout_min_ms)
+        if cluster_time_ms > baseline.time_ms + max_advance_ms + SLACK_MS:
+            raise InvariantViolation(f"cluster time: {node.node_id} advances it from {baseline} to {current}")
         if has_committed:
-            fastest_clock_ms = leader.to_world_ms(at_ms) * self._max_rate
-            self._check_rate(node, ahead_ms=time_ms - fastest_clock_ms)
-        # A leader with no uncommitted entries shows that it could commit by having its leadership confirmed.
-        if has_committed or (
-            current.confirmed_ms > previous.confirmed_ms and previous.commit_index == previous.last_index
-        ):
+            fastest_clock_ms = leader.to_world_ms(clock_ms) * self._max_rate
+            self._check_rate(node, ahead_ms=cluster_time_ms - fastest_clock_ms)
+        # An idle leader has nothing to commit, but a confirmation by a quorum proves that it could.
+        was_idle = baseline.commit_index == baseline.last_index
+        is_newly_confirmed = current.confirmed_ms > baseline.confirmed_ms
+        if has_committed or (was_idle and is_newly_confirmed):
             self._leaders[node.node_id] = current
 
     def _check_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
@@ -150,13 +158,15 @@ class ClusterTimeChecker:
             self._heartbeats.get(name, _NO_HEARTBEAT),
             self._voters_heartbeats.get((name, term), _NO_HEARTBEAT),
         )
-        # The pairs are compared by term first, so the time from the newest term wins.
-        _, latest_ms = max(*heartbeats, (entry.term, entry.time_ms))
+        latest_ms = max(*heartbeats, _TermAndTime(entry.term, entry.time_ms)).cluster_time_ms
         if time_ms < latest_ms:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
     def _check_rate(self, node: ConsensusNode, ahead_ms: float) -> None:
         """Check, at a commit, that cluster time hasn't run faster than a real clock.
+
+        ``ahead_ms`` is cluster time minus the fastest possible clock, so it must never grow. For example, if
+        it was -500 at an earlier commit and is -490 now, cluster time has gained 10 ms on that clock.
 
         Older terms are skipped, because a deposed leader may learn of a commit late.
         """

@@ -1,7 +1,7 @@
 """The scenarios of ``raftkv compare``, which show how Raft and Paxos elections differ.
 
-In the scripts, ``connect_only(hub, *others)`` links its first argument to each of the others, and cuts all
-other links. ``elect`` commits entry 1, so the first proposed entry is entry 2.
+In the scripts, ``set_star_topology(hub, *others)`` links the hub to each of the others, and cuts all other
+links. ``elect`` commits entry 1, so the first proposed entry is entry 2.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ALGORITHMS = {"raft": RaftElection, "paxos": PaxosElection}
 class ComparisonScenario:
     """A scripted scenario and its description.
 
-    ``play`` drives a cluster of ``size`` nodes. Only the steps after it calls ``begin_recording`` are shown.
+    ``play`` drives the cluster. Only the steps after it calls ``begin_recording`` are shown.
     """
 
     name: str

@@ -69,9 +69,9 @@ class LockstepCluster:
         for node in self._nodes.values():
             node.on_peer_lost(dead.node_id)
 
-    def connect_only(self, name: str, *others: str) -> None:
-        """Connect ``name`` to each of ``others``, and cut all other links."""
-        self._links = {frozenset((NodeId(name), NodeId(other))) for other in others}
+    def connect_only(self, hub: str, *others: str) -> None:
+        """Connect ``hub`` to each of ``others``, and cut all other links."""
+        self._links = {frozenset((NodeId(hub), NodeId(other))) for other in others}
 
     def run_until_converged(self) -> None:
         """Run until a leader and its connected peers have committed its whole log, for at most 20 s."""

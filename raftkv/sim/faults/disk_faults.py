@@ -248,8 +248,8 @@ class DiskFaults:
         # The leader must notice the partition, because it retains its log for followers that appear
         # connected.
         notify_leader = partial(self._network.disconnect, leader.name, follower.name, notified=[leader.name])
-        step_ms = self._plan.timing.election_timeout_max_ms / 2
-        self._injector.call_later(step_ms, notify_leader)
-        self._injector.call_later(2 * step_ms, self._take_snapshots)
-        self._injector.call_later(3 * step_ms, partial(self._try_flip_bit, leader, ".snap"))
-        self._injector.call_later(3 * step_ms, partial(self._injector.heal_links, cut_links))
+        interval_ms = self._plan.timing.election_timeout_max_ms / 2
+        self._injector.call_later(interval_ms, notify_leader)
+        self._injector.call_later(2 * interval_ms, self._take_snapshots)
+        self._injector.call_later(3 * interval_ms, partial(self._try_flip_bit, leader, ".snap"))
+        self._injector.call_later(3 * interval_ms, partial(self._injector.heal_links, cut_links))

@@ -1,18 +1,22 @@
 """Faults that replace a member's disk with an empty disk, or with an older copy of the same disk.
 
 This may also happen while all nodes are down. The other members must reject the node, and no acknowledged
-write may be lost. A replaced disk is called *foreign* if every member can detect the replacement.
+write may be lost. A majority of the disks always stays intact. A server with a replaced disk has
+``is_replaced`` set, and also ``is_foreign`` if every member can detect the replacement.
 
-A majority of the disks always stays intact. An older copy is restored only in the two cases in which the
-other members can detect it (docs/reference/guarantees.md, "What raftkv doesn't guarantee"):
+An older copy is restored only in the two cases in which it can be detected (docs/reference/guarantees.md,
+"What raftkv doesn't guarantee"):
 
-- Every member's log registers a later incarnation (start count) of the node.
-- The leader knows that the node has acknowledged entries since the copy was made. The other members may still
-  accept the copy, so this case also requires that they all have the entries that the copy lacks, and that the
-  node hasn't voted since.
+- All members can detect it. For example, the copy is from the node's incarnation (start count) 3, but every
+  log records that the node has reached incarnation 4.
+- Only the leader can detect it. For example, the copy ends at entry 10, but the node has acknowledged entry
+  12. The other members may still accept the copy. That is safe only if they all have the missing entries, and
+  the node hasn't voted since the copy was made.
 
-During bootstrap, one of the *initial members* queries the others, and then creates the cluster. An initial
-member is *unjoined* as long as no node has started from its disk (``durable.is_blank``).
+Disks are also wiped during bootstrap, in which one of the *initial members* queries the others, and then
+creates the cluster. A member that is wiped before the query simply joins with its new disk. A member that is
+wiped after the query is rejected, because the cluster has registered its old disk. An initial member is
+*unjoined* as long as no node has started from its disk (``durable.is_blank``).
 """
 
 from __future__ import annotations
@@ -61,18 +65,21 @@ class DiskReplacementFaults:
         is_before_bootstrap = not self._cluster_exists()
         self._replace_disk(server, disk=None, description="an empty disk", is_foreign=True)
         if is_before_bootstrap:
-            # The wiped member counts as a new node, unless the cluster's creator has already queried it (see
-            # ``may_reject_initial_member``).
+            # Assume that the member hasn't been queried yet, and can join. If the cluster rejects it after
+            # all, ``handle_rejection_if_justified`` marks its disk as replaced again.
             server.is_replaced = server.is_foreign = False
             self._wiped_at_ms[server.name] = self._world.now_ms
 
     def _can_lose_disk(self, server: SimServer) -> bool:
         """Return whether a majority of the disks would stay intact if ``server`` lost its disk."""
-        # Plans with spare servers force random membership changes, after which any disk may be essential.
-        max_lost = 0 if self._plan.spares else (self._plan.size - 1) // 2
         if self._plan.replaces_members:
             # The cluster has one member fewer during a replacement.
             max_lost = 1
+        elif self._plan.spares:
+            # Plans with spare servers force random membership changes, after which any disk may be essential.
+            max_lost = 0
+        else:
+            max_lost = (self._plan.size - 1) // 2
         if not self._cluster_exists():
             # A single node has nothing to lose before bootstrap.
             return self._plan.size == 1 or len(self._find_recently_wiped()) < max_lost
@@ -113,8 +120,9 @@ class DiskReplacementFaults:
             self.operator.replace(server)
             if self._plan.size >= 5:
                 # With five or more members, a majority remains even if a second member is partitioned.
-                other = self._injector.random.choice(self._injector.other_servers(server))
-                self._keep_disconnected(server, self._network.cut_links(self._network.node_links(other.name)))
+                bystander = self._injector.random.choice(self._injector.other_servers(server))
+                cut_links = self._network.cut_links(self._network.node_links(bystander.name))
+                self._keep_disconnected(server, cut_links)
 
     def _keep_disconnected(self, replaced: SimServer, cut_links: list[Link]) -> None:
         """Keep a node partitioned during a member replacement, so that it doesn't learn of the new disk.
@@ -149,13 +157,17 @@ class DiskReplacementFaults:
         else:
             server.cut_power(self._injector.random.choice(list(TornWriteMode)))
 
+    @property
+    def _plan_includes_bootstrap(self) -> bool:
+        """Whether the nodes bootstrap the cluster during the run, instead of starting in an existing one."""
+        return self._plan.latest_start_ms > 0
+
     def on_log_created(self) -> None:
         """Randomly wipe the disk of an unjoined initial member. Called when a member creates its log.
 
         At this point of the bootstrap, the other members still rely on the wiped member's earlier responses.
         """
-        if not self._plan.latest_start_ms:
-            # This plan starts with an already bootstrapped cluster.
+        if not self._plan_includes_bootstrap:
             return
         if self._cluster_created_at_ms is None:
             self._cluster_created_at_ms = self._world.now_ms
@@ -172,17 +184,19 @@ class DiskReplacementFaults:
             self._injector.restart(server)
 
     def may_reject_initial_member(self, server: SimServer) -> bool:
-        """Return whether the cluster has a valid reason to reject ``server``, and update its state if so.
+        """Handle the cluster's rejection of the initial member ``server``. Return False if it is unjustified.
 
-        An initial member may be rejected if it was removed before it joined, or if it lost its disk after it
-        was queried during bootstrap.
+        There are two valid reasons:
+
+        - The member was removed before it joined. From now on, it starts as a joining node.
+        - It lost its disk after it was queried during bootstrap. The disk is marked as replaced, and the
+          operator replaces the member if the plan allows that.
         """
-        if not self._plan.latest_start_ms:
-            # This plan starts with an already bootstrapped cluster.
+        if not self._plan_includes_bootstrap:
             return False
         configs = [entry for entry in server.durable.committed if entry.kind is EntryKind.CONFIG]
-        if any(server.name not in decode_membership(entry.data).members for entry in configs):
-            # The removed node may be added again, as a new member.
+        was_removed = any(server.name not in decode_membership(entry.data).members for entry in configs)
+        if was_removed:
             server.joins = True
             return True
         if server not in self._find_recently_wiped():
@@ -193,7 +207,7 @@ class DiskReplacementFaults:
         return True
 
     def _find_recently_wiped(self) -> list[SimServer]:
-        """Return the initial members whose last response to the cluster's creator may predate a wipe."""
+        """Return the unjoined members that may have been wiped after they responded to a bootstrap query."""
         # A response can't be older than ``TIMEOUT_S``, the timeout of the bootstrap queries.
         earliest_query_ms = (self._cluster_created_at_ms or self._world.now_ms) - TIMEOUT_S * 1000
         unjoined = [
@@ -222,7 +236,7 @@ class DiskReplacementFaults:
         self._injector.call_later(delay_ms, partial(self._try_restore_copy, server, copy))
 
     def _try_restore_copy(self, server: SimServer, copy: DiskCopy) -> None:
-        """Restore ``copy`` if a case in the module docstring applies. Otherwise, retry later or give up."""
+        """Restore ``copy`` if that is safe and detectable. Otherwise, retry later or give up."""
         if not self._can_lose_disk(server):
             if self._plan.replaces_members:
                 # The restore may become possible later.
@@ -236,9 +250,10 @@ class DiskReplacementFaults:
             self._replace_disk(server, copy, "an older copy, as the leader knows,", is_foreign=False)
         else:
             has_voted = copy.durable.hard_state != server.durable.hard_state
-            if has_voted and copy.durable.incarnation == server.durable.incarnation and server.node:
-                # The vote rules out the second case for this copy, and there has been no restart for the
-                # first case. Start over with a new copy.
+            has_restarted = copy.durable.incarnation != server.durable.incarnation
+            if has_voted and not has_restarted and server.node:
+                # After a vote, this copy is safe to restore only once the node has restarted. Take a new copy
+                # instead of waiting for that.
                 copy = server.copy_disk()
             self._schedule_restore(server, copy)
 
@@ -250,9 +265,10 @@ class DiskReplacementFaults:
         for entry in copy.committed:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)
-                if registered is None or (
+                is_copy_acceptable = registered is None or (
                     registered.directory == copy.directory and registered.number <= copy.incarnation
-                ):
+                )
+                if is_copy_acceptable:
                     outdated_by = None
                 elif outdated_by is None:
                     outdated_by = entry
@@ -273,8 +289,9 @@ class DiskReplacementFaults:
         if not all(other.durable.has_entry(current.entries[-1]) for other in others):
             return False
         nodes = [other.consensus for other in others if other.consensus is not None]
-        return any(
-            min(node.role.progress[server.name].match_index, node.commit_index) > len(copy.entries)
-            for node in nodes
-            if isinstance(node.role, Leader) and server.name in node.role.progress
-        )
+        for node in nodes:
+            if isinstance(node.role, Leader) and server.name in node.role.progress:
+                acked_index = node.role.progress[server.name].match_index
+                if min(acked_index, node.commit_index) > len(copy.entries):
+                    return True
+        return False

@@ -4,9 +4,13 @@ Leader leases and cluster time depend on when a leader notices that it has been 
 fault delays this for as long as possible, and reads through the stale leader must fail. The fault has four
 variants, whose method names appear in the trace.
 
-The "divergent_logs" fault targets Paxos elections. Two successive leaders each append entries that no other
-node has, so the log forks. A third node with a slow disk, the *hub*, is then connected to only these two. It
-adopts one log and then the other, and becomes leader while it is still writing the first.
+The "divergent_logs" fault targets Paxos elections, in which a candidate adopts entries from its voters. For
+example:
+
+1. The first leader, n1, is partitioned, and appends entries that no other node has.
+2. The second leader, n2, is elected, and is isolated with its first entry. The log has now *forked*.
+3. A third node, the *hub*, gets a slow disk, and is connected to only n1 and n2.
+4. The hub adopts n1's log and then n2's, and becomes leader while it is still writing n1's entries.
 """
 
 from __future__ import annotations
@@ -23,6 +27,8 @@ from raftkv.sim.world.network import Link
 
 POLL_MS = 2.0
 
+# Added to a delay, to order an event just after another one.
+_JUST_AFTER_MS = 1
 # The maximum number of entries that the "divergent_logs" fault makes the first leader append.
 FORK_ENTRIES = 12
 
@@ -147,7 +153,12 @@ class LeaderFaults:
         variant(leader)
 
     def _delay_follower_replies(self, leader: SimServer) -> None:
-        """Delay the followers' replies until the followers have noticed their broken connections."""
+        """Make the leader receive old replies when its followers already consider it lost.
+
+        1. The followers' replies are held back.
+        2. The leader's outgoing links are cut, and the followers are notified.
+        3. The old replies reach the leader, and then its incoming links are cut too.
+        """
         timing = self._plan.timing
         random = self._injector.random
         now_ms = self._world.now_ms
@@ -158,13 +169,11 @@ class LeaderFaults:
         cut_delay_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
         self._network.clog_links(incoming, now_ms + reply_delay_ms)
         self._cut_silently(cut_delay_ms, outgoing)
-        # Each "+ 1" orders an event just after another: the notification after the outgoing cut, and the
-        # incoming cut after the delayed replies.
+        followers = [follower for _, follower in outgoing]
         self._injector.call_later(
-            cut_delay_ms + 1,
-            partial(self._notify_leader_lost, leader, [follower for _, follower in outgoing]),
+            cut_delay_ms + _JUST_AFTER_MS, partial(self._notify_leader_lost, leader, followers)
         )
-        self._cut_silently(reply_delay_ms + 1, incoming)
+        self._cut_silently(reply_delay_ms + _JUST_AFTER_MS, incoming)
 
     def _isolate_and_notify_followers(self, leader: SimServer) -> None:
         """Partition the leader, and notify all followers of the broken connection.
@@ -182,25 +191,30 @@ class LeaderFaults:
             self._network.disconnect(leader.name, other.name, notified=[other.name])
 
     def _restart_followers_during_lease(self, leader: SimServer) -> None:
-        """Cut some followers' links to the leader until their lease grants expire, then restart the rest.
+        """Test that restarted followers still honor their lease grants: promises to elect no other leader.
 
-        At the time of the restart, the leader is partitioned completely, and the first group of followers is
-        notified that it is unreachable.
+        1. Some followers are partitioned from the leader until their grants expire. The leader's lease now
+           depends on the remaining followers.
+        2. The leader is partitioned completely, and the remaining followers are restarted.
+        3. The followers of step 1 are notified that the leader is lost, so that they start an election.
         """
         random = self._injector.random
         others = self._injector.other_servers(leader)
-        partitioned = random.sample(others, random.randint(1, max(1, (len(others) - 1) // 2)))
+        max_partitioned = max(1, (len(others) - 1) // 2)
+        partitioned = random.sample(others, random.randint(1, max_partitioned))
         delay_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
         links = self._list_bidirectional_links(leader)
-        names = [server.name for server in partitioned]
+        partitioned_names = [server.name for server in partitioned]
         partitioned_links = [
-            (sender, receiver) for sender, receiver in links if sender in names or receiver in names
+            (sender, receiver)
+            for sender, receiver in links
+            if sender in partitioned_names or receiver in partitioned_names
         ]
         self._cut_silently(delay_ms=0.0, links=partitioned_links, duration_ms=delay_ms)
         self._cut_silently(delay_ms, links)
         to_restart = [server for server in others if server not in partitioned]
         self._injector.call_later(delay_ms, partial(self._kill_and_restart, to_restart))
-        self._injector.call_later(delay_ms, partial(self._notify_leader_lost, leader, names))
+        self._injector.call_later(delay_ms, partial(self._notify_leader_lost, leader, partitioned_names))
 
     def _kill_and_restart(self, servers: Iterable[SimServer]) -> None:
         for server in servers:
@@ -259,8 +273,8 @@ class LeaderFaults:
         self._connect_only(fork, (link for link in self._network.links if leader.name not in link))
         for number in range(1, FORK_ENTRIES + 1):
             # Compacting revision 1 appends an entry that changes nothing.
-            write = partial(leader.compact, 1, self._plan.timeout_ms)
-            self._injector.call_later(number * self._plan.network.mean_delay_ms, write)
+            append_noop = partial(leader.compact, 1, self._plan.timeout_ms)
+            self._injector.call_later(number * self._plan.network.mean_delay_ms, append_noop)
         duration_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
         self._injector.call_later(duration_ms, partial(self._end_fork, fork))
 
@@ -293,8 +307,9 @@ class LeaderFaults:
 
         # Slow down the second leader's disk too, so that its Paxos promise arrives after the first leader's.
         second_leader.fsync_delay_ms = fork.hub.fsync_delay_ms / 4
-        pairs = [(fork.hub.name, other.name) for other in (fork.first_leader, second_leader)]
-        self._connect_only(fork, [*pairs, *((other, hub) for hub, other in pairs)])
+        from_hub = [(fork.hub.name, leader.name) for leader in (fork.first_leader, second_leader)]
+        to_hub = [(leader, hub) for hub, leader in from_hub]
+        self._connect_only(fork, from_hub + to_hub)
 
     def _connect_only(self, fork: _LogFork, links: Iterable[Link]) -> None:
         """Cut all links except ``links``, replacing the fork's previous cuts."""

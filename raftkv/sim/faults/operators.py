@@ -59,11 +59,10 @@ class MemberReplacer:
         # The timeout of each membership change request.
         self.timeout_ms = context.plan.timeout_ms
 
-        # When the latest request times out.
         self._timeout_at_ms = 0.0
 
     def replace(self, server: SimServer) -> None:
-        """Start replacing ``server`` after a random delay. ``replacing`` is reset to None when done."""
+        """Start replacing ``server`` after a random delay. ``server_being_replaced`` is None once done."""
         assert self.replacing is None
         self.replacing = server
         self._requested_change_type = None

@@ -71,11 +71,10 @@ class FaultScheduler:
         self._world.record_step("", f"fault {fault.number} {fault.kind}")
         # Each fault has its own seed, so that omitting one doesn't change the random choices of the others.
         self._injector.random = Random(fault.seed)
-        [family] = (
-            candidate for candidate in self._fault_families if hasattr(candidate, f"inject_{fault.kind}")
-        )
+        method_name = f"inject_{fault.kind}"
+        [family] = (candidate for candidate in self._fault_families if hasattr(candidate, method_name))
         try:
-            getattr(family, f"inject_{fault.kind}")()
+            getattr(family, method_name)()
             self._world.probes[f"fault {fault.kind}"] += 1
         except FaultNotApplicable:
             pass

@@ -1,13 +1,13 @@
 """Generation of a random ``SimulationPlan`` (cluster size, limits, faults and workload) from a seed.
 
 This is swarm testing (Groce et al., 2012): each run omits most kinds of faults and exaggerates the others, so
-that rare combinations occur. A value that is repeated among the choices is more likely. ``plan.faults`` holds
-(kind, faults per second) pairs, and ``sim/world/plan.py`` documents the other fields.
+that rare combinations occur. A value that is repeated among the choices is more likely. ``sim/world/plan.py``
+documents the plan's fields.
 
-Each ``with_...`` function adds a feature to a fraction of the seeds, and otherwise returns the plan
-unchanged. Every feature has its own random generator, seeded with an arbitrary label, so that changing one
-feature leaves most runs unaffected. Most of the seeds that are recorded for mutation tests then still find
-their bugs. This is only a convenience: a seed is valid for just one commit.
+Each ``maybe_add_...`` function returns the plan with one more feature for a fraction of the seeds, and the
+unchanged plan for the rest. Every feature has its own random generator, seeded with an arbitrary label, so
+that changing one feature leaves most runs unaffected. Most of the seeds that are recorded for mutation tests
+then still find their bugs. This is only a convenience: a seed is valid for just one commit.
 """
 
 from __future__ import annotations
@@ -20,6 +20,9 @@ from raftkv.replica.pending import ReplicaLimits
 from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.commands.cost import MAX_WORK, RANGE_COST
 from raftkv.state_machine.store.slices import SLICE_ROWS
+
+# (kind of fault, faults per second) pairs.
+_FaultRates = tuple[tuple[str, float], ...]
 
 CLUSTER_SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 
@@ -42,22 +45,20 @@ SLOW_MEMBER = "slow_member"
 # This much memory limits the log to 20 kB.
 LOW_MEMORY_BYTES = 480_000
 
-# Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change. In order, they
-# allow: every command; few or no range operations; one range operation; and a mix of a low and the maximum
-# limit.
+# Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change.
 WORK_LIMITS = (
-    (MAX_WORK,),
-    (50, RANGE_COST + 60),
-    (RANGE_COST + 30, RANGE_COST + 80, 2 * RANGE_COST + 100),
-    (RANGE_COST + 60, MAX_WORK),
+    (MAX_WORK,),  # allows every command
+    (50, RANGE_COST + 60),  # allows few or no range operations
+    (RANGE_COST + 30, RANGE_COST + 80, 2 * RANGE_COST + 100),  # allows one range operation
+    (RANGE_COST + 60, MAX_WORK),  # mixes a low limit with the maximum
 )
 
 # Minimum disk timeout, as a multiple of the mean fsync time. With a shorter timeout, healthy disks would
 # occasionally be considered slow.
 _MIN_DISK_TIMEOUT_FSYNCS = 15
 
-# The fraction of the followers' tolerance for a late heartbeat that sending urgent messages may use up.
-# *Urgent* messages, up to ``max_urgent_bytes``, share the heartbeats' connection, and so can delay them.
+# *Urgent* messages, up to ``max_urgent_bytes``, share the heartbeats' connection, and so can delay them. For
+# example, if followers tolerate a heartbeat that is 100 ms late, urgent messages may delay it by 40 ms.
 _URGENT_SHARE = 0.4
 
 # Nodes are configured to expect links this many times slower than a bandwidth-limited link.
@@ -183,14 +184,14 @@ def _draw_fault_rate(random: Random, timing: RaftTiming, min_faults: float, max_
     return random.uniform(min_faults, max_faults) / timing.election_timeout_max_ms * 1000
 
 
-def _draw_figure_8_faults(random: Random, timing: RaftTiming) -> tuple[tuple[str, float], ...]:
+def _draw_figure_8_faults(random: Random, timing: RaftTiming) -> _FaultRates:
     per_second = _draw_fault_rate(random, timing, 0.3, 1)
     other_kind = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
     return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other_kind, per_second / 4)
 
 
-def _draw_faults(random: Random, timing: RaftTiming) -> tuple[tuple[str, float], ...]:
-    """Draw a random subset of the faults, as (kind, faults per second) pairs.
+def _draw_faults(random: Random, timing: RaftTiming) -> _FaultRates:
+    """Draw a random subset of the faults, and a rate for each.
 
     The total rate is at most a few faults per election timeout, because with more, the cluster would never
     make progress.
@@ -221,7 +222,7 @@ def with_spare_servers(plan: SimulationPlan, random: Random) -> SimulationPlan:
     )
 
 
-def _exclude_corruption_faults(plan: SimulationPlan) -> tuple[tuple[str, float], ...]:
+def _exclude_corruption_faults(plan: SimulationPlan) -> _FaultRates:
     return tuple((kind, rate) for kind, rate in plan.faults if kind != "flipped_bit")
 
 
@@ -245,7 +246,8 @@ def with_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
     down.
     """
     has_long_lease = plan.timing.lease_ms > plan.timing.election_timeout_min_ms / 2
-    if has_long_lease or plan.size < (3 if plan.spares else 5) or random.random() >= 0.8:
+    min_voters = 3 if plan.spares else 5
+    if has_long_lease or plan.size < min_voters or random.random() >= 0.8:
         return plan
     return replace(
         plan, faults=(*plan.faults, (MINORITY_READS, _draw_fault_rate(random, plan.timing, 0.2, 0.6)))

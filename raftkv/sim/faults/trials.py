@@ -4,8 +4,6 @@ In a gray failure, a disk or link works badly while the node stays up.
 
 Earlier in a run, faults overlap, so the recovery time can't be bounded. During a trial, nothing else fails,
 so a deadline is enforced. Each ``_run_..._trial`` function implements one trial.
-
-Throughout this module, ``core`` is the majority of servers that were healed after the fault phase.
 """
 
 from __future__ import annotations
@@ -41,9 +39,12 @@ _MAX_PENDING_REQUESTS_PER_SERVER = 3
 # The number of the simulated client that sends the trials' requests.
 _CLIENT = 0
 _NO_BYTE_LIMIT = 1 << 62
+_NO_BANDWIDTH_LIMIT = 0.0
+# Makes ``check_availability`` skip the write. Each element is the ``is_read`` of one request.
+_READS_ONLY = (True,)
 
-# The slow-member trial writes ``_WRITTEN_LOGS`` times the log's size limit, in values so large that
-# ``_VALUES_PER_LOG`` of them fill the log.
+# The slow-member trial writes enough to fill the log ``_LOG_FILL_COUNT`` times, with ``_VALUES_PER_LOG``
+# values each time.
 _WRITTEN_LOGS = 6
 _VALUES_PER_LOG = 10
 
@@ -59,12 +60,7 @@ _SLOW_DISK_TIMEOUTS = 10
 
 
 class ClusterUnderTest(Protocol):
-    """The subset of ``Simulation`` that trials use.
-
-    ``run_until`` fails the run with ``error`` unless ``done()`` becomes true in time. ``check_availability``
-    requires a write and a read through each server to succeed. Its ``kinds`` selects these requests: False
-    for the write, and True for the read.
-    """
+    """The subset of ``Simulation`` that trials use."""
 
     world: SimWorld
     plan: SimulationPlan
@@ -76,18 +72,26 @@ class ClusterUnderTest(Protocol):
     def recovery_timeout_ms(self) -> float: ...
 
     def run_until(
-        self, within_ms: float, done: Callable[[], bool], core: Sequence[SimServer], error: str = ...
-    ) -> None: ...
+        self, within_ms: float, done: Callable[[], bool], servers: Sequence[SimServer], /, error: str = ...
+    ) -> None:
+        """Run until ``done()`` is true. Fail the run with ``error`` if that takes over ``within_ms``."""
 
-    def check_availability(self, core: Sequence[SimServer], kinds: Sequence[bool] = ...) -> None: ...
+    def check_availability(
+        self, servers: Sequence[SimServer], is_read_flags: Sequence[bool] = ..., /
+    ) -> None:
+        """Check that requests through each server succeed: by default, one write and one read."""
 
-    def run_until_converged(self, core: Sequence[SimServer]) -> None: ...
+    def run_until_converged(self, servers: Sequence[SimServer], /) -> None: ...
 
-    def has_converged(self, core: Sequence[SimServer]) -> bool: ...
+    def has_converged(self, servers: Sequence[SimServer], /) -> bool: ...
 
 
-def run_gray_failure_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
-    """Run the plan's trial, if any. The servers in ``core`` must be running and have converged."""
+def run_gray_failure_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
+    """Run the plan's trial, if any.
+
+    ``servers`` is the majority that was healed after the fault phase. They must be running and have
+    converged.
+    """
     trials = {
         "hung_disk": _run_hung_disk_trial,
         "limit_bandwidth": _run_low_bandwidth_trial,
@@ -95,14 +99,14 @@ def run_gray_failure_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> 
         SLOW_MEMBER: _run_slow_member_trial,
     }
     if sim.plan.trial:
-        _wait_until_healthy(sim, core)
+        _wait_until_healthy(sim, servers)
         sim.world.trace(f"trial: {sim.plan.trial}")
         sim.world.probes[f"trial {sim.plan.trial}"] += 1
-        trials[sim.plan.trial](sim, core)
-        sim.run_until_converged(core)
+        trials[sim.plan.trial](sim, servers)
+        sim.run_until_converged(servers)
 
 
-def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
+def _run_hung_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
     """Hang the leader's disk, and possibly others, and check which node ends up as the leader.
 
     If the working nodes form a majority, one of them must take over. Otherwise the leader must not step down,
@@ -110,9 +114,9 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
     """
     timing = sim.plan.timing
     random = sim.world.random
-    leader = _find_leader(core)
-    hung = [server for server in core if server is leader or random.random() < 0.2]
-    working = [server for server in core if server not in hung]
+    leader = _find_leader(servers)
+    hung = [server for server in servers if server is leader or random.random() < 0.2]
+    working = [server for server in servers if server not in hung]
     for server in hung:
         server.fsync_gate.hang()
     write = sim.clients.send(_CLIENT, leader, timeout_ms=timing.disk_timeout_ms, is_read=False)
@@ -122,7 +126,7 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
         sim.run_until(
             within_ms,
             lambda: any(server.is_leader for server in working) and not leader.is_leader,
-            core,
+            servers,
             error=f"{leader.name} has a hung disk, and wasn't replaced as the leader",
         )
         sim.check_availability(working)
@@ -130,116 +134,129 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> No
         sim.world.probes["leader with a hung disk needed"] += 1
         # Wait for as long as a replacement could take, and until the write has finished (has an outcome).
         end_ms = sim.world.now_ms + within_ms
-        sim.run_until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), core)
+        sim.run_until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), servers)
         if not leader.is_leader:
             raise InvariantViolation(f"{leader.name} gave up leadership, but no other node can be elected")
-        sim.check_availability(core, kinds=(True,))  # reads only
+        sim.check_availability(servers, _READS_ONLY)
     for server in hung:
         server.fsync_gate.resume()
 
 
-def _run_low_bandwidth_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
+def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
     """Limit the bandwidth of all links while clients write large and small values.
 
     Sending a large value takes longer than the election timeout. Even so, there must be no election, no entry
     may overtake earlier entries, and no entry may be appended twice.
+    """
+    leader = _find_leader(servers)
+    elections_before = sim.checks.election_count
+    rejections_before = _count_append_rejections(sim, servers)
+    bytes_per_ms = min_bandwidth_bytes_per_ms(sim.plan.limits, sim.plan.timing)
+    sim.network.limit_bandwidth(sim.network.links, bytes_per_ms)
+
+    _run_large_value_load(sim, servers, leader, bytes_per_ms)
+    sim.run_until_converged(servers)
+    _overfill_urgent_connection(sim, leader)
+    sim.run_until_converged(servers)
+
+    if sim.checks.election_count != elections_before:
+        raise InvariantViolation(f"slow links caused an election: {leader.name} was the leader")
+    # A follower rejects entries that arrive out of order.
+    if _count_append_rejections(sim, servers) != rejections_before:
+        raise InvariantViolation("entries overtook earlier ones on a slow link")
+    sim.network.limit_bandwidth(sim.network.links, _NO_BANDWIDTH_LIMIT)
+
+
+def _count_append_rejections(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> int:
+    return sum(sim.network.append_rejections[server.name] for server in servers)
+
+
+def _run_large_value_load(
+    sim: ClusterUnderTest, servers: Sequence[SimServer], leader: SimServer, bytes_per_ms: float
+) -> None:
+    """Send requests to all ``servers`` for a while, and check that the leader appends none of them twice.
 
     The load is throttled, because a leader that is the only voter could commit more than its links can carry.
     """
     world = sim.world
-    random = sim.world.random
-    timing = sim.plan.timing
-    leader = _find_leader(core)
-    # Live counters of rejected ``AppendEntries``, by node. A new rejection reveals reordered entries.
-    rejections = sim.network.append_rejections
-    elections_before = sim.checks.election_count
-    rejections_before = sum(rejections[server.name] for server in core)
-    bytes_per_ms = min_bandwidth_bytes_per_ms(sim.plan.limits, timing)
-    sim.network.limit_bandwidth(sim.network.links, bytes_per_ms)
     value_bytes = sim.clients.value_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
     # The number of large values that a link can carry within the recovery timeout.
     max_backlog = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
-    end_ms = world.now_ms + LOW_BANDWIDTH_TIMEOUTS * timing.election_timeout_max_ms
-    pending_requests: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
+    end_ms = world.now_ms + LOW_BANDWIDTH_TIMEOUTS * sim.plan.timing.election_timeout_max_ms
+    pending_requests: dict[SimServer, list[ClientRequest]] = {server: [] for server in servers}
     while world.now_ms < end_ms:
         for server, requests in pending_requests.items():
             requests[:] = [request for request in requests if not request.outcome]
-            backlog = _max_lag(core) + sum(map(len, pending_requests.values()))
-            if (
-                len(requests) < _MAX_PENDING_REQUESTS_PER_SERVER
-                and backlog < max_backlog
-                and random.random() < 0.1
-            ):
+            backlog = _max_lag(servers) + sum(map(len, pending_requests.values()))
+            has_capacity = len(requests) < _MAX_PENDING_REQUESTS_PER_SERVER and backlog < max_backlog
+            if has_capacity and world.random.random() < 0.1:
                 requests.append(sim.clients.send(_CLIENT, server, sim.recovery_timeout_ms))
         world.run(world.now_ms + POLL_MS)
         if _has_duplicate_batches(leader):
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
-    sim.run_until_converged(core)
-    # Write two values that together exceed ``max_urgent_bytes``. The second doesn't fit on the urgent
-    # (heartbeat) connection. If it were sent on the bulk connection, it could overtake the first.
+
+
+def _overfill_urgent_connection(sim: ClusterUnderTest, leader: SimServer) -> None:
+    """Write two values that together exceed ``max_urgent_bytes``.
+
+    The second doesn't fit on the urgent connection. If it were sent on the bulk connection, it could overtake
+    the first.
+    """
     for fraction in (0.7, 0.35):
-        leader.put(
-            b"filler", bytes(int(fraction * sim.plan.limits.max_urgent_bytes)), sim.recovery_timeout_ms
-        )
-        world.run(world.now_ms + 1)
-    sim.run_until_converged(core)
-    if sim.checks.election_count != elections_before:
-        raise InvariantViolation(f"slow links caused an election: {leader.name} was the leader")
-    if sum(rejections[server.name] for server in core) != rejections_before:
-        raise InvariantViolation("entries overtook earlier ones on a slow link")
-    # A limit of 0 means unlimited.
-    sim.network.limit_bandwidth(sim.network.links, 0.0)
+        value_bytes = int(fraction * sim.plan.limits.max_urgent_bytes)
+        leader.put(b"filler", bytes(value_bytes), sim.recovery_timeout_ms)
+        sim.world.run(sim.world.now_ms + 1)
 
 
-def _run_full_disk_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
+def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
     """Fill the leader's disk, and possibly others, completely or almost completely.
 
     If any voter has free space, such a voter must become the leader. If a majority has free space, all nodes
     must accept writes. In any case, deletes and small writes must succeed, and nodes must be able to restart.
     """
     random = sim.world.random
-    leader = _find_leader(core)
+    leader = _find_leader(servers)
     probability = random.choice((0.0, 0.5, 1.0))
-    full = [server for server in core if server is leader or random.random() < probability]
+    full = [server for server in servers if server is leader or random.random() < probability]
     for server in full:
         server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES))
-    with_space = [server for server in core if server not in full]
+    with_space = [server for server in servers if server not in full]
     if any(server.name in sim.checks.membership.voters for server in with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
         sim.run_until(
             sim.recovery_timeout_ms,
             lambda: any(server.is_leader for server in with_space),
-            core,
+            servers,
             error="the leader's disk is full, and no node with space replaced it",
         )
     if _are_majority(sim, with_space):
         space_checked_at_ms = sim.world.now_ms + _SPACE_CHECKED_MS
         sim.run_until(
             _SPACE_CHECKED_MS + sim.recovery_timeout_ms,
-            lambda: sim.world.now_ms >= space_checked_at_ms and all(map(_accepts_writes, core)),
-            core,
+            lambda: sim.world.now_ms >= space_checked_at_ms and all(map(_accepts_writes, servers)),
+            servers,
             error="a majority has disk space, but writes are rejected",
         )
-    sim.check_availability(core)
+    sim.check_availability(servers)
     restarted = random.choice(full)
     restarted.kill()
     restarted.start()
-    sim.run_until_converged(core)
-    sim.check_availability(core)
+    sim.run_until_converged(servers)
+    sim.check_availability(servers)
     for server in full:
         server.files.restore_free_space()
 
 
-def _run_slow_member_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
+def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
     """Slow down or hang a follower's disk while clients write much more than its log can hold.
 
     If the other nodes form a majority, they must accept all writes. The follower's log must stay bounded.
     Once its disk recovers, the follower must catch up and serve requests.
     """
     random = sim.world.random
-    leader = _find_leader(core)
-    slow = random.choice([server for server in core if server is not leader] or [leader])
-    if slow is leader or not _are_majority(sim, [server for server in core if server is not slow]):
+    leader = _find_leader(servers)
+    slow = random.choice([server for server in servers if server is not leader] or [leader])
+    if slow is leader or not _are_majority(sim, [server for server in servers if server is not slow]):
         return
     if random.random() < 0.5:
         slow.fsync_gate.hang()
@@ -248,26 +265,29 @@ def _run_slow_member_trial(sim: ClusterUnderTest, core: Sequence[SimServer]) -> 
     limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
     max_bytes = _measure_log_bytes(slow) + _MAX_LOG_GROWTH_FACTOR * limit_bytes
     for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
-        _write_data(sim, core, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
+        _write_data(sim, servers, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
         if _measure_log_bytes(slow) > max_bytes:
             raise InvariantViolation(
                 f"{slow.name} has {_measure_log_bytes(slow)} bytes of log, limit {limit_bytes}"
             )
     slow.fsync_gate.resume()
     slow.fsync_delay_ms = 0.0
-    sim.run_until_converged(core)
+    sim.run_until_converged(servers)
     sim.run_until(
-        sim.recovery_timeout_ms, lambda: all(map(_has_log_capacity, core)), core, error="a log stays full"
+        sim.recovery_timeout_ms,
+        lambda: all(map(_has_log_capacity, servers)),
+        servers,
+        error="a log stays full",
     )
-    sim.check_availability(core)
+    sim.check_availability(servers)
 
 
-def _write_data(sim: ClusterUnderTest, core: Sequence[SimServer], server: SimServer, value: bytes) -> None:
+def _write_data(sim: ClusterUnderTest, servers: Sequence[SimServer], server: SimServer, value: bytes) -> None:
     """Write ``value`` with a real client's admission checks. It may wait for capacity, but must succeed."""
     assert server.node is not None
     deadline = server.loop.time() + sim.recovery_timeout_ms / 1000
     write = server.loop.create_task(server.node.database.execute(Put(b"filler", value), deadline=deadline))
-    sim.run_until(2 * sim.recovery_timeout_ms, write.done, core)
+    sim.run_until(2 * sim.recovery_timeout_ms, write.done, servers)
     if (error := write.exception()) is not None:
         raise InvariantViolation(f"a majority has healthy disks, but a write fails: {error}")
 
@@ -286,8 +306,8 @@ def _has_log_capacity(server: SimServer) -> bool:
     return node is not None and not (node.replica.node.is_paused or node.database.quota.full_log_members)
 
 
-def _find_leader(core: Sequence[SimServer]) -> SimServer:
-    return next(server for server in core if server.is_leader)
+def _find_leader(servers: Sequence[SimServer]) -> SimServer:
+    return next(server for server in servers if server.is_leader)
 
 
 def _are_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
@@ -295,9 +315,9 @@ def _are_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 
 
-def _max_lag(core: Sequence[SimServer]) -> int:
+def _max_lag(servers: Sequence[SimServer]) -> int:
     """Return how many entries the shortest log is behind the longest."""
-    last_indexes = [server.consensus.log.last_index for server in core if server.consensus is not None]
+    last_indexes = [server.consensus.log.last_index for server in servers if server.consensus is not None]
     return max(last_indexes) - min(last_indexes)
 
 
@@ -315,19 +335,16 @@ def _accepts_writes(server: SimServer) -> bool:
     return server.node is not None and server.node.database.disk_budget.try_consume(1)
 
 
-def _wait_until_healthy(sim: ClusterUnderTest, core: Sequence[SimServer]) -> None:
+def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
     """Wait until the leader considers all nodes healthy, and no disk write is in progress.
 
     Otherwise, an earlier hang would make the leader transfer its leadership during the trial, and a disk that
     is in the middle of a write would be detected as hung before the others.
-
-    The deadline allows for the slowest clock, which determines how long a node is considered slow after a
-    hang, plus one disk timeout for message delivery.
     """
 
     def are_all_healthy() -> bool:
-        names = [server.name for server in core]
-        for server in core:
+        names = [server.name for server in servers]
+        for server in servers:
             role = server.consensus.role if server.consensus is not None else None
             if isinstance(role, Leader):
                 followers = [progress for name, progress in role.progress.items() if name in names]
@@ -339,13 +356,16 @@ def _wait_until_healthy(sim: ClusterUnderTest, core: Sequence[SimServer]) -> Non
         return False
 
     # A slow write may have begun before the faults ended.
-    sim.run_until(sim.recovery_timeout_ms, lambda: not any(map(_is_writing, core)), core)
-    within_disk_timeouts = _SLOW_DISK_TIMEOUTS / (1 - sim.plan.clock_drift) + 1
+    sim.run_until(sim.recovery_timeout_ms, lambda: not any(map(_is_writing, servers)), servers)
+    # After a hang, a node counts as slow for a time that is longest on the slowest clock. Allow one more disk
+    # timeout for message delivery.
+    slowest_clock_rate = 1 - sim.plan.clock_drift
+    within_disk_timeouts = _SLOW_DISK_TIMEOUTS / slowest_clock_rate + 1
     sim.run_until(
         within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
         # This also waits for a new leader's first entry.
-        lambda: are_all_healthy() and sim.has_converged(core) and not any(map(_is_writing, core)),
-        core,
+        lambda: are_all_healthy() and sim.has_converged(servers) and not any(map(_is_writing, servers)),
+        servers,
     )
 
 

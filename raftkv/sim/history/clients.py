@@ -2,10 +2,16 @@
 
 The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond.
 
-Instants such as ``requested_ms`` are in *virtual time*, the simulation's true time. A correct wall clock
-shows ``EPOCH_MS`` plus the virtual time, but faults make wall clocks jump. A ``QueriedPointInTime`` is the
-model's view of a point in time (a "moment" in the API): its ``text`` in requests, and the versions that may
-have been current then. A *group* is one of the clusters of a sharded store.
+The model works in *virtual time*, the simulation's true time, as in ``requested_ms``. A correct wall clock
+shows ``EPOCH_MS`` plus the virtual time, but faults make wall clocks jump. A request can name a point in time
+(a "moment" in the API) in three ways:
+
+- ``WallClockReading``: a timestamp.
+- ``RelativeTime``: an age, such as "200ms".
+- ``QueriedPointInTime``: a revision, or a point that an earlier response returned.
+
+The model understands only the third, so the first two are converted to it. A *group* is one of the clusters
+of a sharded store.
 """
 
 from __future__ import annotations
@@ -57,8 +63,7 @@ class KeySelector(NamedTuple):
     kind: str  # "key" or "prefix"
     name: bytes
 
-    # Whether a full archive (a node's history file) evicts the history of these keys first. If so, a key that
-    # a diff reports as unknown also stands for all keys that sort after it.
+    # Whether a full archive (a node's history file) evicts the history of these keys first.
     is_evictable: bool = False
 
     def covers(self, key: bytes) -> bool:
@@ -81,13 +86,16 @@ class WallClockReading(NamedTuple):
 
 
 class RelativeTime(NamedTuple):
-    """A point in time given as an age: ``ms`` milliseconds before the request."""
+    """A point in time that lies ``age_ms`` before the request."""
 
     ms: int
 
 
+_AnyPointInTime = QueriedPointInTime | WallClockReading | RelativeTime
+
+
 class DiffPreview(NamedTuple):
-    """The start and end of a diff, and the keys or prefixes whose history is ``unknown`` to the member."""
+    """The start and end of a diff, and the keys or prefixes whose history the member lacks."""
 
     since: QueriedPointInTime
     until: QueriedPointInTime
@@ -128,19 +136,19 @@ class HistoryClients:
 
     async def _fetch_all_pages(self, server: SimServer, route: str, query: JsonObject) -> list[JsonObject]:
         """Follow the cursor to the last page. A GET sometimes requests a tiny first page, to test paging."""
-        query = {**query, "limit": self._world.random.choice((3, 1000, 1000))} if "GET" in route else query
+        is_get = "GET" in route
+        if is_get:
+            query = {**query, "limit": self._world.random.choice((3, 1000, 1000))}
         pages = [await self.send_request(server, route, query)]
         while cursor := pages[-1]["cursor"]:
-            page_query = {"cursor": cursor} | ({"limit": 1000} if "GET" in route else {})
-            pages.append(await self.send_request(server, route, query | page_query))
+            page_query = {**query, "cursor": cursor}
+            if is_get:
+                page_query["limit"] = 1000
+            pages.append(await self.send_request(server, route, page_query))
         return pages
 
     def _resolve_point_in_time(
-        self,
-        when: QueriedPointInTime | WallClockReading | RelativeTime,
-        text: str,
-        requested_ms: float,
-        responded_ms: float,
+        self, when: _AnyPointInTime, text: str, requested_ms: float, responded_ms: float
     ) -> QueriedPointInTime:
         """Convert ``when`` to the model's point in time, which later requests can refer to as ``text``."""
         if isinstance(when, QueriedPointInTime):
@@ -156,7 +164,9 @@ class HistoryClients:
     ) -> tuple[float, float]:
         """Return the earliest and the latest virtual time that ``when`` may refer to.
 
-        Clock jumps widen this range. An infinite value means that there is no bound on that side.
+        For example, the age "200ms" in a request that was sent at 1000 and completed at 1030 refers to a time
+        between 800 and 830. Clock jumps widen the range. An infinite value means that there is no bound on
+        that side.
         """
         jumps = self._clusters.clock_jumps
         if isinstance(when, WallClockReading):
@@ -166,21 +176,23 @@ class HistoryClients:
             latest_ms = responded_ms - when.ms
         if not jumps:
             return earliest_ms, latest_ms
-        # The timeline is the cluster's record of when each change happened. It is unreliable with several
-        # groups, because each group uses its own clocks, or if a period without a leader may have hidden a
-        # backward jump.
-        is_timeline_reliable = (
-            len(self._clusters.all_groups) == 1
-            and self._clusters.jumps_hidden_until_ms < earliest_ms - _JUMP_TOLERANCE_MS
-        )
+
+        # The timeline is a cluster's record of when each change happened. It is unreliable in two cases:
+        # - There are several groups, because each uses its own clocks.
+        # - A backward jump may have gone undetected, because there was no leader.
+        jump_cutoff_ms = earliest_ms - _JUMP_TOLERANCE_MS
+        is_single_group = len(self._clusters.all_groups) == 1
+        is_timeline_reliable = is_single_group and self._clusters.jumps_hidden_until_ms < jump_cutoff_ms
         clocks_agree = len({server.clock_skew_ms for server in self._clusters.member_servers()}) == 1
-        if is_timeline_reliable and clocks_agree and jumps[-1].at_ms < earliest_ms - _JUMP_TOLERANCE_MS:
+        is_after_last_jump = jumps[-1].at_ms < jump_cutoff_ms
+        if is_timeline_reliable and clocks_agree and is_after_last_jump:
             self._world.probes["moment after a jump of clocks"] += 1
             return earliest_ms, latest_ms
         if isinstance(when, RelativeTime):
             # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
             return (earliest_ms if is_timeline_reliable else -inf), inf
-        # The reading may be interpreted with any skew that a clock has had.
+        # The reading may be interpreted with any skew that a clock has had. For example, if a clock was ever
+        # 3000 ms ahead, the reading ``EPOCH_MS + 5000`` refers to a virtual time between 2000 and 5000.
         skews_ms = (0.0, *(jump.skew_ms for jump in jumps))
         candidates_ms = [when.wall_ms - EPOCH_MS - skew_ms for skew_ms in skews_ms]
         return min(candidates_ms), max(candidates_ms)
@@ -195,58 +207,46 @@ class HistoryClients:
     ) -> None:
         """Read a key or list a prefix as of ``when``, and check the response."""
         requested_ms = self._world.now_ms
-        observed = {}
-        # The revision that a list must match exactly. 0 skips that check: for a single key, and for several
-        # groups, which have separate revisions.
-        revision = 0
+        at_text = _format_point_in_time(when)
+        observed: dict[bytes, ObservedVersion | None] = {}
+        list_revision: int | None = None
         if keys.kind == "key":
             with suppress(NotFound):
                 route = f"GET /v1/kv/{quote(keys.name)}"
-                observed[keys.name] = _parse_observed_version(
-                    await self.send_request(
-                        server, route, {"at": _format_point_in_time(when), "format": "json"}
-                    )
-                )
+                response = await self.send_request(server, route, {"at": at_text, "format": "json"})
+                observed[keys.name] = _parse_observed_version(response)
         else:
-            pages = await self._fetch_all_pages(
-                server, "GET /v1/kv", {**keys.query, "at": _format_point_in_time(when)}
-            )
-            observed = {
-                item["key"].encode(): _parse_observed_version(item)
-                for page in pages
-                for item in page["items"]
-            }
-            revision = pages[0]["revision"] if len(self._clusters.all_groups) == 1 else 0
-        point = self._resolve_point_in_time(
-            when, _format_point_in_time(when), requested_ms, self._world.now_ms
-        )
+            pages = await self._fetch_all_pages(server, "GET /v1/kv", {**keys.query, "at": at_text})
+            items = [item for page in pages for item in page["items"]]
+            observed = {item["key"].encode(): _parse_observed_version(item) for item in items}
+            # Each group has its own revisions, so one revision can't describe a list from several groups.
+            if len(self._clusters.all_groups) == 1:
+                list_revision = pages[0]["revision"]
+
+        point = self._resolve_point_in_time(when, at_text, requested_ms, self._world.now_ms)
         for key in (*self._list_known_keys(keys), *observed):
             self._model.check_key(server.name, point, key, observed.get(key), requested_ms)
-            versions = [version for version in self._model.get_versions(key) if version.revision <= revision]
-            expected = versions[-1].as_observed
-            if revision and expected != observed.get(key):
+            if list_revision and self._find_version_at_revision(key, list_revision) != observed.get(key):
                 raise InvariantViolation(
-                    f"history: a list from {server.name} doesn't match revision {revision}"
+                    f"history: a list from {server.name} doesn't match revision {list_revision}"
                 )
-        self._world.probes["past read by revision" if point.text.isdigit() else "past read by moment"] += 1
+        self._world.probes["past read by revision" if point.is_revision else "past read by moment"] += 1
 
-    async def preview_diff(
-        self, server: SimServer, keys: KeySelector, when: QueriedPointInTime | WallClockReading | RelativeTime
-    ) -> DiffPreview:
+    def _find_version_at_revision(self, key: bytes, revision: int) -> ObservedVersion | None:
+        versions = [version for version in self._model.get_versions(key) if version.revision <= revision]
+        return versions[-1].as_observed
+
+    async def preview_diff(self, server: SimServer, keys: KeySelector, when: _AnyPointInTime) -> DiffPreview:
         """Request a diff from ``when`` to now, and check it."""
         requested_ms = self._world.now_ms
         pages = await self._fetch_all_pages(
             server, "GET /v1/diff", {**keys.query, "from": _format_point_in_time(when)}
         )
-        return self._check_diff(
-            server, keys, pages, self._resolve_diff_start(when, pages[0], requested_ms), requested_ms
-        )
+        since = self._resolve_diff_start(when, pages[0], requested_ms)
+        return self._check_diff(server, keys, pages, since, requested_ms)
 
     def _resolve_diff_start(
-        self,
-        when: QueriedPointInTime | WallClockReading | RelativeTime,
-        page: JsonObject,
-        requested_ms: float,
+        self, when: _AnyPointInTime, page: JsonObject, requested_ms: float
     ) -> QueriedPointInTime:
         return self._resolve_point_in_time(when, page["from_moment"], requested_ms, self._world.now_ms)
 
@@ -263,45 +263,46 @@ class HistoryClients:
         member = server.name
         until = model.resolve_now(pages[0]["to_moment"], requested_ms, self._world.now_ms)
         changes = {change["key"].encode(): change for page in pages for change in page["changes"]}
-        unknown = [key for key, change in changes.items() if change["change"] == "unknown"]
+        unknown_keys = [key for key, change in changes.items() if change["change"] == "unknown"]
         for key in dict.fromkeys((*self._list_known_keys(keys), *changes)):
-            if key in unknown or (keys.is_evictable and unknown and min(unknown) <= key):
+            # For evictable keys, one unknown key also stands for all keys that sort after it.
+            if key in unknown_keys or (keys.is_evictable and unknown_keys and min(unknown_keys) <= key):
                 continue
             if key in changes:
-                model.check_key(
-                    member, since, key, _parse_observed_version(changes[key]["before"]), requested_ms
-                )
-                model.check_key(
-                    member, until, key, _parse_observed_version(changes[key]["after"]), requested_ms
-                )
+                before = _parse_observed_version(changes[key]["before"])
+                model.check_key(member, since, key, before, requested_ms)
+                after = _parse_observed_version(changes[key]["after"])
+                model.check_key(member, until, key, after, requested_ms)
             else:
                 model.check_unchanged(member, (since, until), key)
-        self._world.probes["diff with unknown keys" if unknown else "diff complete"] += 1
-        return DiffPreview(since, until, unknown)
+        self._world.probes["diff with unknown keys" if unknown_keys else "diff complete"] += 1
+        return DiffPreview(since, until, unknown_keys)
 
     async def compare_members(
         self, servers: Sequence[SimServer], keys: KeySelector, time: WallClockReading
     ) -> None:
         """Request a diff since ``time`` from several members concurrently, and check the responses.
 
-        Unless a batch is applied in the meantime, all members must resolve ``time`` to the same state.
+        Unless a write is applied in the meantime, all members must resolve ``time`` to the same state.
         """
         requested_ms = self._world.now_ms
         query = {**keys.query, "from": _format_point_in_time(time)}
         requests = (self._fetch_all_pages(server, "GET /v1/diff", query) for server in servers)
+        results = await asyncio.gather(*requests, return_exceptions=True)
         responses = []
-        for server, pages in zip(
-            servers, await asyncio.gather(*requests, return_exceptions=True), strict=True
-        ):
-            if not isinstance(pages, BaseException):
-                responses.append((server, pages, self._resolve_diff_start(time, pages[0], requested_ms)))
-            elif not isinstance(pages, RaftkvError):
-                raise pages
+        for server, result in zip(servers, results, strict=True):
+            if isinstance(result, RaftkvError):
+                continue
+            if isinstance(result, BaseException):
+                raise result
+            pages = result
+            responses.append((server, pages, self._resolve_diff_start(time, pages[0], requested_ms)))
         was_idle = self._clusters.last_applied_ms < requested_ms
         if was_idle and len(responses) > 1:
             self._world.probes["members compared"] += 1
         for server, pages, since in responses:
-            # Sharing the first response's point in time makes the model compare the members with each other.
+            # The model requires all responses about one point in time to agree. So to compare the members,
+            # check every response against the first response's point in time.
             _, _, first_since = responses[0]
             self._check_diff(server, keys, pages, first_since if was_idle else since, requested_ms)
 
@@ -319,19 +320,20 @@ class HistoryClients:
             for page in pages
             for version in page["versions"]
         ]
-        # ``since``: the timestamp before which history was discarded. ``removed``: "purged" or "thinned" if
-        # later versions of this key were discarded too. Each is "" if it doesn't apply.
-        since = max(page["since"] or "" for page in pages)
-        removed = max(page["removed"] or "" for page in pages)
-        # The list must be complete after ``since_ms``: inf allows any omission, and -inf allows none.
-        if removed or (since and self._clusters.clock_jumps):
-            since_ms = inf
-        elif since:
-            since_ms = datetime.fromisoformat(since).timestamp() * 1000 - EPOCH_MS + _ROUNDING_MS
+        # The timestamp before which all history was discarded, if any.
+        history_start = max(page["since"] or "" for page in pages)
+        # "purged" or "thinned" if later versions of this key were discarded too.
+        removal_reason = max(page["removed"] or "" for page in pages)
+        if removal_reason or (history_start and self._clusters.clock_jumps):
+            complete_after_ms = inf  # any version may be missing
+        elif history_start:
+            start_wall_ms = datetime.fromisoformat(history_start).timestamp() * 1000
+            complete_after_ms = start_wall_ms - EPOCH_MS + _ROUNDING_MS
         else:
-            since_ms = -inf
-        self._model.check_versions(server.name, key, listed, requested_ms, since_ms=since_ms)
-        self._world.probes[f"versions {removed or ('cut off' if since else 'whole')}"] += 1
+            complete_after_ms = -inf  # no version may be missing
+        self._model.check_versions(server.name, key, listed, requested_ms, since_ms=complete_after_ms)
+        extent = "cut off" if history_start else "whole"
+        self._world.probes[f"versions {removal_reason or extent}"] += 1
 
     async def list_deleted(self, server: SimServer, keys: KeySelector) -> None:
         """List the deleted keys, and check the response. If it claims to be complete, check for omissions."""
@@ -354,7 +356,8 @@ class HistoryClients:
         query = _build_query({"key": key, "from": first.revision, "prev": "true"})
         request = Request("GET", "/v1/watch", query, {"Accept": "application/x-ndjson"})
         self._world.trace(f"{server.name} GET {build_request_target(request)}")
-        if (response := await read_http_stream(server, request, _WATCH_S)).status >= 400:
+        response = await read_http_stream(server, request, _WATCH_S)
+        if response.status >= 400:
             raise parse_error(response)
         events = [
             ObservedWatchEvent(
@@ -385,23 +388,24 @@ class HistoryClients:
         model = self._model
         if isinstance(to, DiffPreview):
             target = to.since
-            previewed = to.until
+            unchanged_since = to.until
             query = {"unchanged_since": to.until.text}
         else:
             target = self._resolve_point_in_time(
                 to, _format_point_in_time(to), requested_ms, responded_ms=inf
             )
-            # Without a preview, the reference point is the request itself. It is never sent, so has no text.
-            previewed = model.resolve_now(text="", requested_ms=requested_ms)
+            # Without a preview, keys are skipped if they change after the request. That point in time isn't a
+            # parameter of the request, so it needs no text.
+            unchanged_since = model.resolve_now(text="", requested_ms=requested_ms)
             query = {}
-        rollback = PendingRollback(keys.covers, target, previewed, requested_ms)
+        rollback = PendingRollback(keys.covers, target, unchanged_since, requested_ms)
         model.rollbacks.append(rollback)
         pages = await self._fetch_all_pages(
             server, "POST /v1/rollback", {**keys.query, "to": target.text, **query}
         )
         skipped = {item["key"].encode(): item["reason"] for page in pages for item in page["skipped"]}
         model.check_rolled_back(server.name, rollback, skipped)
-        if any(page["restored"] + page["deleted"] for page in pages):
+        if any(page["restored"] or page["deleted"] for page in pages):
             self._world.probes["rollback wrote keys"] += 1
         self._world.probes.update(f"rollback skipped a key: {reason}" for reason in skipped.values())
         return list(skipped)
@@ -418,7 +422,7 @@ def _build_query(values: JsonObject) -> QueryParams:
     return tuple((name, value if isinstance(value, bytes) else str(value)) for name, value in values.items())
 
 
-def _format_point_in_time(when: QueriedPointInTime | WallClockReading | RelativeTime) -> str:
+def _format_point_in_time(when: _AnyPointInTime) -> str:
     if isinstance(when, QueriedPointInTime):
         return when.text
     return format_rfc3339(when.wall_ms) if isinstance(when, WallClockReading) else f"{when.ms}ms"

@@ -5,8 +5,12 @@ node. It shares no code with the archive, the file in which a member stores its 
 respond that it lacks the requested history. Any other response must be correct, must agree with all earlier
 responses about the same point in time, and must not contain a purged (deliberately erased) version.
 
+More than one response can be correct. Suppose that a change from "red" to "blue" is proposed at 100 ms and
+applied at 120 ms. A read as of 90 ms must return "red", and a read as of 130 ms "blue". A read as of 110 ms
+may return either, but all later reads of that ``QueriedPointInTime`` must then return the same.
+
 Every ``_ms`` value is an instant in the simulator's virtual time. The model never uses a node's wall clock or
-a batch's timestamp.
+a log entry's timestamp.
 """
 
 from __future__ import annotations
@@ -31,7 +35,8 @@ class ObservedVersion(NamedTuple):
     value: bytes
 
     def __repr__(self) -> str:
-        return f"{self.value[:_UNIQUE_PREFIX_BYTES].decode(errors='replace').rstrip('.')}@{self.revision}"
+        unique_prefix = self.value[:_UNIQUE_PREFIX_BYTES].decode(errors="replace").rstrip(".")
+        return f"{unique_prefix}@{self.revision}"
 
 
 class ObservedWatchEvent(NamedTuple):
@@ -60,7 +65,7 @@ class ModelVersion:
 
     # When the version was first applied by any node.
     since_ms: float = -inf
-    # The position of the version's revision in the global order of all clusters' revisions.
+    # Each cluster numbers its own revisions. This is the revision's position among those of all clusters.
     order: int = 0
     # The version that replaced this one, if any.
     next: ModelVersion | None = None
@@ -83,12 +88,10 @@ class ModelVersion:
 
 @dataclass(slots=True, eq=False)
 class QueriedPointInTime:
-    """A point in time that requests refer to as ``text``.
-
-    The exact instant may be uncertain, so ``admits`` returns whether a version *may* have been current then.
-    """
+    """A point in time that requests refer to as ``text``. Its exact instant may be uncertain."""
 
     text: str
+    # Returns whether a version may have been the current one at this point in time.
     admits: Callable[[ModelVersion], bool]
 
     # The earliest virtual time that ``text`` may refer to.
@@ -97,13 +100,17 @@ class QueriedPointInTime:
     # The version of each key that members have reported for this point in time.
     observed_versions: dict[bytes, ObservedVersion | None] = field(default_factory=dict)
 
+    @property
+    def is_revision(self) -> bool:
+        return self.text.isdigit()
+
 
 @dataclass(slots=True, eq=False)
 class PendingRollback:
     """A rollback that hasn't reported success, and may therefore still write.
 
-    It resets the keys that it ``covers`` to their values at ``target``. It skips keys that have changed since
-    ``previewed``, the point in time at which the user previewed the rollback.
+    It resets the keys that it ``covers`` to their values at ``target``. It skips keys that have changed after
+    ``unchanged_since``, the point in time at which the user previewed the rollback.
     """
 
     covers: Callable[[bytes], bool]
@@ -127,7 +134,7 @@ class HistoryModel:
         self.keys: dict[bytes, list[ModelVersion]] = {}
         self.rollbacks: list[PendingRollback] = []
 
-        # The ``ModelVersion.order`` and the (cluster id, revision) of the latest recorded version.
+        # The ``global_order`` and the (cluster id, revision) of the latest recorded version.
         self._order = 0
         self._last_revision = ("", 0)
 
@@ -172,14 +179,13 @@ class HistoryModel:
 
     def resolve_revision(self, version: ModelVersion) -> QueriedPointInTime:
         """Return the point in time that the revision of ``version`` identifies."""
-        order = version.order
-        return QueriedPointInTime(
-            str(version.revision),
-            lambda candidate: (
-                candidate.order <= order and (candidate.next is None or candidate.next.order > order)
-            ),
-            version.since_ms,
-        )
+
+        def was_current(candidate: ModelVersion) -> bool:
+            was_written = candidate.order <= version.order
+            was_replaced = candidate.next is not None and candidate.next.order <= version.order
+            return was_written and not was_replaced
+
+        return QueriedPointInTime(str(version.revision), was_current, version.since_ms)
 
     def resolve_time_range(
         self, text: str, earliest_ms: float, latest_ms: float, responded_ms: float = inf
@@ -190,23 +196,21 @@ class HistoryModel:
         applied.
         """
 
-        def admits(version: ModelVersion) -> bool:
+        def may_be_current(version: ModelVersion) -> bool:
             return (
                 version.proposed_ms <= latest_ms
                 and version.since_ms <= responded_ms
                 and version.until_ms >= earliest_ms
             )
 
-        return QueriedPointInTime(text, admits, earliest_ms)
+        return QueriedPointInTime(text, may_be_current, earliest_ms)
 
     def _find_possible_versions(self, point: QueriedPointInTime, key: bytes) -> list[ModelVersion]:
         """Return the versions that may have been current at ``point`` and agree with the responses so far."""
         candidates = [version for version in self.get_versions(key) if point.admits(version)]
-        return [
-            version
-            for version in candidates
-            if version.as_observed == point.observed_versions.get(key, version.as_observed)
-        ]
+        if key not in point.observed_versions:
+            return candidates
+        return [version for version in candidates if version.as_observed == point.observed_versions[key]]
 
     # -- checks of reads -------------------------------------------------------------------------------------
 
@@ -234,7 +238,7 @@ class HistoryModel:
     def check_unchanged(self, member: str, points: Sequence[QueriedPointInTime], key: bytes) -> None:
         """Check that a key that a diff omits may have had the same value at both points in time."""
         before, after = (self._find_possible_versions(point, key) for point in points)
-        if not _collect_values(before) & _collect_values(after):
+        if _collect_values(before).isdisjoint(_collect_values(after)):
             candidates = [[version.as_observed for version in versions] for versions in (before, after)]
             raise InvariantViolation(
                 f"history: {member} finds no change of {key!r} since {points[0].text}: {candidates}"
@@ -245,55 +249,59 @@ class HistoryModel:
     ) -> None:
         """Check the versions that a member has ``listed``, newest first.
 
-        The response claims that no version after ``since_ms`` is missing. The first listed timestamp of each
-        version is recorded, and later responses must agree with it.
+        The response claims that no version proposed after ``complete_after_ms`` is missing.
         """
         versions = self.get_versions(key)
-        # First, match each listed version with a version of the model.
-        matched = []
-        for reported in listed:
-            candidates = [
-                version
-                for version in versions[1:]
-                if (version.revision, version.value) == (reported.revision, reported.value)
-            ]
-            if not candidates:
-                raise InvariantViolation(
-                    f"history: {member} lists {reported.as_observed}, which was never a version of {key!r}"
-                )
-            _check_not_purged(member, key, candidates, requested_ms)
-            version = candidates[0]
-            matched.append(version)
-            version.time = version.time or reported.time
-            if reported.time is not None and (reported.time, reported.user) != (version.time, version.user):
-                raise InvariantViolation(
-                    f"history: {member} has revision {reported.revision} by {reported.user!r} "
-                    f"at {reported.time}, others by {version.user!r} at {version.time}"
-                )
+        matched = [self._match_listed_version(member, key, reported, requested_ms) for reported in listed]
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
-        # Then check the list as a whole.
         current_since_request = [version for version in versions if version.until_ms >= requested_ms]
         if matched and matched[0].value is not None:
             starts_with_current = matched[0] in current_since_request
         else:
-            starts_with_current = None in _collect_values(current_since_request)
-        # Neighbors must be consecutive versions, unless the older one is a deletion.
-        is_valid_sequence = all(
-            old.next is new or (old.value is None and old.order < new.order) for new, old in pairwise(matched)
-        )
-        is_complete = all(
-            version in matched
+            # The list is empty or starts with a deletion, so it claims that the key doesn't exist.
+            starts_with_current = any(version.value is None for version in current_since_request)
+        is_valid_sequence = all(_may_be_listed_adjacently(old, new) for new, old in pairwise(matched))
+        required_versions = [
+            version
             for version in versions
             if since_ms < version.proposed_ms and version.since_ms < requested_ms
-        )
+        ]
+        is_complete = all(version in matched for version in required_versions)
         if not (starts_with_current and is_valid_sequence and is_complete):
             listed_revisions = [version.revision for version in listed]
             all_revisions = [version.revision for version in reversed(versions[1:])]
             raise InvariantViolation(
                 f"history: {member} lists {listed_revisions} for {key!r}, of {all_revisions}"
             )
+
+    def _match_listed_version(
+        self, member: str, key: bytes, reported: ModelVersion, requested_ms: float
+    ) -> ModelVersion:
+        """Check one ``reported`` version, and return the model's version with the same revision and value.
+
+        The first reported timestamp of each version is recorded, and later responses must agree with it.
+        """
+        _placeholder, *written_versions = self.get_versions(key)
+        candidates = [
+            version
+            for version in written_versions
+            if (version.revision, version.value) == (reported.revision, reported.value)
+        ]
+        if not candidates:
+            raise InvariantViolation(
+                f"history: {member} lists {reported.as_observed}, which was never a version of {key!r}"
+            )
+        _check_not_purged(member, key, candidates, requested_ms)
+        version = candidates[0]
+        version.time = version.time or reported.time
+        if reported.time is not None and (reported.time, reported.user) != (version.time, version.user):
+            raise InvariantViolation(
+                f"history: {member} has revision {reported.revision} by {reported.user!r} "
+                f"at {reported.time}, others by {version.user!r} at {version.time}"
+            )
+        return version
 
     def check_watch_events(
         self,
@@ -321,11 +329,12 @@ class HistoryModel:
         """
         versions = self.get_versions(key)
         current_since_request = [version for version in versions if version.until_ms >= requested_ms]
-        # The list may omit a key (None) that exists, or that was never written (the placeholder).
-        valid_revisions = [
-            version.revision if version.value is None and version is not versions[0] else None
-            for version in current_since_request
-        ]
+        placeholder = versions[0]
+        valid_revisions: list[int | None] = []
+        for version in current_since_request:
+            is_deletion = version.value is None and version is not placeholder
+            # The list omits a key that exists, or that was never written.
+            valid_revisions.append(version.revision if is_deletion else None)
         if revision not in valid_revisions and not any(version.is_restored for version in versions):
             raise InvariantViolation(
                 f"history: {member} says that {key!r} was deleted at {revision}: {valid_revisions}"
@@ -357,15 +366,14 @@ class HistoryModel:
         that the key had at its preview.
         """
         for rollback in self.rollbacks:
-            targets = [
+            unpurged_targets = [
                 version
                 for version in self._find_possible_versions(rollback.target, key)
                 if version.purged_ms >= rollback.started_ms
             ]
-            is_unchanged = previous.value in _collect_values(
-                self._find_possible_versions(rollback.previewed, key)
-            )
-            if rollback.covers(key) and new.value in _collect_values(targets) and is_unchanged:
+            previewed_versions = self._find_possible_versions(rollback.previewed, key)
+            is_unchanged = previous.value in _collect_values(previewed_versions)
+            if rollback.covers(key) and new.value in _collect_values(unpurged_targets) and is_unchanged:
                 return
         raise InvariantViolation(
             f"history: a rollback wrongly changes {key!r} from {previous.as_observed} to {new.as_observed}"
@@ -383,11 +391,16 @@ class HistoryModel:
                     version for version in versions if version.until_ms >= rollback.previewed.at_ms
                 ]
                 targets = self._find_possible_versions(rollback.target, key)
-                if not _collect_values(targets) & _collect_values(since_preview):
+                if _collect_values(targets).isdisjoint(_collect_values(since_preview)):
                     raise InvariantViolation(
                         f"history: {member} reports a rollback to {rollback.target.text}, but {key!r} is "
                         f"{versions[-1].as_observed}, not {[target.as_observed for target in targets]}"
                     )
+
+
+def _may_be_listed_adjacently(old: ModelVersion, new: ModelVersion) -> bool:
+    """Return whether ``new`` directly replaced ``old``, or ``old`` is any earlier deletion."""
+    return old.next is new or (old.value is None and old.order < new.order)
 
 
 def _collect_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:

@@ -48,15 +48,13 @@ class HistoryPlan:
     # (kind, faults per second) pairs, as in ``SimulationPlan``.
     faults: tuple[tuple[str, float], ...] = ()
 
-    # Whether a second cluster joins the store.
     joins: bool = False
 
-    # Whether the second cluster is removed and then added again.
+    # Whether the second group (cluster) is removed from the store and then added again.
     removes: bool = False
     # Whether a group is restored from a backup.
     restores: bool = False
 
-    # Whether a member is replaced.
     replaces: bool = False
 
     # Whether the disks are small. If so, the nodes check their free space more often.
@@ -68,7 +66,7 @@ def draw_plan(random: Random) -> HistoryPlan:
         return random.random() < probability
 
     duration_ms = random.uniform(10_000, 30_000)
-    archives, value_bytes, has_jobs = random.choice(
+    archive_limits_bytes, value_bytes, has_jobs = random.choice(
         (
             # Nothing is evicted.
             ((LARGE_ARCHIVE_BYTES,), 20, False),
@@ -79,11 +77,11 @@ def draw_plan(random: Random) -> HistoryPlan:
         )
     )
     kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)] + [kind for kind in _OTHER_FAULTS if chance(0.2)]
-    joins = chance(0.3)
+    adds_second_group = chance(0.3)
     return HistoryPlan(
         duration_ms=duration_ms,
         size=random.choice((1, 3, 3)),
-        archives=tuple(random.sample(archives, len(archives))),
+        archives=tuple(random.sample(archive_limits_bytes, len(archive_limits_bytes))),
         archive_ms=6_000.0 if chance(0.1) else HistoryPlan().archive_ms,
         snapshot_bytes=(0, 30_000),
         value_bytes=value_bytes,
@@ -91,8 +89,8 @@ def draw_plan(random: Random) -> HistoryPlan:
         purges=chance(0.5),
         # On average, each kind of fault occurs one to three times per run.
         faults=tuple((kind, random.uniform(1, 3) / duration_ms * 1000) for kind in kinds),
-        joins=joins,
-        removes=joins and chance(0.4),
+        joins=adds_second_group,
+        removes=adds_second_group and chance(0.4),
         restores=chance(0.2),
         replaces=chance(0.25),
     )

@@ -31,14 +31,20 @@ _PAGE_FILL = 0.5
 # The history fits if it needs at most this fraction of ``--archive-bytes``. The rest is for new changes.
 _MAX_FILL_RATIO = 0.8
 
+# (revision, key)
+_ChangeId = tuple[int, bytes]
+
 
 async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWorkload) -> None:
     """Wait until all groups have recovered. Raises ``LivenessViolation`` or ``InvariantViolation``."""
     for group in clusters.live_groups.values():
         assert isinstance(group, HistorySimGroup)
         members = [server for server in clusters.member_servers() if server in group.servers.values()]
-        expires = clusters.plan.archive_ms < clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
-        checker = _RecoveryChecker(group, members, workload.purged_keys, expires=expires)
+        deadline_ms = clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
+        changes_may_expire = clusters.plan.archive_ms < deadline_ms
+        checker = _RecoveryChecker(
+            group, members, workload.purged_keys, changes_may_expire=changes_may_expire
+        )
         for remaining_s in reversed(range(_RECOVERY_TIMEOUT_S)):
             if (problem := next(checker.find_problems(), None)) is None:
                 break
@@ -50,56 +56,59 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
 class _RecoveryChecker:
     """Finds the reasons why the members of one group (cluster) haven't recovered yet.
 
-    ``purged`` holds the keys whose history may have been erased on request. ``expires`` means that changes
-    may reach the retention limit during the run. Each member removes expired changes at a different time, so
-    the archives aren't compared in that case.
+    The history of ``purged_keys`` may have been erased on request. If changes may expire during the run, the
+    archives aren't compared, because each member removes expired changes at a different time.
     """
 
     def __init__(
-        self, group: HistorySimGroup, members: list[SimServer], purged: set[bytes], *, expires: bool
+        self,
+        group: HistorySimGroup,
+        members: list[SimServer],
+        purged_keys: set[bytes],
+        *,
+        changes_may_expire: bool,
     ) -> None:
         self._group = group
         self._members = members
-        self._purged = purged
-        self._expires = expires
+        self._purged = purged_keys
+        self._expires = changes_may_expire
         self._unscrubbed = [server for server in members if server.archive.is_corrupt]
 
     def find_problems(self) -> Iterator[str]:
-        """Yield a description of each remaining problem.
+        """Start one scrub (integrity check) of each corrupted archive, and yield the remaining problems.
 
-        Use only the first, because later checks assume that the earlier ones passed. As a side effect, start
-        one scrub (integrity check) of each archive that a fault has corrupted.
+        Use only the first problem, because later checks assume that the earlier ones passed.
         """
-        contents: dict[SimServer, ArchiveContents] = {}
+        archives: dict[SimServer, ArchiveContents] = {}
         for server in self._members:
             if server.node is None or server.name not in self._group.checks.membership.voters:
                 yield f"{server.name} isn't a running voter"
-            elif (archive := server.node.database.archive) is not None:
-                # ``archive`` is the node's own view, whereas ``server.archive`` knows the injected faults.
-                if archive.corruption_count and not server.archive.is_corrupt:
+            elif (node_archive := server.node.database.archive) is not None:
+                was_corruption_injected = server.archive.is_corrupt
+                if node_archive.corruption_count and not was_corruption_injected:
                     raise InvariantViolation(f"history: {server.name} erased an archive that wasn't corrupt")
                 if server in self._unscrubbed:
                     self._unscrubbed.remove(server)
-                    server.loop.spawn(archive.scrub)
+                    server.loop.spawn(node_archive.scrub)
                     yield f"{server.name} is scrubbing"
-                if (server_contents := server.archive.read_contents()) is None:
+                if (contents := server.archive.read_contents()) is None:
                     yield f"{server.name} has no usable archive"
                 else:
-                    contents[server] = server_contents
+                    archives[server] = contents
         for server in self._members:
-            is_too_small = server in contents and self._is_archive_too_small(server, contents[server])
-            yield from self._find_unexpected_warnings(server, contents, is_too_small=is_too_small)
-            if server in contents and not is_too_small and not self._expires:
-                yield from self._find_unfetched_changes(server, contents)
-                yield from self._find_unreported_loss(server, contents)
+            is_too_small = server in archives and self._is_archive_too_small(server, archives[server])
+            yield from self._find_unexpected_warnings(server, archives, is_too_small=is_too_small)
+            if server in archives and not is_too_small and not self._expires:
+                yield from self._find_unfetched_changes(server, archives)
+                yield from self._find_unreported_loss(server, archives)
 
     @property
     def _history_base_revision(self) -> int:
         """The revision after which the group's history begins."""
         return self._group.machine.timeline.begins_after
 
-    def _find_missing_changes(self, contents: ArchiveContents) -> set[tuple[int, bytes]]:
-        """Return the (revision, key) of every change that an archive lacks, including purged keys."""
+    def _find_missing_changes(self, contents: ArchiveContents) -> set[_ChangeId]:
+        """Return every change that an archive lacks, including the changes of purged keys."""
         return {
             (revision, key)
             for revision, key in self._group.change_sizes.keys() - contents.changes
@@ -120,35 +129,35 @@ class _RecoveryChecker:
         required_bytes = contents.size_bytes + missing_bytes / _PAGE_FILL
         return not self._expires and required_bytes > _MAX_FILL_RATIO * limit_bytes
 
-    def _exclude_purged(self, changes: set[tuple[int, bytes]]) -> set[tuple[int, bytes]]:
+    def _exclude_purged(self, changes: set[_ChangeId]) -> set[_ChangeId]:
         return {(revision, key) for revision, key in changes if key not in self._purged}
 
     def _find_unfetched_changes(
-        self, server: SimServer, contents: dict[SimServer, ArchiveContents]
+        self, server: SimServer, archives: dict[SimServer, ArchiveContents]
     ) -> Iterator[str]:
         """Yield a problem for each peer that has changes that ``server`` lacks."""
-        for peer, peer_contents in contents.items():
-            if missing := self._exclude_purged(
-                self._find_missing_changes(contents[server]) & peer_contents.changes
-            ):
+        for peer, peer_contents in archives.items():
+            fetchable = self._find_missing_changes(archives[server]) & peer_contents.changes
+            if missing := self._exclude_purged(fetchable):
                 yield f"{server.name} lacks {len(missing)} changes that {peer.name} has: {max(missing)}"
 
     def _find_unreported_loss(
-        self, server: SimServer, contents: dict[SimServer, ArchiveContents]
+        self, server: SimServer, archives: dict[SimServer, ArchiveContents]
     ) -> Iterator[str]:
         """Yield a problem if all members lack a change, but ``server`` doesn't warn about the loss."""
-        lost = self._exclude_purged(set.intersection(*map(self._find_missing_changes, contents.values())))
+        missing_per_member = [self._find_missing_changes(contents) for contents in archives.values()]
+        lost = self._exclude_purged(set.intersection(*missing_per_member))
         # Only settings (the long-lived keys) count. The other keys' history is expected to be evicted.
         if any(SETTINGS.covers(key) for _, key in lost) and not _has_history_lost_warning(server):
             yield f"{server.name} doesn't say that history is lost"
 
     def _find_unexpected_warnings(
-        self, server: SimServer, contents: dict[SimServer, ArchiveContents], *, is_too_small: bool
+        self, server: SimServer, archives: dict[SimServer, ArchiveContents], *, is_too_small: bool
     ) -> Iterator[str]:
         allowed_warnings = []
-        if not any(archive.is_complete_after(self._history_base_revision) for archive in contents.values()):
+        if not any(archive.is_complete_after(self._history_base_revision) for archive in archives.values()):
             allowed_warnings.append(_HISTORY_LOST_WARNING)
-        if is_too_small and not contents[server].is_complete_after(self._history_base_revision):
+        if is_too_small and not archives[server].is_complete_after(self._history_base_revision):
             allowed_warnings += [f"{server.name}/history_cut_short", f"{server.name}/history_missing"]
         for problem in find_health_problems(server, allowed_warnings):
             yield f"{server.name}: {problem}"

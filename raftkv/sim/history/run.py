@@ -127,23 +127,25 @@ class HistorySimulation:
 
     async def run_final_checks(self) -> None:
         """Check that all members have recovered, serve their history, and have erased purged values."""
-        random = self.world.random
+        await check_recovery(self.clusters, self.workload)
+        await self._check_members_serve_history()
+        await self._check_rollback_works()
+        for server in self.clusters.member_servers():
+            if not server.archive.is_corrupt:
+                self.model.check_erased(server.name, server.archive.read())
+
+    async def _check_members_serve_history(self) -> None:
+        """Query every member for a few diffs, and for the versions of the purged keys."""
         workload = self.workload
-        await check_recovery(self.clusters, workload)
         retained_since_ms = self._compute_retained_since_ms()
         has_clock_jumps = bool(self.clusters.clock_jumps)
         is_single_group = len(self.groups) == 1
         for server in self.clusters.member_servers():
-            sampled_points: list[QueriedPointInTime | WallClockReading] = [
-                point
-                for points in (workload.diff_end_points, workload.pinned_points, workload.clock_readings)
-                for point in _sample(random, points)
-            ]
-            for when in sampled_points:
+            for when in self._sample_points_in_time():
                 check_diff = partial(self._require_complete_diff, server, when)
-                # The end of an earlier diff doesn't depend on a clock, so it survives clock jumps.
-                is_reliable = not has_clock_jumps or (is_single_group and when in workload.diff_end_points)
-                if when.at_ms > retained_since_ms and is_reliable:
+                # The end of an earlier diff doesn't depend on a clock.
+                survives_clock_jumps = is_single_group and when in workload.diff_end_points
+                if when.at_ms > retained_since_ms and (survives_clock_jumps or not has_clock_jumps):
                     await self._retry_until_success(server, check_diff)
                     self.world.probes["member knows the past"] += 1
                 else:
@@ -153,10 +155,14 @@ class HistorySimulation:
             for key in sorted(workload.purged_keys):
                 with suppress(RaftkvError):
                     await self.clients.list_versions(server, key)
-        await self._check_rollback_works()
-        for server in self.clusters.member_servers():
-            if not server.archive.is_corrupt:
-                self.model.check_erased(server.name, server.archive.read())
+
+    def _sample_points_in_time(self) -> list[QueriedPointInTime | WallClockReading]:
+        workload = self.workload
+        return [
+            point
+            for points in (workload.diff_end_points, workload.pinned_points, workload.clock_readings)
+            for point in _sample(self.world.random, points)
+        ]
 
     def _compute_retained_since_ms(self) -> float:
         """Return the time since which every member must have the history of all unpurged settings.
@@ -167,19 +173,15 @@ class HistorySimulation:
         if min(plan.archives) < SETTINGS_ARCHIVE_BYTES or plan.archive_ms < self.world.now_ms:
             return inf
         for group in self.clusters.running_groups:
-            # A server whose archive was corrupted or degraded may have lost changes. Another copy is certain
-            # only if there are other servers, none of them was affected too, and none has skipped changes by
-            # joining late or by installing a snapshot.
-            servers = group.servers.values()
+            # A server whose archive was corrupted or degraded may have lost changes.
             affected = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
+            # A server that joins late or installs a snapshot never applies some of the changes.
+            servers = group.servers.values()
             has_skipped_changes = group.plan.spares or any(server.installed_snapshots for server in servers)
-            if affected and (len(affected) == group.plan.size or len(affected) > 1 or has_skipped_changes):
+            has_intact_copy = len(affected) == 1 and group.plan.size > 1 and not has_skipped_changes
+            if affected and not has_intact_copy:
                 return inf
-        return (
-            self.operators.history_start_ms + _MARGIN_MS
-            if self.operators.history_start_ms > 0
-            else _MARGIN_MS
-        )
+        return max(self.operators.history_start_ms, 0.0) + _MARGIN_MS
 
     async def _require_complete_diff(
         self, server: SimServer, when: QueriedPointInTime | WallClockReading

@@ -194,8 +194,7 @@ class HistoryWorkload:
             )
             self.pinned_points.append(preview.until)
             self.diff_end_points.append(preview.until)
-            starts_at_revision = preview.since.text.isdigit()
-            if preview.since not in self.pinned_points and not starts_at_revision:
+            if preview.since not in self.pinned_points and not preview.since.is_revision:
                 self.pinned_points.append(preview.since)
 
     async def _watch(self) -> None:

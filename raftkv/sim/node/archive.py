@@ -124,7 +124,7 @@ class ArchiveDisk:
         return ArchiveContents(after_revision, changes, thinned_revision, self._file.size_bytes)
 
     def corrupt(self, data: bytes) -> None:
-        """Overwrite the file with ``data``, a corrupted copy of the bytes that ``read`` just returned."""
+        """Overwrite the file with ``data``, a corrupted copy of what ``close_and_read`` just returned."""
         assert self._file is not None
         self._file.path.write_bytes(data)
         self.is_corrupt = True

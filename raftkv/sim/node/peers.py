@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
@@ -42,6 +42,9 @@ FINAL_TIMEOUT_FACTOR = 4
 # The receiver's timeout, as a multiple of the sender's.
 RECEIVER_TIMEOUT_FACTOR = 4
 ARCHIVE_TIMEOUT_S = 1.0
+
+# The response with which the receiver of a snapshot asks for the next message.
+_CONTINUE_TRANSFER = ""
 
 SnapshotMessage = SnapshotOffer | bytes | None
 """One message of a snapshot transfer: the offer, a chunk, or None to mark the end."""
@@ -66,6 +69,13 @@ class PeerServer(SimHost, Protocol):
     def servers(self) -> Mapping[NodeId, PeerServer]: ...
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None: ...
+
+
+class _ConnectionId(NamedTuple):
+    """Identifies a connection on a link. It changes when the sender restarts or the connection breaks."""
+
+    sender_process_number: int
+    connection_number: int
 
 
 @dataclass(slots=True, eq=False)
@@ -98,8 +108,8 @@ async def call_peer(
 ) -> Any:
     """Simulate a remote call to ``peer``, and return its result or raise its error.
 
-    The request takes ``slow_ms`` longer than usual. When it reaches ``peer``, ``on_arrival`` is called with a
-    callback that sends the response.
+    The request takes ``extra_delay_ms`` longer than usual. When it reaches ``peer``, ``on_arrival`` is called
+    with a callback that sends the response.
 
     Raises ``TimeoutError`` if a message is lost, or if the connection with the number ``connection`` has
     broken. The default is the link's current connection.
@@ -126,17 +136,17 @@ async def call_peer(
 class SimPeerNetwork:
     """Implements ``server.environment.PeerTransport``."""
 
-    def __init__(self, server: PeerServer, local_hello: Hello, events: PeerCallbacks) -> None:
+    def __init__(self, server: PeerServer, local_hello: Hello, callbacks: PeerCallbacks) -> None:
         self.server = server
         self._context = server.context
-        self.events = events
+        self.events = callbacks
         # The simulated network, not the registry, decides when the node notices a lost connection.
-        registry_events = replace(events, on_peer_lost=lambda peer: None)
-        self.registry = PeerRegistry(local_hello, registry_events, clock_s=server.loop.time)
+        registry_callbacks = replace(callbacks, on_peer_lost=lambda peer: None)
+        self.registry = PeerRegistry(local_hello, registry_callbacks, clock_s=server.loop.time)
         self._addresses: dict[NodeId, str] = {}
 
-        # The accepted incoming links: peer -> (the peer's process number, connection number).
-        self._links: dict[NodeId, tuple[int, int]] = {}
+        # The incoming connection that last passed the handshake, by sender.
+        self._links: dict[NodeId, _ConnectionId] = {}
         # The unprocessed messages of each snapshot that is being received.
         self._incoming: dict[_SnapshotStream, asyncio.Queue[tuple[SnapshotMessage, ReplyCallback]]] = {}
 
@@ -165,8 +175,8 @@ class SimPeerNetwork:
     def _disconnect(self, node: NodeId) -> None:
         """Close the connections to and from ``node``, and notify that node."""
         local_name = self.server.name
-        remote = self.server.servers[node].peers
-        if node in self._links or (remote is not None and local_name in remote._links):
+        remote_network = self.server.servers[node].peers
+        if node in self._links or (remote_network is not None and local_name in remote_network._links):
             self._context.network.disconnect(local_name, node, notified=(node,))
         self._links.pop(node, None)
         self.registry.remove_peer(node)
@@ -202,8 +212,9 @@ class SimPeerNetwork:
     def try_accept_peer(self, sender: NodeId) -> bool:
         """Return whether to accept a message from ``sender``. Perform the handshake on a new connection."""
         remote = self.server.servers[sender]
-        link = remote.process_number, self._context.network.links[sender, self.server.name].connection
-        if self._links.get(sender) == link:
+        link = self._context.network.links[sender, self.server.name]
+        connection_id = _ConnectionId(remote.process_number, link.connection)
+        if self._links.get(sender) == connection_id:
             return True
         if remote.peers is None or not remote.peers.connect(self):
             return False
@@ -213,7 +224,7 @@ class SimPeerNetwork:
         # If this server's own disk was replaced, its log may be too old to recognize the foreign disk.
         if remote.is_foreign and is_member and not self.server.is_replaced:
             raise InvariantViolation(f"identity: {self.server.name} accepts {sender} with another disk")
-        self._links[sender] = link
+        self._links[sender] = connection_id
         return True
 
     def connect(self, listener: SimPeerNetwork) -> bool:
@@ -222,22 +233,24 @@ class SimPeerNetwork:
         remote_name = listener.server.name
         local_registry = self.registry
         remote_registry = listener.registry
+
+        # The listener validates this node.
         hello = local_registry.build_hello(remote_name)
-        rejection = remote_registry.validate_hello(
-            hello,
-            (local_name,) if remote_registry.can_admit(hello) else (),
-            remote_registry.get_known_peers(),
-        )
+        allowed_nodes = (local_name,) if remote_registry.can_admit(hello) else ()
+        rejection = remote_registry.validate_hello(hello, allowed_nodes, remote_registry.get_known_peers())
         if rejection is not None:
             if rejection.code in NODE_REJECTION_CODES:
                 local_registry.rejections[remote_name] = rejection.code, rejection.reason
             self._context.world.trace(f"{remote_name} rejects {local_name}: {rejection.reason}")
             return False
+
+        # This node validates the listener.
         remote_hello = remote_registry.build_hello(local_name)
-        if (
-            local_registry.validate_hello(remote_hello, (remote_name,), local_registry.get_known_peers())
-            is not None
-        ):
+        allowed_nodes = (remote_name,)
+        rejection = local_registry.validate_hello(
+            remote_hello, allowed_nodes, local_registry.get_known_peers()
+        )
+        if rejection is not None:
             return False
         remote_registry.on_link_up(LinkDirection.IN, hello)
         local_registry.on_link_up(LinkDirection.OUT, remote_hello)
@@ -247,14 +260,14 @@ class SimPeerNetwork:
         """Handle a broken connection to ``peer``, which may already have been replaced by a new one."""
         local_name = self.server.name
         links = self._context.network.links
-        remote = self.server.servers[peer].peers
+        remote_network = self.server.servers[peer].peers
         # Report a direction as down unless its current connection has already been accepted.
-        _, accepted_connection = self._links.get(peer, (None, None))
-        if accepted_connection != links[peer, local_name].connection:
+        incoming = self._links.get(peer)
+        if incoming is None or incoming.connection_number != links[peer, local_name].connection:
             self._links.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
-        outgoing_link = self.server.process_number, links[local_name, peer].connection
-        if remote is None or remote._links.get(local_name) != outgoing_link:
+        outgoing = _ConnectionId(self.server.process_number, links[local_name, peer].connection)
+        if remote_network is None or remote_network._links.get(local_name) != outgoing:
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.events.on_peer_lost(peer)
 
@@ -293,34 +306,36 @@ class SimPeerNetwork:
         stream = _SnapshotStream(server, offer, connection, is_relayed=server.durable.has_installed_snapshot)
         meta = offer.meta
         self._context.world.trace(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
-        if response := await self._send_snapshot_message(peer, stream, offer):
+        response = await self._send_snapshot_message(peer, stream, offer)
+        if response != _CONTINUE_TRANSFER:
             return response
-        async for batch in chunks:
-            for chunk in batch:
+        async for chunk_group in chunks:
+            for chunk in chunk_group:
                 await self._send_snapshot_message(peer, stream, chunk)
         return await self._send_snapshot_message(peer, stream, None)
 
     async def _send_snapshot_message(
         self, peer: NodeId, stream: _SnapshotStream, message: SnapshotMessage
     ) -> str:
-        """Send one message, and return the response, which is empty if the transfer should continue.
+        """Send one message, and return ``_CONTINUE_TRANSFER`` or the peer's final response.
 
         Raises ``SnapshotTransferError`` if the peer rejects the message or doesn't respond.
         """
         plan = self._context.plan.snapshots
         receiver = self.server.servers[peer]
-        slow_ms = self._context.world.random.expovariate(1 / plan.stream_ms)
+        delay_ms = self._context.world.random.expovariate(1 / plan.stream_ms)
 
         def on_arrival(reply: ReplyCallback) -> None:
             if receiver.peers is not None:
                 receiver.loop.post_callback(receiver.peers.receive_snapshot_message, stream, message, reply)
 
-        # Give faults a chance to hit. True means that the snapshot is in transfer.
-        self._context.on_snapshot_step(self.server.name, True)
-        timeout_s = (FINAL_TIMEOUT_FACTOR if message is None else 1) * plan.timeout_ms / 1000
+        self._allow_transfer_fault()
+        is_last_message = message is None
+        timeout_factor = FINAL_TIMEOUT_FACTOR if is_last_message else 1
+        timeout_s = timeout_factor * plan.timeout_ms / 1000
         try:
             response: str = await call_peer(
-                self.server, peer, on_arrival, timeout_s, connection=stream.connection, slow_ms=slow_ms
+                self.server, peer, on_arrival, timeout_s, connection=stream.connection, slow_ms=delay_ms
             )
         except TimeoutError:
             if stream.has_progress:
@@ -328,6 +343,11 @@ class SimPeerNetwork:
             raise SnapshotTransferError(f"{peer} took nothing in time") from None
         stream.has_progress = True
         return response
+
+    def _allow_transfer_fault(self) -> None:
+        """Give the faults that target snapshot transfers a chance to hit this server."""
+        is_transfer = True
+        self._context.on_snapshot_step(self.server.name, is_transfer)
 
     def receive_snapshot_message(
         self, stream: _SnapshotStream, message: SnapshotMessage, reply: ReplyCallback
@@ -346,7 +366,6 @@ class SimPeerNetwork:
 
     async def _receive_snapshot(self, stream: _SnapshotStream) -> None:
         """Process the messages of one transfer until it completes, is rejected or times out."""
-        # Stays None after the offer if the node doesn't need the snapshot.
         incoming: IncomingSnapshot | None = None
         queue = self._incoming[stream]
         timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
@@ -359,27 +378,32 @@ class SimPeerNetwork:
                         message, reply = await queue.get()
                     try:
                         if isinstance(message, SnapshotOffer):
-                            if self.server.consensus is not None:
-                                stream.committed_before = self.server.consensus.commit_index
-                            incoming = self.events.on_snapshot_offer(stream.sender.name, message)
+                            incoming = self._handle_snapshot_offer(stream)
                         else:
                             assert incoming is not None
-                            await (incoming.finish() if message is None else incoming.write_chunk(message))
+                            await _store_snapshot_message(incoming, message)
                     except SnapshotRejected as error:
                         self._count_transfer_result(stream, incoming, is_rejected=True)
                         self._reject_snapshot(reply, str(error))
                         return
-                    if incoming is None or message is None:
+                    is_needed = incoming is not None
+                    is_last_message = message is None
+                    if is_last_message or not is_needed:
                         self._count_transfer_result(stream, incoming, is_rejected=False)
-                        reply("taken" if incoming else "not needed")
+                        reply("taken" if is_needed else "not needed")
                         return
-                    # An empty response asks for the next message.
-                    reply("")
-                    self._context.on_snapshot_step(self.server.name, True)
+                    reply(_CONTINUE_TRANSFER)
+                    self._allow_transfer_fault()
             finally:
                 del self._incoming[stream]
                 if incoming is not None:
                     incoming.abort()
+
+    def _handle_snapshot_offer(self, stream: _SnapshotStream) -> IncomingSnapshot | None:
+        """Pass the stream's offer to the node. Return None if the node doesn't need the snapshot."""
+        if self.server.consensus is not None:
+            stream.committed_before = self.server.consensus.commit_index
+        return self.events.on_snapshot_offer(stream.sender.name, stream.offer)
 
     def _count_transfer_result(
         self, stream: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_rejected: bool
@@ -395,3 +419,11 @@ class SimPeerNetwork:
             probes["snapshot not needed" if was_committed else "snapshot matched the log"] += 1
         elif stream.is_relayed:
             probes["installed snapshot sent on"] += 1
+
+
+async def _store_snapshot_message(incoming: IncomingSnapshot, message: bytes | None) -> None:
+    """Write a chunk, or finish the snapshot if ``message`` marks the end."""
+    if message is None:
+        await incoming.finish()
+    else:
+        await incoming.write_chunk(message)

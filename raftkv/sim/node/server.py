@@ -119,7 +119,6 @@ class SimServer:
         self.is_stopping = False
         # The virtual time at which the last pause ended.
         self.resumed_ms = 0.0
-        # Extra latency of each fsync.
         self.fsync_delay_ms = 0.0
         # Blocks fsyncs while a fault makes the disk hang.
         self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
@@ -146,14 +145,12 @@ class SimServer:
         # Whether all members can detect that the disk was replaced. They must reject such a "foreign" disk.
         self.is_foreign = False
 
-        # Whether the node starts as a new member.
         self.joins = False
 
         # If set, a new member starts with ``--add-self`` and this peer address.
         self.add_self_address: Address | None = None
         self._main_task: asyncio.Task[None] | None = None
 
-        # The number of batches that the state machine has applied.
         self._applied_batches = 0
 
     # -- the process ---------------------------------------------------------------------------------------
@@ -170,8 +167,9 @@ class SimServer:
         self.is_open = False
         # Clamping gives a third of the clocks the maximum drift, the worst case for code that relies on
         # clocks.
-        drift = plan.clock_drift * max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
-        self.loop = self.setup.make_loop(self.name, 1 + drift, self._estimate_fsync_wait_s)
+        drift_fraction = max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
+        clock_rate = 1 + plan.clock_drift * drift_fraction
+        self.loop = self.setup.make_loop(self.name, clock_rate, self._estimate_fsync_wait_s)
         self.loop.set_exception_handler(self._on_exception)
 
         # Startup writes to the disk too, so it blocks while the disk is hung.
@@ -190,7 +188,10 @@ class SimServer:
             plan, self.name, host, consensus, joins=self.joins, add_self_address=self.add_self_address
         )
         lock = self.files.lock(DATA_DIRECTORY / LOCK_NAME)
-        while await self._run_node(config, lock):
+        while True:
+            must_rejoin = await self._run_node(config, lock)
+            if not must_rejoin:
+                return
             self.node = self.consensus = self.peers = None
 
     async def _run_node(self, config: Config, lock: FileLock) -> bool:
@@ -234,19 +235,14 @@ class SimServer:
         """Load the startup state from the disk, and check it against the data known to be durable."""
         corrupt_files = self.files.list_corrupt_files()
         file_names = self.files.list_directory(DATA_DIRECTORY)
-        must_start = self.durable.can_start(file_names, corrupt_files)
-        self.machine = CheckedMachine(self._on_batch_applied)
-        self.setup.prepare_machine(self.machine)
-        # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
-        slice_sizes = self.context.plan.features.slice_rows
-        size_index = (self.process_number + int.from_bytes(self.name.encode())) % len(slice_sizes)
-        self.machine.store.slice_rows = slice_sizes[size_index]
+        must_succeed = self.durable.can_start(file_names, corrupt_files)
+        self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
-        # Load the state. Corruption may prevent the start only if the simulator expects that.
-        if config.repair and not must_start:
+        # Corruption may make the startup fail only if the simulator expects that.
+        if config.repair and not must_succeed:
             self.durable.needs_startup_repair = True
-        must_start = must_start and not self.durable.needs_startup_repair
+        must_succeed = must_succeed and not self.durable.needs_startup_repair
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
@@ -257,12 +253,28 @@ class SimServer:
             raise
         except FatalNodeError as error:
             is_corrupt = error.exit_code == EXIT_CORRUPT
-            if error.exit_code not in BAD_DISK_EXIT_CODES and (must_start or not is_corrupt):
+            is_expected = error.exit_code in BAD_DISK_EXIT_CODES or (is_corrupt and not must_succeed)
+            if not is_expected:
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
             self.context.world.probes["damage refused" if is_corrupt else "start failed on a bad disk"] += 1
             raise
 
-        # Check the loaded state.
+        self._check_and_record_startup(config, startup, corrupt_files)
+        return startup
+
+    def _reset_state_machine(self) -> None:
+        """Replace the state machine with an empty one."""
+        self.machine = CheckedMachine(self._on_batch_applied)
+        self.setup.prepare_machine(self.machine)
+        # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
+        slice_sizes = self.context.plan.features.slice_rows
+        server_offset = int.from_bytes(self.name.encode())
+        self.machine.store.slice_rows = slice_sizes[(self.process_number + server_offset) % len(slice_sizes)]
+
+    def _check_and_record_startup(
+        self, config: Config, startup: StartupState, corrupt_files: list[str]
+    ) -> None:
+        """Report the loaded state to the checkers. ``corrupt_files`` were corrupt before it was loaded."""
         unrepaired_files = self.files.list_corrupt_files() if config.repair else corrupt_files
         if any(name.endswith(".log") for name in unrepaired_files):
             raise AssertionError(f"{self.name} starts with a corrupt log")
@@ -280,7 +292,6 @@ class SimServer:
         elif any(name.endswith(".snap") for name in corrupt_files):
             self.context.world.probes["log used without its snapshot"] += 1
         self.context.world.record_step(self.name, "starts", "running")
-        return startup
 
     def _on_main_task_done(self, task: asyncio.Task[None]) -> None:
         """Handle the exit of a process that wasn't killed."""
@@ -303,7 +314,8 @@ class SimServer:
 
         Other errors are ignored, because reporting them depends on the garbage collector.
         """
-        if "handle" in context:
+        is_from_callback = "handle" in context
+        if is_from_callback:
             self.context.world.fail(context["exception"])
 
     def cut_power(self, torn_writes: TornWriteMode) -> None:
@@ -394,8 +406,10 @@ class SimServer:
             with SnapshotReader(self.files.open_without_faults(path), path) as reader:
                 meta = reader.meta
                 self.durable.add_snapshot(meta)
-                batches = self.context.checks.batch_counts[meta.index]
-                self.context.reference.check_snapshot(f"the snapshot of {self.name}", batches, list(reader))
+                batch_count = self.context.checks.batch_counts[meta.index]
+                self.context.reference.check_snapshot(
+                    f"the snapshot of {self.name}", batch_count, list(reader)
+                )
             self.context.world.trace(f"{self.name} has a snapshot {meta.index}@{meta.term}")
         if self.durable.is_blank and any(name.endswith(".log") for name in new_names):
             self.context.on_log_created()
@@ -508,10 +522,11 @@ class SimServer:
     # -- the state machine ---------------------------------------------------------------------------------
 
     def _on_batch_applied(self, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
-        if applied is not None and applied.results is None:
-            self.context.world.probes["duplicate batch dropped"] += 1
-        elif applied is not None and any(type(result) is PostponedResult for result in applied.results or ()):
-            self.context.world.probes["command postponed"] += 1
+        if applied is not None:
+            if applied.results is None:
+                self.context.world.probes["duplicate batch dropped"] += 1
+            elif any(type(result) is PostponedResult for result in applied.results):
+                self.context.world.probes["command postponed"] += 1
         self.context.reference.check_batch_results(self._applied_batches, time_ms, data, applied)
         self._applied_batches += 1
 
@@ -524,21 +539,24 @@ class SimServer:
     def check_machine(self, *, whole: bool) -> None:
         """Compare the state machine with a reference that has applied the same batches.
 
-        With ``whole``, compare the entire state, and not only the revision and checksum.
+        With ``full_state``, compare the entire state, and not only the revision and checksum.
         """
         assert self.node is not None
         reference = self.context.reference
-        batches = self.context.checks.batch_counts[self.node.replica.last_applied]
-        if self._applied_batches != batches:
-            raise InvariantViolation(f"{self.name} has applied {self._applied_batches} of {batches} batches")
+        batch_count = self.context.checks.batch_counts[self.node.replica.last_applied]
+        if self._applied_batches != batch_count:
+            raise InvariantViolation(
+                f"{self.name} has applied {self._applied_batches} of {batch_count} batches"
+            )
         if self.node.replica.is_mid_entry:
-            reference.ensure_replayed(batches, *self.machine.current_batch)
-            reference.check_slice(self.name, batches, self.machine)
+            time_ms, batch_data, is_new = self.machine.current_batch
+            reference.ensure_replayed(batch_count, time_ms, batch_data, is_new)
+            reference.check_slice(self.name, batch_count, self.machine)
             self.context.on_slice(self.name)
             return
-        reference.check_machine(self.name, batches, self.machine)
+        reference.check_machine(self.name, batch_count, self.machine)
         if whole:
-            reference.check_snapshot(self.name, batches, self.machine.export())
+            reference.check_snapshot(self.name, batch_count, self.machine.export())
 
 
 class SimFrontEnd:

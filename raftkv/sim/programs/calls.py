@@ -42,6 +42,9 @@ Method = Callable[..., Any]
 # The time within which a lock release normally reaches the cluster.
 _RELEASE_MS = 100.0
 
+# The ``lock_wait_started_ms`` of a process that isn't waiting for a lock.
+_NOT_WAITING = float("inf")
+
 # These methods aren't observed, because they aren't single requests for the store's data.
 _IGNORED_METHODS = {
     *("close", "partition_table", "status", "cluster", "ready", "transfer", "take_snapshot"),
@@ -95,7 +98,8 @@ def _wrap_with_observer(method: Method, observer: Method) -> Method:
     @wraps(method)
     def wrapper(*args: Any, **options: Any) -> Any:
         loop = running_loop()
-        is_internal_call = str(sys._getframe(1).f_globals.get("__name__")).startswith("raftkv.client.")
+        caller_module = str(sys._getframe(1).f_globals.get("__name__"))
+        is_internal_call = caller_module.startswith("raftkv.client.")
         if not isinstance(loop, ProgramLoop) or (is_internal_call and observer is _observe_request):
             return method(*args, **options)
         coroutine = observer(loop, method, *args, **options)
@@ -116,7 +120,8 @@ async def _observe_request(
 
     # A batch's operations may be an iterator. Convert them to a list, because they are also recorded.
     if name == "batch":
-        args = (list(args[0] if args else options.pop("operations", ())), *args[1:])
+        operations = args[0] if args else options.pop("operations", ())
+        args = (list(operations), *args[1:])
     await run.faults.on_process_step(loop)
     request = method(client, *args, **options)
     arguments = _signature(method).bind(client, *args, **options).arguments
@@ -127,8 +132,9 @@ async def _observe_request(
     call = run.history.record_call(loop.name, name, arguments)
     run.faults.record_ttl(arguments.get("ttl"))
 
-    # Track in-flight writes. All methods that write keys take an idempotency key, except ``delete_prefix``.
-    if "idempotency_key" in _signature(method).parameters or name == "delete_prefix":
+    # All methods that write keys take an idempotency key, except ``delete_prefix``.
+    is_write = "idempotency_key" in _signature(method).parameters or name == "delete_prefix"
+    if is_write:
         run.writes[call] = loop, call_text
     try:
         result = await request
@@ -197,7 +203,6 @@ async def _observe_worker_function(loop: ProgramLoop, method: Method, function: 
 
 
 async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> int:
-    # This is reset to infinity, which means "not waiting".
     loop.waiting_since_ms = get_run(loop).world.now_ms
     try:
         token: int = await method(lock, **options)
@@ -205,7 +210,7 @@ async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLoc
         loop.record_step(f"doesn't get {lock}{format_error(error)}")
         raise
     finally:
-        loop.waiting_since_ms = float("inf")
+        loop.waiting_since_ms = _NOT_WAITING
     loop.held_locks += 1
     get_run(loop).leases[lock.lease] = loop.name, str(lock)
     loop.record_step(f"gets {lock}, fencing token {token}")

@@ -98,8 +98,8 @@ class SimCluster(Simulation):
     def on_entry_applied(self, server: CheckedServer, entry: Entry) -> None:
         """Record that ``server`` has applied ``entry``. Called before the server responds to any client."""
         if entry.index > self._index:
-            # The first election, when ``_term`` is still 0, isn't a change of leader.
-            if entry.term > self._term > 0:
+            is_first_election = self._term == 0
+            if entry.term > self._term and not is_first_election:
                 self.world.record_step(server.name, "is the cluster's new leader")
             self._index = entry.index
             self._term = entry.term

@@ -51,8 +51,8 @@ class ConditionChecker:
     def record_variable_changes(self, process: str) -> None:
         """Add a story step for each variable that has changed, and attribute it to ``process``."""
         if self._recorded_values is not None:
-            for check in (*self.always, *self.eventually):
-                for name, text in _format_closure_variables(check):
+            for condition in (*self.always, *self.eventually):
+                for name, text in _format_closure_variables(condition):
                     if self._recorded_values.setdefault(name, text) != text:
                         self._recorded_values[name] = text
                         self._run.world.record_step(process, f"changes {name} to {text}")
@@ -62,36 +62,36 @@ class ConditionChecker:
         if self._run.failure is not None:
             return
         self.record_variable_changes(process)
-        for check in self.always:
+        for condition in self.always:
             try:
-                if inspect.isawaitable(result := self._call_check(check)):
+                if inspect.isawaitable(result := self._call_check(condition)):
                     raise TypeError("sim.always() can't wait: use sim.eventually() for async functions")
-                if not _has_check_passed(check, result):
-                    self._run.fail(_build_failure("always", check, result))
+                if not _has_check_passed(condition, result):
+                    self._run.fail(_build_failure("always", condition, result))
             except KeyboardInterrupt:
                 raise
             except BaseException as error:
-                self._run.fail(_build_failure("always", check, error))
+                self._run.fail(_build_failure("always", condition, error))
 
     async def check_eventually(self) -> RunFailure | None:
         """Check the ``eventually`` conditions once, and return the first failure, if any."""
-        for check in self.eventually:
+        for condition in self.eventually:
             try:
-                result = self._call_check(check)
+                result = self._call_check(condition)
                 if inspect.isawaitable(result):
                     result = await result
-                if not _has_check_passed(check, result):
-                    return _build_failure("eventually", check, result)
+                if not _has_check_passed(condition, result):
+                    return _build_failure("eventually", condition, result)
             except KeyboardInterrupt:
                 raise
             except BaseException as error:
-                return _build_failure("eventually", check, error)
+                return _build_failure("eventually", condition, error)
         return None
 
-    def _call_check(self, check: ConditionFunction) -> Any:
+    def _call_check(self, condition: ConditionFunction) -> Any:
         self.is_checking = True
         try:
-            return check()
+            return condition()
         finally:
             self.is_checking = False
 
@@ -105,7 +105,7 @@ class RunFailure(Exception):
         self.__cause__ = cause
 
 
-def _has_check_passed(check: ConditionFunction, result: object) -> bool:
+def _has_check_passed(condition: ConditionFunction, result: object) -> bool:
     """Return whether ``result`` means that the condition holds.
 
     None passes unless the function can return other values, because a function without ``return`` is assumed
@@ -113,13 +113,14 @@ def _has_check_passed(check: ConditionFunction, result: object) -> bool:
     """
     if result is not None:
         return bool(result)
-    code = _get_code_object(check)
+    code = _get_code_object(condition)
     return code is None or not _returns_values(code)
 
 
-def _get_code_object(check: Any) -> CodeType | None:
-    """Return the code object of ``check``, if any, looking through ``partial`` and decorators."""
-    return getattr(inspect.unwrap(getattr(check, "func", check)), "__code__", None)
+def _get_code_object(condition: Any) -> CodeType | None:
+    """Return the code object of ``condition``, if any, looking through ``partial`` and decorators."""
+    function = getattr(condition, "func", condition)
+    return getattr(inspect.unwrap(function), "__code__", None)
 
 
 @cache
@@ -134,22 +135,23 @@ def _returns_values(code: CodeType) -> bool:
     return False
 
 
-def _build_failure(method_name: str, check: ConditionFunction, result: object) -> RunFailure:
+def _build_failure(method_name: str, condition: ConditionFunction, result: object) -> RunFailure:
     """Describe a failed condition. ``result`` is its return value, or the exception that it raised."""
     error = result if isinstance(result, BaseException) else None
-    code = _get_code_object(check)
-    condition_text = f"sim.{method_name}({short_repr(check) if code is None else code.co_name})"
+    code = _get_code_object(condition)
+    condition_text = f"sim.{method_name}({short_repr(condition) if code is None else code.co_name})"
     # A lambda has no useful name, so show its source line, without a trailing comment.
     if code is not None and code.co_name == "<lambda>":
         source_line = linecache.getline(code.co_filename, code.co_firstlineno)
         condition_text = source_line.partition("  # ")[0].strip() or condition_text
-    variables = ", ".join(f"{name} = {text}" for name, text in _format_closure_variables(check))
+    variables = ", ".join(f"{name} = {text}" for name, text in _format_closure_variables(condition))
     problem = "returns None instead of True" if result is None else "is false"
     if error:
         problem = f"raises {summarize_error(error)}"
-    return RunFailure(
-        condition_text, f"{condition_text} {problem}{' with ' if variables else ''}{variables}", error
-    )
+    text = f"{condition_text} {problem}"
+    if variables:
+        text += f" with {variables}"
+    return RunFailure(condition_text, text, error)
 
 
 def summarize_error(error: BaseException) -> str:
@@ -159,14 +161,14 @@ def summarize_error(error: BaseException) -> str:
     return ": ".join([type(error).__name__, *str(error).splitlines()[:1]])
 
 
-def _format_closure_variables(check: ConditionFunction) -> Iterator[tuple[str, str]]:
-    """Yield (name, formatted value) for each closure variable of ``check`` that holds plain data.
+def _format_closure_variables(condition: ConditionFunction) -> Iterator[tuple[str, str]]:
+    """Yield (name, formatted value) for each closure variable of ``condition`` that holds plain data.
 
-    For any other object, yield the plain-data attributes that ``check`` refers to.
+    For any other object, yield the plain-data attributes that ``condition`` refers to.
     """
-    if not inspect.isfunction(check):
+    if not inspect.isfunction(condition):
         return
-    for name, cell in zip(check.__code__.co_freevars, check.__closure__ or (), strict=True):
+    for name, cell in zip(condition.__code__.co_freevars, condition.__closure__ or (), strict=True):
         # Reading the cell of an unassigned variable raises ValueError.
         with suppress(ValueError):
             value = cell.cell_contents
@@ -175,6 +177,6 @@ def _format_closure_variables(check: ConditionFunction) -> Iterator[tuple[str, s
                 continue
             # ``__wrapped__`` leads from a service's proxy to the fake service itself.
             attributes = getattr(getattr(value, "__wrapped__", value), "__dict__", {})
-            for attribute in check.__code__.co_names:
+            for attribute in condition.__code__.co_names:
                 if attribute in attributes and isinstance(attributes[attribute], _DATA_TYPES):
                     yield f"{name}.{attribute}", short_repr(attributes[attribute])

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftkv.base.durations import to_seconds
 from raftkv.consensus.types import NodeId
@@ -76,7 +76,6 @@ _SEED_BITS = 32
 # See ``record_ttl``.
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
-# The clients' request timeout.
 _TIMEOUT_MS = 10_000.0
 
 # Choices for the time after which a proxy terminates an idle connection.
@@ -88,9 +87,21 @@ _PROXY_DESCRIPTIONS: dict[ProxyIdleAction, str] = {
 }
 
 
-# (trigger, n): the nth occurrence of a trigger. The triggers "time" and "start" (of fault injection) aren't
-# counted, so their n only distinguishes one fault from another.
-_Occurrence = tuple[str, int]
+class _Occurrence(NamedTuple):
+    """The nth occurrence of a trigger. For example, ("step", 3) is the third step that any process takes.
+
+    The triggers "time" and "start" (of fault injection) aren't counted, so their ``number`` only
+    distinguishes one fault from another.
+    """
+
+    trigger: str
+    number: int
+
+
+class _DrawnFault(NamedTuple):
+    kind: str
+    # Determines all of the fault's random choices, such as its duration.
+    seed: int
 
 
 class FaultTarget(Protocol):
@@ -131,9 +142,11 @@ class ProgramFaults:
         # Each injection replaces ``_random`` with a generator for that fault's own seed.
         self._random = Random(f"faults of {run.seed}")
         faults = _draw_faults(self._random, refusal_random=Random(f"refusal of {run.seed}"))
-        for number, (occurrence, (kind, seed)) in enumerate(faults.items(), start=1):
+        for number, (occurrence, fault) in enumerate(faults.items(), start=1):
             if only is None or number in only:
-                self._scheduled[occurrence] = ScheduledFault(number, at_ms=0.0, kind=kind, seed=seed)
+                self._scheduled[occurrence] = ScheduledFault(
+                    number, at_ms=0.0, kind=fault.kind, seed=fault.seed
+                )
 
     def start(self, duration_ms: float) -> None:
         """Set timers for the faults that are due at the start, or at a random time within ``duration_ms``."""
@@ -153,11 +166,11 @@ class ProgramFaults:
             self._run_repair(repair)
 
     def record_ttl(self, ttl: object, *, is_renewed: bool = False) -> None:
-        """Record a TTL that the program uses, as a unit for fault durations.
+        """Record a TTL that the program uses, so that some faults last long enough to make it expire.
 
-        A TTL longer than the run is ignored, because such a fault would take too long to simulate.
-        ``is_renewed`` marks a lease that the client keeps alive, as for a lock. Only a fault can make that
-        lease expire, so its TTL also counts if it is at most ``_MAX_RENEWED_TTL_MS``.
+        A TTL longer than the run is ignored, because such a fault would take too long to simulate. The
+        exception is a lease that the client renews (``is_renewed``), as for a lock. Only a fault can make
+        that lease expire, so its TTL may be as long as ``_MAX_RENEWED_TTL_MS``.
         """
         max_ms = max(self._run.duration_ms, _MAX_RENEWED_TTL_MS if is_renewed else 0)
 
@@ -176,7 +189,7 @@ class ProgramFaults:
             await asyncio.sleep(0)
 
     def trigger_step(self, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
-        """Trigger "step", and also "holding" if the process holds a lock. Return whether a fault is due."""
+        """Fire "step", and also "holding" if the process holds a lock. Return whether a fault is due."""
         has_step_fault = self.trigger("step", loop, within_ms)
         has_holding_fault = loop.held_locks > 0 and self.trigger("holding", loop, within_ms)
         return has_step_fault or has_holding_fault
@@ -210,7 +223,7 @@ class ProgramFaults:
         if self.have_ended or loop.name not in self._run.processes:
             return None
         self._trigger_counts[trigger] += 1
-        return self._scheduled.get((trigger, self._trigger_counts[trigger]))
+        return self._scheduled.get(_Occurrence(trigger, self._trigger_counts[trigger]))
 
     def _begin_injection(self, fault: ScheduledFault) -> None:
         """Add ``fault`` to ``injected``, and switch to its random generator."""
@@ -234,7 +247,11 @@ class ProgramFaults:
     # -- repairs -------------------------------------------------------------------------------------------
 
     def _draw_duration_ms(self) -> float:
-        """Draw the duration of a fault, which usually exceeds a TTL or the clients' timeout."""
+        """Draw the duration of a fault, which usually exceeds a TTL or the clients' timeout.
+
+        For example, if a TTL of 5 s is drawn as the unit, half of the faults last 5 to 10 s, a quarter last
+        less, and a quarter last 10 to 20 s.
+        """
         random = self._random
         ttls_ms = self._ttls_ms or [_TIMEOUT_MS]
         # As above, repeating a choice makes it more likely.
@@ -262,7 +279,8 @@ class ProgramFaults:
             if loop is process.loop:
                 self._world.record_step(process.name, f"has sent {call_text}, and waits for the response")
         process.kill()
-        self._schedule_repair(process.start, self._draw_duration_ms() * self._random.choice((0.01, 0.1, 1.0)))
+        downtime_ms = self._draw_duration_ms() * self._random.choice((0.01, 0.1, 1.0))
+        self._schedule_repair(process.start, downtime_ms)
 
     def _inject_deploy(self, process: SimProcess) -> None:
         process.redeploy()
@@ -285,11 +303,10 @@ class ProgramFaults:
     def _inject_refusal(self, process: SimProcess) -> None:
         """Temporarily deny a process access, as if its role were wrong or its token had expired."""
         rejected_processes = self._run.cluster.rejected_processes
-        error_class = rejected_processes[process.name] = self._random.choice(
-            (PermissionDenied, Unauthenticated)
-        )
+        error_class = self._random.choice((PermissionDenied, Unauthenticated))
+        rejected_processes[process.name] = error_class
 
-        def accept() -> None:
+        def restore_access() -> None:
             rejected_processes.pop(process.name, None)
             self._world.record_step(process.name, "is accepted again")
 
@@ -297,7 +314,7 @@ class ProgramFaults:
         if process.loop is not None:
             self._run.sockets.reset_connections(process.loop)
         self._world.record_step(process.name, f"is refused with {error_class.__name__}")
-        self._schedule_repair(accept)
+        self._schedule_repair(restore_access)
 
     def _inject_isolate(self, process: SimProcess) -> None:
         self._partition_host(process.name, "is cut off from the cluster", from_clients=True)
@@ -361,15 +378,15 @@ class ProgramFaults:
         random_node = self._random.choice(self._servers)
         return self._random.choice((self._run.cluster.leader or random_node, random_node))
 
-    def _inject_kill_node(
-        self, _: SimProcess, server: SimServer | None = None, duration_ms: float | None = None
-    ) -> None:
-        server = server or self._pick_node()
+    def _inject_kill_node(self, _: SimProcess) -> None:
+        self._kill_node_temporarily(self._pick_node())
+
+    def _kill_node_temporarily(self, server: SimServer, duration_ms: float | None = None) -> None:
         if server.is_up:
             server.kill()
             self._schedule_repair(server.start, duration_ms)
 
-    def _inject_foreign_server(self, process: SimProcess) -> None:
+    def _inject_foreign_server(self, _: SimProcess) -> None:
         """Kill a node, and let an unrelated server respond in its place, even to requests in progress."""
         sockets = self._run.sockets
         server = self._pick_node()
@@ -380,21 +397,23 @@ class ProgramFaults:
             sockets.foreign_statuses.pop(server.name, None)
 
         sockets.inject_foreign_responses(server.name, status)
-        self._inject_kill_node(process, server, duration_ms)
+        self._kill_node_temporarily(server, duration_ms)
         self._world.record_step(server.name, f"is replaced by another server, which answers {status}")
         self._schedule_repair(remove_foreign_server, duration_ms)
 
-    def _inject_pause_node(self, _: SimProcess, server: SimServer | None = None) -> None:
-        server = server or self._pick_node()
+    def _inject_pause_node(self, _: SimProcess) -> None:
+        self._pause_node_temporarily(self._pick_node())
+
+    def _pause_node_temporarily(self, server: SimServer) -> None:
         if server.accepts_requests:
             server.pause()
             self._schedule_repair(lambda: server.resume() if server.is_up else None)
 
-    def _inject_kill_leader(self, process: SimProcess) -> None:
-        self._inject_kill_node(process, self._run.cluster.leader)
+    def _inject_kill_leader(self, _: SimProcess) -> None:
+        self._kill_node_temporarily(self._run.cluster.leader or self._pick_node())
 
-    def _inject_pause_leader(self, process: SimProcess) -> None:
-        self._inject_pause_node(process, self._run.cluster.leader)
+    def _inject_pause_leader(self, _: SimProcess) -> None:
+        self._pause_node_temporarily(self._run.cluster.leader or self._pick_node())
 
     def _inject_isolate_node(self, _: SimProcess) -> None:
         self._partition_host(self._pick_node().name, "is cut off from the network", from_clients=True)
@@ -409,11 +428,11 @@ class ProgramFaults:
     def _inject_slow_node(self, _: SimProcess) -> None:
         self._inject_slow(self._pick_node())
 
-    def _inject_outage(self, process: SimProcess) -> None:
+    def _inject_outage(self, _: SimProcess) -> None:
         """Kill all nodes, and restart them together."""
         duration_ms = self._draw_duration_ms()
         for server in self._servers:
-            self._inject_kill_node(process, server, duration_ms)
+            self._kill_node_temporarily(server, duration_ms)
 
     def _inject_restart_all(self, process: SimProcess) -> None:
         self._inject_outage(process)
@@ -421,33 +440,33 @@ class ProgramFaults:
             self._inject_kill(target)
 
 
-def _draw_faults(random: Random, refusal_random: Random) -> dict[_Occurrence, tuple[str, int]]:
-    """Draw the faults of a run, as occurrence -> (kind, the fault's own seed).
+def _draw_faults(random: Random, refusal_random: Random) -> dict[_Occurrence, _DrawnFault]:
+    """Draw the faults of a run.
 
     An occurrence has at most one fault. Reordering the draws would change the faults of every run.
     """
-    faults: dict[_Occurrence, tuple[str, int]] = {}
+    faults: dict[_Occurrence, _DrawnFault] = {}
 
     def add_if_free(occurrence: _Occurrence, kind: str, seed_source: Random = random) -> None:
-        faults.setdefault(occurrence, (kind, seed_source.getrandbits(_SEED_BITS)))
+        faults.setdefault(occurrence, _DrawnFault(kind, seed_source.getrandbits(_SEED_BITS)))
 
     for trigger, kinds in _FAULTS_BY_TRIGGER.items():
         for _ in range(random.choice(_FAULT_COUNTS)):
-            count = _draw_trigger_count(random)
-            faults[trigger, count] = random.choice(kinds), random.getrandbits(_SEED_BITS)
+            occurrence = _Occurrence(trigger, _draw_trigger_count(random))
+            faults[occurrence] = _DrawnFault(random.choice(kinds), random.getrandbits(_SEED_BITS))
     if random.random() < _PROXY_PROBABILITY:
-        add_if_free(("start", 1), "proxy")
+        add_if_free(_Occurrence("start", 1), "proxy")
     for trigger in _DEPLOY_TRIGGERS:
         for _ in range(random.choice(_FAULT_COUNTS)):
-            add_if_free((trigger, _draw_trigger_count(random)), "deploy")
+            add_if_free(_Occurrence(trigger, _draw_trigger_count(random)), "deploy")
     if random.random() < _BALANCER_PROBABILITY:
-        add_if_free(("start", 2), "balancer")
+        add_if_free(_Occurrence("start", 2), "balancer")
     if random.random() < _FOREIGN_SERVER_PROBABILITY:
         count = _draw_trigger_count(random)
-        add_if_free((random.choice(_FOREIGN_SERVER_TRIGGERS), count), "foreign_server")
+        add_if_free(_Occurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), count), "foreign_server")
     if refusal_random.random() < _REFUSAL_PROBABILITY:
         count = _draw_trigger_count(refusal_random)
-        add_if_free((refusal_random.choice(_REFUSAL_TRIGGERS), count), "refusal", refusal_random)
+        add_if_free(_Occurrence(refusal_random.choice(_REFUSAL_TRIGGERS), count), "refusal", refusal_random)
     return faults
 
 

@@ -63,9 +63,18 @@ class CallHistory:
         return [
             _to_history_operation(call, action)
             for call in calls
-            if (action := _to_history_action(call)) is not None
-            and not any(start <= action.key and (end is None or action.key < end) for start, end in untracked)
+            if (action := _to_history_action(call)) is not None and not _is_in_ranges(action.key, untracked)
         ]
+
+
+def _is_in_ranges(key: bytes, ranges: Iterable[KeyRange]) -> bool:
+    return any(start <= key and (end is None or key < end) for start, end in ranges)
+
+
+def _single_key_range(key: str | bytes) -> KeyRange:
+    start = encode_key(key)
+    # Appending a zero byte gives the next possible key.
+    return start, start + b"\0"
 
 
 def _find_untracked_ranges(call: ClientCall) -> Iterator[KeyRange]:
@@ -83,10 +92,9 @@ def _find_untracked_ranges(call: ClientCall) -> Iterator[KeyRange]:
             yield from _iter_written_ranges([operations.DeleteRange(prefix, start, end)])
         case "commit" | "batch":
             yield from _iter_written_ranges(arguments.get("operations", [arguments.get("txn")]))
-        # Any other write changes its key in a way that the history doesn't show. The ``Delete`` only serves
-        # to compute the key's range.
+        # Any other write changes its key in a way that the history doesn't show.
         case _ if "key" in arguments:
-            yield from _iter_written_ranges([operations.Delete(arguments["key"])])
+            yield _single_key_range(arguments["key"])
 
 
 def _iter_written_ranges(ops: Iterable[object]) -> Iterator[KeyRange]:
@@ -100,10 +108,9 @@ def _iter_written_ranges(ops: Iterable[object]) -> Iterator[KeyRange]:
                 yield encode_key(op.start or b""), None if op.end is None else encode_key(op.end)
             case operations.Txn():
                 yield from _iter_written_ranges((*op.then, *op.otherwise))
-            # Any other operation with a key writes that key. Appending a zero byte gives the next possible
-            # key.
+            # Any other operation with a key writes that key.
             case object(key=key):
-                yield encode_key(key), encode_key(key) + b"\0"
+                yield _single_key_range(key)
 
 
 def _to_history_action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:

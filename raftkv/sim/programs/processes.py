@@ -86,7 +86,7 @@ class SimProcess:
                 f"{self.name} sleeps for {loop.longest_sleep_ms / 1000:.0f} s, so what follows isn't tested. "
                 "Sleep less, or raise duration=. To wait forever, use await asyncio.Event().wait()"
             )
-        # ``waiting_since_ms`` is infinite unless the process is waiting for a lock.
+        # ``lock_wait_started_ms`` is infinite unless the process is waiting for a lock.
         if loop.held_locks and self._world.now_ms - loop.waiting_since_ms > self._run.duration_ms / 2:
             return f"{self.name} holds a lock, and keeps waiting for another one: is that a deadlock?"
         return ""

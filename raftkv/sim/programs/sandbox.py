@@ -1,9 +1,16 @@
 """Monkeypatches the standard library to keep simulated code deterministic.
 
-Clocks and random numbers come from the simulation, while real I/O and threads raise ``NotSimulated``. Every
-replacement first checks that a simulated event loop is running, so other threads are unaffected. A
-``HostLoop`` is any simulated loop, and a ``ProgramLoop`` is one that runs the user's code rather than a
-raftkv node. The sandbox is a testing aid, not a security boundary.
+There are two mechanisms:
+
+- ``sandbox`` replaces functions such as ``time.time`` and ``os.urandom`` with fakes that take their results
+  from the simulation (see ``_SIMULATED_FUNCTIONS``). After ``from time import time``, a module has its own
+  reference to the real function, so every loaded module is searched for such references.
+- An audit hook raises ``NotSimulated`` on real I/O. Guards do the same for threads and ``time.sleep``.
+
+Both act only while a simulated event loop is running, so other threads are unaffected. A ``HostLoop`` is any
+simulated loop, and a ``ProgramLoop`` is one that runs the user's code rather than a raftkv node.
+
+The sandbox is a testing aid, not a security boundary.
 """
 
 from __future__ import annotations
@@ -78,28 +85,16 @@ def sandbox() -> Iterator[None]:
     _install_audit_hook()
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
-        for owner, name, method in (
-            (threading.Thread, "start", _guard_thread_start),
-            # ``LOOP_LOOKUP`` is the (class, method name) with which asyncio's primitives find their loop.
-            (*LOOP_LOOKUP, _fake_get_loop),
-        ):
-            patch(stack, owner, name, partialmethod(method, getattr(owner, name)))
+        _wrap_method(stack, threading.Thread, "start", _guard_thread_start)
+        loop_bound_class, get_loop_name = LOOP_LOOKUP
+        _wrap_method(stack, loop_bound_class, get_loop_name, _fake_get_loop)
         modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
         for module in modules:
-            namespace = vars(module)
-            if is_user_file(namespace.get("__file__") or _make_placeholder_path(namespace)):
+            if _is_user_module(module):
                 _patch_user_namespace(stack, module, module.__name__)
             # This module is skipped, because it needs the real functions.
-            elif namespace is not globals():
-                real_functions = [
-                    (name, value)
-                    for name, value in list(namespace.items())
-                    if id(value) in _GLOBAL_REPLACEMENTS
-                ]
-                for name, value in real_functions:
-                    # raftkv's modules keep the real ``perf_counter``, which they use only for metrics.
-                    if name != "perf_counter" or not module.__name__.startswith("raftkv."):
-                        patch(stack, module, name, _GLOBAL_REPLACEMENTS[id(value)])
+            elif vars(module) is not globals():
+                _patch_library_module(stack, module)
         yield
 
 
@@ -107,6 +102,22 @@ def patch(stack: ExitStack, owner: object, name: str, value: object) -> None:
     """Replace an attribute until ``stack`` is closed."""
     stack.callback(setattr, owner, name, getattr(owner, name))
     setattr(owner, name, value)
+
+
+def _wrap_method(stack: ExitStack, cls: type, name: str, wrapper: Callable[..., object]) -> None:
+    """Replace a method with ``wrapper(instance, real_method)`` until ``stack`` is closed."""
+    patch(stack, cls, name, partialmethod(wrapper, getattr(cls, name)))
+
+
+def _patch_library_module(stack: ExitStack, module: ModuleType) -> None:
+    """Patch the real functions among the globals of a module that isn't user code."""
+    real_functions = [
+        (name, value) for name, value in list(vars(module).items()) if id(value) in _GLOBAL_REPLACEMENTS
+    ]
+    for name, function in real_functions:
+        is_only_for_metrics = name == "perf_counter" and module.__name__.startswith("raftkv.")
+        if not is_only_for_metrics:
+            patch(stack, module, name, _GLOBAL_REPLACEMENTS[id(function)])
 
 
 def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> None:
@@ -118,21 +129,22 @@ def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> 
         elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module_name:
             _patch_user_namespace(stack, value, module_name)
         elif type(value) is FunctionType and value.__module__ == module_name:
-            if value.__defaults__:
-                patch(stack, value, "__defaults__", tuple(map(_get_replacement, value.__defaults__)))
-            if keyword_defaults := value.__kwdefaults__:
-                patch(
-                    stack,
-                    value,
-                    "__kwdefaults__",
-                    {key: _get_replacement(default) for key, default in keyword_defaults.items()},
-                )
-            # Closures may hold real functions, too, such as the default_factory of a dataclass.
-            for cell in value.__closure__ or ():
-                # An empty cell raises ValueError.
-                with suppress(ValueError):
-                    if (simulated := _get_replacement(cell.cell_contents)) is not cell.cell_contents:
-                        patch(stack, cell, "cell_contents", simulated)
+            _patch_defaults_and_closure(stack, value)
+
+
+def _patch_defaults_and_closure(stack: ExitStack, function: FunctionType) -> None:
+    """Patch the real functions that ``function`` has captured, as in ``def poll(clock=time.time)``."""
+    if function.__defaults__:
+        patch(stack, function, "__defaults__", tuple(map(_get_replacement, function.__defaults__)))
+    if keyword_defaults := function.__kwdefaults__:
+        replacements = {name: _get_replacement(default) for name, default in keyword_defaults.items()}
+        patch(stack, function, "__kwdefaults__", replacements)
+    # For example, the ``__init__`` of a dataclass has each ``default_factory`` in its closure.
+    for cell in function.__closure__ or ():
+        # An empty cell raises ValueError.
+        with suppress(ValueError):
+            if (simulated := _get_replacement(cell.cell_contents)) is not cell.cell_contents:
+                patch(stack, cell, "cell_contents", simulated)
 
 
 def _get_replacement(value: object) -> object:
@@ -143,9 +155,12 @@ def _get_replacement(value: object) -> object:
     return _USER_CODE_REPLACEMENTS.get(id(value), value)
 
 
-def _make_placeholder_path(namespace: dict[str, Any]) -> str:
-    """Return a path for a module without a file, so that only a notebook counts as user code."""
-    return "<notebook>" if namespace.get("__name__") == "__main__" else "<frozen>"
+def _is_user_module(module: ModuleType) -> bool:
+    namespace = vars(module)
+    if path := namespace.get("__file__"):
+        return is_user_file(path)
+    # The only user code without a file is a notebook.
+    return namespace.get("__name__") == "__main__"
 
 
 class _SandboxedFunction:
@@ -274,8 +289,8 @@ _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     os.urandom: lambda loop, size: get_run(loop).entropy.randbytes(size),
     os.getpid: _fake_getpid,
     socket.gethostname: lambda loop: loop.name,
-    # ``gc.collect`` does nothing, because ``internals.discard_coroutines`` finds only the coroutines that
-    # were created since the last garbage collection.
+    # ``gc.collect`` does nothing, because ``internals.disable_coroutine_finalizers`` finds only the
+    # coroutines that were created since the last garbage collection.
     gc.collect: lambda loop, generation=2: 0,
 }
 # Not available on Windows.
@@ -308,7 +323,8 @@ def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     if event not in _IO_EVENTS:
         return
     loop = running_loop()
-    if not isinstance(loop, ProgramLoop) or arguments[:1] == (":memory:",) or _is_called_by_tooling():
+    is_in_memory_database = arguments[:1] == (":memory:",)
+    if not isinstance(loop, ProgramLoop) or is_in_memory_database or _is_called_by_tooling():
         return
     if event == "open" and _is_time_zone_read(*arguments[:2]):
         return

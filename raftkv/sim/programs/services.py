@@ -149,27 +149,15 @@ async def _call_service(
             # A failed assertion fails the test even if the caller never receives the error.
             if isinstance(error, AssertionError):
                 run.report_exception(service_loop.name, error)
-        if error:
-            result_text = format_error(error)
-        elif result is None:
-            result_text = ""
-        else:
-            result_text = f" → {short_repr(result)}"
-        line = f"{caller_loop.name} calls {call_text}{result_text}"
-        # ``others`` makes the step involve the service as well as the caller.
-        world.steps.append(
-            StoryStep(round(world.now_ms), caller_loop.name, line, others={service_loop.name: None})
-        )
+        _record_call_step(caller_loop, service_loop.name, call_text, result, error)
         if fault == "lose_response":
             world.record_step(service_loop.name, f"responds to {caller_loop.name}, but the response is lost")
             error = no_response_error
         run.service_calls -= 1
-        respond(
-            ServiceProxy(service_loop, f"{path}()", result)
-            if _has_async_methods(result)
-            else _copy_payload(result),
-            error,
-        )
+        if _has_async_methods(result):
+            respond(ServiceProxy(service_loop, f"{path}()", result), error)
+        else:
+            respond(_copy_payload(result), error)
 
     if fault == "lose_request":
         world.record_step(caller_loop.name, f"calls {call_text}, but the request is lost")
@@ -185,3 +173,18 @@ async def _call_service(
     result = await response
     await run.faults.on_process_step(caller_loop)
     return result
+
+
+def _record_call_step(
+    caller_loop: ProgramLoop, service_name: str, call_text: str, result: object, error: Exception | None
+) -> None:
+    """Add an executed call to the run's report, as a step that involves both the caller and the service."""
+    if error:
+        result_text = format_error(error)
+    elif result is None:
+        result_text = ""
+    else:
+        result_text = f" → {short_repr(result)}"
+    line = f"{caller_loop.name} calls {call_text}{result_text}"
+    world = caller_loop.run.world
+    world.steps.append(StoryStep(round(world.now_ms), caller_loop.name, line, others={service_name: None}))

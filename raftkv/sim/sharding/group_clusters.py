@@ -1,8 +1,11 @@
-"""The clusters of a simulated sharded store: live groups, their former incarnations, and restored clones.
+"""The clusters of a simulated sharded store.
 
-A *group* is a named part of the store that serves some of the shards. One cluster at a time, its current
-*incarnation*, acts as the group, and restoring the group from a backup creates a new incarnation. A *clone*
-is restored too, but belongs to a separate copy of the store. Each of these clusters is a ``SimGroup``.
+A *group* is a named part of the store that serves some of the shards. Restores create new clusters, so
+several clusters, each a ``SimGroup``, can have the same group name. For example:
+
+- Cluster 2 starts as the group "g2". It is *live*, which means that clients use it.
+- An operator restores "g2" from a backup as cluster 4, which is now live. Cluster 2 may keep running.
+- An operator restores all groups as a separate store. Its "g2", cluster 6, is a *clone*, and is never live.
 
 A restored cluster is bootstrapped like any other, but its state machines start from the backup, converted as
 ``raftkv restore`` would convert it. The files that a restore writes aren't simulated.
@@ -59,6 +62,9 @@ _MAX_CONNECTIONS = 64
 
 # Spacing between the initial revisions of restored clusters. No simulated cluster uses this many revisions.
 _RESTORE_REVISION_GAP = 1_000_000
+
+# A *site* is a numbered set of host names: site 4 has "s4-1", "s4-2" and so on. This requests an unused site.
+NEW_SITE = 0
 
 
 class GroupBackup(NamedTuple):
@@ -131,7 +137,7 @@ class ReplicaAgreementChecker(ReferenceChecker):
         # The result of each batch, in log order.
         self._batch_results: list[ApplyResult | None] = []
 
-        # ``_states[n]`` summarizes the state after n batches.
+        # Item n summarizes the state after n batches.
         self._states: list[tuple[Any, ...]] = [self._summarize_state(self.machine)]
         # Batch count -> digest of the first snapshot seen at that count.
         self._snapshots: dict[int, bytes] = {}
@@ -166,7 +172,7 @@ class ReplicaAgreementChecker(ReferenceChecker):
 
 
 class SimGroup(Simulation):
-    """A simulated cluster that is one incarnation of the group ``name``."""
+    """A simulated cluster that acts as the group ``name``."""
 
     # The root tokens that the nodes accept. If empty, the store requires no authentication.
     root_tokens: Sequence[str] = ()
@@ -175,8 +181,8 @@ class SimGroup(Simulation):
         number = len(clusters.all_groups) + 1
         self.name = name
 
-        # Identifies the set of host names that the nodes use. 0 until ``ClusterRegistry.assign_addresses``.
-        self.site = 0
+        # Set by ``ClusterRegistry.assign_addresses``.
+        self.site = NEW_SITE
         self._sockets = clusters.sockets
         self._backup_chunks = (
             []
@@ -284,7 +290,7 @@ class ClusterRegistry:
     """All clusters of a run, and the world and sockets that they share.
 
     ``live_groups`` maps group names to the clusters that clients use. ``running_groups`` also includes clones
-    and former incarnations that are still running, and ``all_groups`` even includes destroyed clusters.
+    and replaced clusters that are still running, and ``all_groups`` even includes destroyed clusters.
     """
 
     def __init__(
@@ -336,8 +342,8 @@ class ClusterRegistry:
         ):
             yield
 
-    def create_group(self, name: str, backup: GroupBackup | None = None, site: int = 0) -> SimGroup:
-        """Create and register a cluster without starting it. For ``site``, see ``assign_addresses``."""
+    def create_group(self, name: str, backup: GroupBackup | None = None, site: int = NEW_SITE) -> SimGroup:
+        """Create and register a cluster without starting it."""
         group = self.new_group(name, backup)
         self.all_groups.append(group)
         self.running_groups.append(group)
@@ -345,19 +351,16 @@ class ClusterRegistry:
         return group
 
     def new_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
-        """Construct the object that ``create_group`` registers. Subclasses override this."""
+        """Construct the object that ``add_group`` registers. Subclasses override this."""
         return SimGroup(self, name, backup)
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
         return _draw_plan(random, number, backup)
 
-    def assign_addresses(self, group: SimGroup, site: int = 0) -> None:
-        """Give the group the addresses of ``site``, or unused addresses if ``site`` is 0.
-
-        Nodes listen on these addresses from their next start.
-        """
+    def assign_addresses(self, group: SimGroup, site: int = NEW_SITE) -> None:
+        """Give the group the addresses of ``site``. Its nodes listen on them from their next start."""
         self._last_site += 1
-        group.site = site or self._last_site
+        group.site = self._last_site if site == NEW_SITE else site
 
     def destroy_group(self, group: SimGroup) -> None:
         self.running_groups.remove(group)

@@ -1,7 +1,7 @@
 """Simulated operators who restore groups, clone the sharded store, and relocate groups to new addresses.
 
 A *group* is a cluster that serves some of the shards. A restored group is a new cluster. It becomes part of a
-store (``is_member``) only when an operator *confirms* the restore at the first group, the *home cluster*.
+store only when an operator *confirms* the restore at the first group, the *home cluster*.
 
 The operators are as careless as the commands allow: each group's backup is from a different point in time,
 replaced clusters keep running, and an attempt to confirm a restore may omit some of the groups.
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
-from raftkv.sim.sharding.group_clusters import ClusterRegistry, GroupBackup, SimGroup
+from raftkv.sim.sharding.group_clusters import NEW_SITE, ClusterRegistry, GroupBackup, SimGroup
 from raftkv.state_machine.store.ring import SHARDS
 
 _CONFIRM_EVERY_MS = 500.0
@@ -110,8 +110,7 @@ class RestoreWorkload:
             self._on_writes_lost(old_group.served_shards if old_group.is_member else bytes(SHARDS))
             if placement != "beside the old one":
                 clusters.destroy_group(old_group)
-            # A site identifies a set of addresses, and 0 requests unused ones.
-            site = old_group.site if placement == "in place" else 0
+            site = old_group.site if placement == "in place" else NEW_SITE
             new_group = clusters.create_group(name, self._backups[name], site)
             clusters.live_groups[name] = new_group
             self.unconfirmed.append(new_group)

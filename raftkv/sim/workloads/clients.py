@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
+from typing import NamedTuple
 
 from raftkv.consensus.types import InvariantViolation, NodeId
 from raftkv.errors import Outcome, RaftkvError
@@ -45,6 +46,13 @@ _ANY_SERVER_PROBABILITY = 0.02
 _DELETE_PROBABILITY = 0.2
 
 
+class _Acknowledgment(NamedTuple):
+    """A response that reported a higher revision than all earlier responses."""
+
+    time_ms: float
+    revision: int
+
+
 @dataclass(slots=True)
 class ClientRequest:
     """A request, with the state at its start that is needed to check the response."""
@@ -57,7 +65,6 @@ class ClientRequest:
     # The highest acknowledged revision when the request started.
     min_revision: int
 
-    # The number of committed entries when the request started.
     commit_index: int
     server: SimServer
     started_ms: float
@@ -99,8 +106,8 @@ class SimClients:
         self._request_count = 0
         self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
 
-        # History of the highest acknowledged revision, as ascending (time in ms, revision) pairs.
-        self._acknowledged = [(float("-inf"), 0)]
+        # Oldest first. The initial item ensures that every lookup by time finds one.
+        self._acknowledged = [_Acknowledgment(time_ms=float("-inf"), revision=0)]
         self._not_applied: list[ClientRequest] = []
 
         # The last observed ``mod_revision`` of each key.
@@ -115,8 +122,7 @@ class SimClients:
     @property
     def _acknowledged_revision(self) -> int:
         """The highest revision that any response has reported so far."""
-        _, revision = self._acknowledged[-1]
-        return revision
+        return self._acknowledged[-1].revision
 
     def start(self) -> None:
         for client in range(self._plan.clients):
@@ -185,23 +191,27 @@ class SimClients:
         return request
 
     def _check_bounded_staleness(self, server: SimServer) -> None:
-        """Check that the server has every revision acknowledged before its last confirmed read."""
+        """Check that the server has every revision acknowledged before its last confirmed read.
+
+        For example, if revision 7 was acknowledged at 100 ms and revision 9 at 130 ms, a server whose
+        ``read_confirmed_ms`` is 120 must have revision 7.
+        """
         assert server.replica is not None
         read_confirmed_ms = server.to_world_ms(server.replica.read_confirmed_ms)
-        position = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda ack: ack[0]) - 1
-        _, acknowledged = self._acknowledged[position]
+        earlier_count = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda ack: ack.time_ms)
+        acknowledged = self._acknowledged[earlier_count - 1].revision
         if server.machine.store.revision < acknowledged:
             raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {acknowledged}")
 
     def _record_acknowledged_revision(self, revision: int) -> None:
         if revision > self._acknowledged_revision:
-            self._acknowledged.append((self._world.now_ms, revision))
+            self._acknowledged.append(_Acknowledgment(self._world.now_ms, revision))
 
     def _draw_write(self, request: ClientRequest) -> UserCommand | Once | OnceForClient:
         """Return a random write command, and record in ``request`` what it writes."""
         random = self._world.random
         key = request.key
-        # This share of the writes uses features beyond plain puts and deletes, such as transactions.
+        # Some writes use features beyond plain puts and deletes, such as transactions.
         if random.random() < self._plan.features.share:
             command = request.command = self._commands.draw_command(request.min_revision, self._mod_revisions)
             request.value = command.value
@@ -215,7 +225,7 @@ class SimClients:
             return Delete(key, condition)
         size = random.randint(0, self.value_bytes)
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
-        # The request number makes each value unique, which ``check_not_applied`` relies on.
+        # The request number makes each value unique, which ``check_rejected_writes_absent`` relies on.
         request.value = b"%d:" % request.number + padding
         return Put(key, request.value, None, condition)
 
@@ -224,7 +234,12 @@ class SimClients:
         # If the state machine rejected the command, as for an unmet condition, the error carries the state
         # machine's result. Check that result instead of the error.
         rejection_result = error.result if isinstance(error, RaftkvError) else None
-        self._handle_result(request, rejection_result or error or response.result())
+        if rejection_result:
+            self._handle_result(request, rejection_result)
+        elif error:
+            self._handle_result(request, error)
+        else:
+            self._handle_result(request, response.result())
 
     def _handle_result(self, request: ClientRequest, result: object) -> None:
         server = request.server
@@ -326,10 +341,12 @@ class SimClients:
         # Probes count how often the run reaches rare situations.
         elapsed_ms = self._world.now_ms - request.started_ms
         if request.by_lease and server.is_leader and self._plan.size > 1:
-            self._world.probes["read under the lease"] += elapsed_ms < IMMEDIATE_MS
+            used_lease = elapsed_ms < IMMEDIATE_MS
+            self._world.probes["read under the lease"] += int(used_lease)
         elif request.by_lease:
             self._world.probes["lease read requested"] += 1
-        self._world.probes["read confirmed late"] += elapsed_ms > self._plan.replica_limits.resend_ms
+        is_late = elapsed_ms > self._plan.replica_limits.resend_ms
+        self._world.probes["read confirmed late"] += int(is_late)
         return store.revision
 
     def check_not_applied(self) -> None:
@@ -346,7 +363,6 @@ class WatchClient:
         self._context = context
         self._servers = servers
         self._world = context.world
-        # The expected history. Its ``changes[r - 1]`` holds the changes of revision r.
         self._keys = context.reference.keys
 
         # The last revision that the client has seen, or None before its first poll.
@@ -354,13 +370,15 @@ class WatchClient:
         self._last_server: SimServer | None = None
 
     def start(self) -> None:
-        """Schedule the next poll."""
+        self._schedule_next_poll()
+
+    def _schedule_next_poll(self) -> None:
         self._world.call_later(
             self._world.random.expovariate(1 / self._context.plan.features.watch_ms), self._on_poll_timer
         )
 
     def _on_poll_timer(self) -> None:
-        self.start()
+        self._schedule_next_poll()
         random = self._world.random
         servers = [server for server in self._servers.values() if server.accepts_requests]
         if servers:
@@ -385,29 +403,35 @@ class WatchClient:
             new_changes = list(history.changes_since(since_revision))
         except CompactedError as error:
             self._world.probes["watch compacted"] += 1
-            if not since_revision < error.oldest == history.compacted:
+            if since_revision >= error.oldest or error.oldest != history.compacted:
                 raise InvariantViolation(
                     f"watch: {server.name} has wrongly compacted {since_revision}"
                 ) from None
             self._last_revision = error.oldest
             return
         # Each change is (revision, key, old encoded item, new encoded item).
-        for number, (revision, changes) in enumerate(groupby(new_changes, key=lambda change: change[0])):
-            if number == max_revisions:
+        changes_by_revision = groupby(new_changes, key=lambda change: change[0])
+        for checked_count, (revision, changes) in enumerate(changes_by_revision):
+            if checked_count == max_revisions:
                 return
             events = [(key, decode_row(old), decode_row(new)) for _, key, old, new in changes]
             self._check_events(server, self._last_revision, revision, events)
             self._last_revision = revision
-        if any(self._keys.changes[self._last_revision : server.machine.store.revision]):
+        if self._expects_changes(after=self._last_revision, through=server.machine.store.revision):
             raise InvariantViolation(
                 f"watch: {server.name} doesn't send its changes after {self._last_revision}"
             )
+
+    def _expects_changes(self, *, after: int, through: int) -> bool:
+        """Return whether any revision in the range changed a key, according to the model."""
+        # ``changes[0]`` holds the changes of revision 1.
+        return any(self._keys.changes[after:through])
 
     def _check_events(
         self, server: SimServer, last_seen: int, revision: int, events: Sequence[object]
     ) -> None:
         """Check that ``events`` match the first revision after ``last_seen`` that has changes."""
-        if any(self._keys.changes[last_seen : revision - 1]):
+        if self._expects_changes(after=last_seen, through=revision - 1):
             raise InvariantViolation(f"watch: {server.name} omits changes between {last_seen} and {revision}")
         expected = [
             (key, old, new) for _, key, old, new in self._keys.changes_between(revision - 1, revision)

@@ -29,13 +29,15 @@ class ReplicationAckClient:
         self._confirmed_index = 0
 
     def start(self) -> None:
-        """Schedule the next confirmation request."""
+        self._schedule_next_request()
+
+    def _schedule_next_request(self) -> None:
         self._world.call_later(
             self._world.random.expovariate(1 / _MEAN_INTERVAL_MS), self._request_confirmation
         )
 
     def _request_confirmation(self) -> None:
-        self.start()
+        self._schedule_next_request()
         self._check_confirmed_entry_applied()
         servers = [server for server in self._servers.values() if server.accepts_requests]
         if not servers:

@@ -5,6 +5,12 @@ The counter values show whether the store is linearizable:
 - No two increments of a counter return the same value.
 - No request returns a value lower than one that was returned before the request started.
 - At the end, each counter equals the number of its increments.
+
+For example, a read starts after some client has seen the value 5. If 7 increments have started by the time it
+finishes, it must return 5, 6 or 7.
+
+Restoring a group from a backup may lose increments. The clients then *abandon* the affected counters, and
+continue with new ones.
 """
 
 from __future__ import annotations
@@ -40,7 +46,6 @@ class _CounterState:
 
     name: bytes
 
-    # The numbers of started and completed increments.
     started: int = 0
     completed: int = 0
 
@@ -48,9 +53,8 @@ class _CounterState:
     value: int = 0
     revision: int = 0
 
-    # Writes must get a higher revision than this. Nonzero only for a key that replaces an abandoned key.
+    # The highest revision of the abandoned counter that this one replaces, if any. Writes must exceed it.
     predecessor_revision: int = 0
-    # Whether the clients have stopped using the key, because a restore may have lost its writes.
     is_abandoned: bool = False
     returned_values: set[int] = field(default_factory=set)
 
@@ -64,7 +68,7 @@ class _CounterRequest:
     # Empty for a read.
     idempotency_key: str
 
-    # The key's known (value, revision) when the request started.
+    # The lowest (value, revision) that the response may have: those known when the request started.
     lower_bound: tuple[int, int]
     attempts: int = 0
     is_done: bool = False
@@ -117,19 +121,21 @@ class CounterWorkload:
 
         ``shards`` has one byte per shard, which is 1 if the shard is affected.
         """
-        for index, key in enumerate(self._keys):
-            if shards[shard_of_key(key.name)]:
-                key.is_abandoned = True
+        for index, counter in enumerate(self._keys):
+            if shards[shard_of_key(counter.name)]:
+                counter.is_abandoned = True
                 # Only the part in braces determines a key's shard, so the new key stays in the same shard.
                 # The time makes its name unique. Revisions must increase even across a restore.
                 self._keys[index] = _CounterState(
-                    b"{k%d} from %f" % (index, self._world.now_ms), predecessor_revision=key.revision
+                    b"{k%d} from %f" % (index, self._world.now_ms), predecessor_revision=counter.revision
                 )
 
     def read_all(self) -> None:
         """Read all keys to check their final values. Called at the end, when no request is pending."""
-        for key in self._keys:
-            request = _CounterRequest(key, idempotency_key="", lower_bound=(key.completed, key.revision))
+        for counter in self._keys:
+            request = _CounterRequest(
+                counter, idempotency_key="", lower_bound=(counter.completed, counter.revision)
+            )
             self._start_request(request, client=0)
 
     def _schedule_next_request(self, client: int) -> None:
@@ -141,19 +147,19 @@ class CounterWorkload:
         if self._is_stopped:
             return
         random = self._world.random
-        key = random.choice(self._keys)
+        counter = random.choice(self._keys)
         idempotency_key = ""
         if random.random() < _INCREMENT_PROBABILITY:
-            key.started += 1
+            counter.started += 1
             self._sequence_numbers[client] += 1
             number = self._sequence_numbers[client]
             # Cover both kinds of idempotency key: odd clients use "numbered keys", which the store tracks by
             # client id and sequence number, and even clients use opaque strings.
-            if client % 2:
+            if client % 2 == 1:
                 idempotency_key = format_numbered_key(f"{client:032x}", seq=number, low_watermark=number)
             else:
                 idempotency_key = f"{client} {number}"
-        request = _CounterRequest(key, idempotency_key, lower_bound=(key.value, key.revision))
+        request = _CounterRequest(counter, idempotency_key, lower_bound=(counter.value, counter.revision))
         self._start_request(request, client)
 
     def _start_request(self, request: _CounterRequest, client: int) -> None:
@@ -161,7 +167,10 @@ class CounterWorkload:
         self._send_attempt(request, client, attempt=0)
 
     def _send_attempt(self, request: _CounterRequest, client: int, attempt: int) -> None:
-        """Send attempt number ``attempt`` (from 0), unless it was already sent or the request is done."""
+        """Send attempt number ``attempt`` (from 0), unless it was already sent or the request is done.
+
+        An error and a timeout can both schedule the same retry, but only the first sends it.
+        """
         if request.is_done or request.attempts != attempt:
             return
         if request.key.is_abandoned:
@@ -209,29 +218,30 @@ class CounterWorkload:
         # The response to an earlier attempt may arrive late.
         if request.is_done or request.key.is_abandoned or not self._is_live(server):
             return
-        key = request.key
+        counter = request.key
         min_value, min_revision = request.lower_bound
         value, revision = (result.value, result.revision) if result else (0, 0)
         verb = "increments" if request.is_increment else "reads"
-        self._world.trace(f"c{client} {verb} {key.name.decode()} at {server.name}: {value}")
-        is_new = (
-            value not in key.returned_values
+        self._world.trace(f"c{client} {verb} {counter.name.decode()} at {server.name}: {value}")
+        has_advanced = (
+            value not in counter.returned_values
             and value > min_value
-            and revision > max(min_revision, key.predecessor_revision)
+            and revision > max(min_revision, counter.predecessor_revision)
         )
-        if request.is_increment and not is_new:
+        if request.is_increment and not has_advanced:
             raise InvariantViolation(
-                f"{server.name} increments {key} to {value} at {revision} after {min_value}"
+                f"{server.name} increments {counter} to {value} at {revision} after {min_value}"
             )
-        if not min_value <= value <= key.started or revision < min_revision:
+        is_stale = value < min_value or revision < min_revision
+        if is_stale or value > counter.started:
             raise InvariantViolation(
-                f"{server.name} reads {value} at {revision} after {request.lower_bound}: {key}"
+                f"{server.name} reads {value} at {revision} after {request.lower_bound}: {counter}"
             )
         if request.is_increment:
-            key.returned_values.add(value)
-            key.completed += 1
-        key.value = max(key.value, value)
-        key.revision = max(key.revision, revision)
+            counter.returned_values.add(value)
+            counter.completed += 1
+        counter.value = max(counter.value, value)
+        counter.revision = max(counter.revision, revision)
         self.outcomes["ok"] += 1
         self._finish_request(request, client)
 

@@ -1,13 +1,17 @@
 """A model of what each node's disk must contain, tracked independently of the simulated files.
 
 The safety checks compare this model with what a node promises to its peers, and with what it recovers at
-startup. A write's *boundary* is the log position of a snapshot that was installed from another node.
+startup. The methods that record an event raise ``InvariantViolation`` if that event is unsafe.
 
-Entries can disappear from a disk in three ways:
+Entries can disappear from a disk in four ways:
 
-- They are *dropped* in normal log compaction, when snapshots cover them.
-- They are *discarded* for lack of disk space, although no local snapshot covers them.
-- They are *lost* when the disk is replaced, or when a *repair* at startup removes corrupt data.
+- *Compaction* removes entries that snapshots cover. With snapshots at 100 and 200, only the entries up to 100
+  may go, because recovery falls back to the older snapshot if the newer one is corrupt.
+- A node *installs* another node's snapshot, say at 500, and its log *restarts* at 501. The write that does
+  this has the ``boundary`` 500. The older snapshots are now useless, because a gap separates them from the
+  log.
+- A node that is out of disk space *discards* its log, although no local snapshot covers it.
+- Entries are *lost* when the disk is replaced, or when a *repair* at startup removes corrupt data.
 """
 
 from __future__ import annotations
@@ -45,22 +49,22 @@ class DurableState:
     incarnation: int = 0
     cluster_id: str = ""
 
-    # The data directory's id, set once a node has started from it.
+    # Empty until a node has started from this disk.
     directory: str = ""
 
     # The batch that is being written, which may or may not survive a crash.
     unconfirmed: list[StorageWrite] = field(default_factory=list)
 
-    # The names of the snapshot files.
     snapshots: set[str] = field(default_factory=set)
 
     # The newest snapshot covers the log up to this index.
     snapshot_index: Index = Index(0)
 
-    # The index of the last installed snapshot. Older snapshots aren't contiguous with the log.
+    # The log last restarted after this index, because of an installed snapshot or a discard. Recovery can't
+    # use a snapshot with a lower index.
     installed_index: Index = Index(0)
 
-    # Log segments up to this index may be gone, because they were dropped or discarded.
+    # Log segments up to this index may be gone, because they were compacted or discarded.
     dropped_index: Index = Index(0)
 
     # The log and snapshots up to this index were discarded for lack of disk space.
@@ -75,7 +79,7 @@ class DurableState:
     # Whether the disk was replaced, which some nodes may not know.
     is_replaced: bool = False
 
-    # Entries that are gone but still count as durable (see ``replace_with`` and ``record_repair``).
+    # Entries that are gone but still count as durable (see ``record_disk_replacement``).
     lost_entries: list[Entry] = field(default_factory=list)
 
     # True from a startup that detects corruption until a startup succeeds.
@@ -90,8 +94,8 @@ class DurableState:
     def replace_with(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
         """Record that the disk was replaced by a disk with the state ``other``.
 
-        ``lost`` is the old disk's log. The durability check still counts it for this node: the node must not
-        vote while it lacks those entries, so their loss can't help elect a leader without them.
+        ``lost`` is the old disk's log, which still counts towards a majority. That is safe because the node
+        must not vote until it has those entries again, so it can't help elect a leader that lacks them.
         """
         replacement = other.copy()
         for state_field in fields(DurableState):
@@ -100,7 +104,7 @@ class DurableState:
         self.lost_entries = list(lost)
 
     def record_repair(self, hard_state: HardState, entries: list[Entry], lost_end: LogEnd) -> None:
-        """Record the state after a repair. Lost entries still count as durable, as in ``replace_with``."""
+        """Record the state after a repair. Lost entries still count as durable, as with a replaced disk."""
         # Remember the most up-to-date log that the disk has had.
         self.lost_entries = max(
             self.lost_entries, self.entries, self.committed[: self.snapshot_index], key=get_log_end
@@ -126,14 +130,11 @@ class DurableState:
         term = position.term
         return len(self.entries) >= index and self.entries[index - 1].term == term
 
-    def get_durable_entries(self, last: Entry) -> Sequence[Entry]:
-        """Return the log that this disk contributes to the check that a majority has all committed entries.
-
-        ``last`` is the newest committed entry.
-        """
-        if self.snapshot_index >= last.index:
+    def get_durable_entries(self, last_committed: Entry) -> Sequence[Entry]:
+        """Return the log that counts for this disk when checking that a majority has all commits."""
+        if self.snapshot_index >= last_committed.index:
             return self.committed
-        if self.lost_entries and not self.has_entry(last):
+        if self.lost_entries and not self.has_entry(last_committed):
             return self.lost_entries
         return self.entries
 
@@ -187,16 +188,14 @@ class DurableState:
         return write.boundary is None or write.boundary.index <= self.snapshot_index
 
     def check_snapshots_retained(self, names: set[str], count: int = 2) -> None:
-        """Check that the remaining files, ``names``, include the newest ``count`` snapshots; record them.
+        """Record that only the files ``names`` remain, which must include the newest ``count`` snapshots.
 
         A corrupt snapshot that was quarantined (renamed) still counts as retained.
         """
         original_names = {name.removesuffix(QUARANTINE_SUFFIX) for name in names}
-        missing = {
-            name
-            for name in sorted(self.snapshots)[-count:]
-            if parse_snapshot_index(name) > self.discarded_index
-        } - original_names
+        newest_names = sorted(self.snapshots)[-count:]
+        required_names = {name for name in newest_names if parse_snapshot_index(name) > self.discarded_index}
+        missing = required_names - original_names
         if missing:
             raise InvariantViolation(
                 f"durability: {sorted(missing)} removed, of the newest {count} snapshots"
@@ -204,27 +203,31 @@ class DurableState:
         self.snapshots = {name for name in names if name.endswith(".snap")}
 
     def drop_log_through(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
-        """Check that recovery needs no entry up to and including ``index``, and record them as dropped.
+        """Record that the entries up to and including ``index`` are removed. Recovery must not need them.
 
-        Recovery may use either of the two newest snapshots, so the log after the older snapshot must be
-        retained, unless that snapshot isn't contiguous with the log. ``waiting`` holds the queued writes,
-        which may restart the log after an installed snapshot.
+        ``queued_writes`` aren't durable yet, but one of them may be about to restart the log after ``index``.
         """
-        if any(
+        is_log_restarting = any(
             write.boundary and write.boundary.index == index and self.is_backed_by_snapshot(write)
             for write in waiting
-        ):
-            self.installed_index = max(self.installed_index, index)
-        newest_indexes = [parse_snapshot_index(name) for name in sorted(self.snapshots)[-2:]]
-        needed_from = min(
-            (snapshot_index for snapshot_index in newest_indexes if snapshot_index >= self.installed_index),
-            default=Index(0),
         )
+        if is_log_restarting:
+            self.installed_index = max(self.installed_index, index)
+        needed_from = self._oldest_usable_snapshot_index
         if index > max(needed_from, self.discarded_index):
             raise InvariantViolation(
                 f"durability: the log is removed up to {index}, but needed from {needed_from}"
             )
         self.dropped_index = max(self.dropped_index, index)
+
+    @property
+    def _oldest_usable_snapshot_index(self) -> Index:
+        """The index of the oldest snapshot that recovery may start from, or 0 if there is none.
+
+        Recovery may use either of the two newest snapshots, unless a gap separates it from the log.
+        """
+        newest_indexes = [parse_snapshot_index(name) for name in sorted(self.snapshots)[-2:]]
+        return min((index for index in newest_indexes if index >= self.installed_index), default=Index(0))
 
     def discard_log_through(self, index: Index) -> None:
         """Record that the log up to and including ``index`` is discarded for lack of disk space.
@@ -241,17 +244,15 @@ class DurableState:
 
     def can_start(self, names: Sequence[str], corrupt: Sequence[str]) -> bool:
         """Return whether startup must succeed with the files ``names``, of which some are ``corrupt``."""
-        min_snapshot_index = max(
-            [self.installed_index, *(write.boundary.index for write in self.unconfirmed if write.boundary)]
-        )
+        pending_boundaries = [write.boundary.index for write in self.unconfirmed if write.boundary]
+        min_snapshot_index = max([self.installed_index, *pending_boundaries])
         intact_snapshot_indexes = [
             parse_snapshot_index(name) for name in names if name.endswith(".snap") and name not in corrupt
         ]
         log_is_intact = not any(name.endswith(".log") for name in corrupt)
-        log_is_complete = min_snapshot_index == 0 and self.dropped_index == 0
-        return log_is_intact and (
-            log_is_complete or any(index >= min_snapshot_index for index in intact_snapshot_indexes)
-        )
+        log_starts_at_first_entry = min_snapshot_index == 0 and self.dropped_index == 0
+        has_usable_snapshot = any(index >= min_snapshot_index for index in intact_snapshot_indexes)
+        return log_is_intact and (log_starts_at_first_entry or has_usable_snapshot)
 
     def record_interrupted_startup(self, names: Sequence[str], corrupt: Sequence[str]) -> None:
         """Record the possible effects of an interrupted startup.
@@ -259,20 +260,19 @@ class DurableState:
         It may have quarantined corrupt snapshots, and restarted the log after the newest snapshot.
         """
         self.snapshots.difference_update(corrupt)
-        self.installed_index = max(
-            [self.installed_index, *(parse_snapshot_index(name) for name in names if name.endswith(".snap"))]
-        )
+        snapshot_indexes = [parse_snapshot_index(name) for name in names if name.endswith(".snap")]
+        self.installed_index = max([self.installed_index, *snapshot_indexes])
 
     def check_startup_snapshot(
-        self, names: Sequence[str], corrupt: Sequence[str], used: SnapshotMeta | None
+        self, names: Sequence[str], corrupt: Sequence[str], used_snapshot: SnapshotMeta | None
     ) -> None:
         """Check that startup used the newest intact snapshot, and record that startup succeeded."""
-        newest = max(
+        newest_index = max(
             (parse_snapshot_index(name) for name in self.snapshots if name not in corrupt), default=0
         )
-        if newest > max(used.index if used else 0, self.discarded_index):
+        if newest_index > max(used_snapshot.index if used_snapshot else 0, self.discarded_index):
             raise InvariantViolation(
-                f"durability: startup uses snapshot {used}, but one at {newest} was durable"
+                f"durability: startup uses snapshot {used_snapshot}, but one at {newest_index} was durable"
             )
         self.snapshots = {name for name in names if name.endswith(".snap")}
         self.needs_startup_repair = False

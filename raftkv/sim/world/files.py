@@ -1,13 +1,16 @@
 """An in-memory file system that injects I/O errors, data loss and torn writes under the real storage code.
 
-Appended data exists only in the page cache until ``sync``. Likewise, directory entries (called *names* here)
-aren't durable until ``sync_directory``.
+Appended data exists only in the page cache until ``sync``. Likewise, creating, renaming or removing a file
+isn't durable until ``sync_directory``.
 
-- ``kill`` simulates process death, which the page cache survives.
-- ``crash`` simulates power loss. Each 512-byte sector of unsynced data either survives or reads as zeros, and
-  the file may end anywhere after its synced size. Preallocated space may add trailing zeros.
+- The page cache survives the death of the process (``on_process_death``).
+- In a power loss (``lose_power``), each 512-byte sector of unsynced data either survives or reads as zeros,
+  and the file may end anywhere after its synced size. Preallocated space may add trailing zeros.
 - A failed ``sync`` marks the dirty pages as clean, as on ext4 and XFS. They stay readable until a power loss,
   but no later sync writes them.
+
+For example, a file has 1,200 bytes, of which 400 are synced. After a power loss, each of the ranges 400-512,
+512-1,024 and 1,024-1,200 may be zeros, and the file may have any size from 400 to 1,200.
 """
 
 from __future__ import annotations
@@ -30,6 +33,9 @@ TOTAL_BYTES = 64 << 20
 
 # Cap on preallocation. A few sectors and a partial one are enough to leave trailing zeros for recovery.
 MAX_PREALLOCATED_BYTES = 3 * SECTOR_BYTES + 100
+
+# The value of ``calls_until_power_cut`` while no power cut is scheduled.
+_NO_POWER_CUT = -1
 
 
 class PowerCut(BaseException):
@@ -68,19 +74,19 @@ class Inode:
     # The size of ``durable`` after the last successful sync.
     synced_bytes: int = 0
 
-    # The number of zeros written ahead of the data (``create(ahead_bytes=...)``). They are added to the
-    # contents only when the process dies.
+    # The number of zeros written ahead of the data (``create(ahead_bytes=...)``). Only recovery needs to see
+    # them, so they are appended to the contents when the process dies.
     preallocated_bytes: int = 0
 
-    # The file size set by ``resize``, as with ftruncate: shorter contents are padded with zeros that use no
-    # disk space. The second field is the size that has reached the disk.
+    # The file size in bytes set by ``resize``, as with ftruncate. Shorter contents are padded to this size
+    # with zeros that use no disk space.
     extended_bytes: int = 0
     durable_extended_bytes: int = 0
 
     # Whether a fault has corrupted synced data.
     is_corrupt: bool = False
 
-    # Disk space reserved by ``allocate``, which has no content.
+    # The disk space of a placeholder file, which ``allocate`` creates without any content.
     reserved_bytes: int = 0
 
     # The ``process_number`` of the process that has the file open for writing.
@@ -97,7 +103,7 @@ class Inode:
     def write_back(self, ranges: list[tuple[int, int]]) -> None:
         """Copy the [start, end) ``ranges`` from the page cache to the disk."""
         for start, end in ranges:
-            self.durable.extend(bytes(max(0, end - len(self.durable))))
+            self._grow_durable_to(end)
             self.durable[start:end] = self.cached[start:end]
 
     def crash(self, mode: TornWriteMode, random: Random) -> None:
@@ -107,23 +113,40 @@ class Inode:
         if mode in (TornWriteMode.KEPT, TornWriteMode.CUT):
             self.durable_extended_bytes = self.extended_bytes
         self.extended_bytes = self.durable_extended_bytes
-        if mode is TornWriteMode.KEPT:
-            self.write_back(self.dirty)
-        elif mode is not TornWriteMode.LOST:
-            sectors = [sector for start, end in self.dirty for sector in split_into_sectors(start, end)]
-            if mode is not TornWriteMode.CUT:
-                sectors = [sector for sector in sectors if random.random() < 0.5]
-            self.write_back(sectors)
-            if mode is TornWriteMode.SECTORS:
-                self.durable.extend(bytes(max(0, len(self.cached) - len(self.durable))))
-            else:
-                new_size = random.randint(durable_size, max(durable_size, len(self.durable)))
-                if self.preallocated_bytes or self.extended_bytes:
-                    # The file size was already durable, so data is lost only in whole sectors.
-                    new_size = max(durable_size, new_size - new_size % SECTOR_BYTES)
-                del self.durable[new_size:]
+        match mode:
+            case TornWriteMode.LOST:
+                pass
+            case TornWriteMode.KEPT:
+                self.write_back(self.dirty)
+            case TornWriteMode.SECTORS:
+                self._write_back_random_sectors(random)
+                self._grow_durable_to(len(self.cached))
+            case TornWriteMode.CUT:
+                self.write_back(self._dirty_sectors)
+                self._truncate_randomly(random, min_size=durable_size)
+            case TornWriteMode.BOTH:
+                self._write_back_random_sectors(random)
+                self._truncate_randomly(random, min_size=durable_size)
         self.cached = bytearray(self.durable)
         self.dirty = []
+
+    @property
+    def _dirty_sectors(self) -> list[tuple[int, int]]:
+        return [sector for start, end in self.dirty for sector in split_into_sectors(start, end)]
+
+    def _write_back_random_sectors(self, random: Random) -> None:
+        self.write_back([sector for sector in self._dirty_sectors if random.random() < 0.5])
+
+    def _grow_durable_to(self, size_bytes: int) -> None:
+        """Append zeros to the data on disk if it is shorter than ``size_bytes``."""
+        self.durable.extend(bytes(max(0, size_bytes - len(self.durable))))
+
+    def _truncate_randomly(self, random: Random, min_size: int) -> None:
+        new_size = random.randint(min_size, max(min_size, len(self.durable)))
+        if self.preallocated_bytes or self.extended_bytes:
+            # The file size was already durable, so data is lost only in whole sectors.
+            new_size = max(min_size, new_size - new_size % SECTOR_BYTES)
+        del self.durable[new_size:]
 
 
 def split_into_sectors(start: int, end: int) -> list[tuple[int, int]]:
@@ -252,8 +275,8 @@ class SimFileSystem:
         # Identifies the current process. Incremented whenever a process dies.
         self.process_number = 0
 
-        # The number of mutating calls that remain before ``PowerCut`` is raised, or -1 for never.
-        self.calls_until_power_cut = -1
+        # The number of mutating calls that remain before ``PowerCut`` is raised.
+        self.calls_until_power_cut = _NO_POWER_CUT
 
         # The numbers of upcoming syncs, writes and reads that fail with EIO.
         self.fail_syncs = 0
@@ -264,7 +287,6 @@ class SimFileSystem:
         self._limit_bytes = TOTAL_BYTES
         # The disk size that ``disk_usage`` reports, unless the disk is shrunk.
         self.total_bytes = TOTAL_BYTES
-        # Whether ``fill_disk`` was ever called. Unlike ``is_filled``, this is never reset.
         self.was_filled = False
         self._is_shrunk = False
 
@@ -291,10 +313,11 @@ class SimFileSystem:
     def kill(self) -> None:
         """Simulate process death, which the page cache survives."""
         self.process_number += 1
-        self.calls_until_power_cut = -1
+        self.calls_until_power_cut = _NO_POWER_CUT
         self._locked.clear()
         self.has_lost_open_file = False
-        for inode in {inode for names in self._possible_directory_states() for inode in names.values()}:
+        inodes = {inode for directory in self._possible_directory_states() for inode in directory.values()}
+        for inode in inodes:
             inode.cached.extend(bytes(inode.preallocated_bytes))
             inode.preallocated_bytes = 0
 
@@ -327,8 +350,8 @@ class SimFileSystem:
     def put_durable_file(self, path: Path, content: bytes) -> None:
         """Create or replace a file durably, bypassing fault injection."""
         inode = Inode(bytearray(content), bytearray(content), synced_bytes=len(content))
-        for names in self._possible_directory_states():
-            names[path] = inode
+        for directory in self._possible_directory_states():
+            directory[path] = inode
 
     def flip_bit(self, suffix: str | None = None) -> str:
         """Flip a random synced bit in a log segment or snapshot, and return a description of its location.
@@ -364,14 +387,17 @@ class SimFileSystem:
     def lose_file_tail(self, path: Path, offset: int, *, leaves_zeros: bool = False) -> None:
         """Truncate or zero a file from the synced byte at ``offset`` onward. No process may be running."""
         content = self._get_inode(path).content
-        self.put_durable_file(path, content[:offset].ljust(len(content) if leaves_zeros else 0, b"\0"))
+        remaining = content[:offset]
+        if leaves_zeros:
+            remaining = remaining.ljust(len(content), b"\0")
+        self.put_durable_file(path, remaining)
         self._get_inode(path).is_corrupt = True
 
     def lose_last_segment(self) -> None:
         """Remove the newest log segment."""
         self._missing_segment, _ = self.last_segment
-        for names in self._possible_directory_states():
-            names.pop(self._missing_segment, None)
+        for directory in self._possible_directory_states():
+            directory.pop(self._missing_segment, None)
 
     def lose_open_segment(self, disk_copy: Mapping[Path, bytes] | None = None) -> None:
         """Remove the segment that the process is writing, or replace it with its version in ``disk_copy``."""
@@ -397,15 +423,15 @@ class SimFileSystem:
         """Return the names of the corrupt segments and snapshots that a new process would find."""
         return self._find_corrupt_files(self._names)
 
-    def _find_corrupt_files(self, names: dict[Path, Inode]) -> list[str]:
-        """Return the corrupt segments and snapshots among ``names``.
+    def _find_corrupt_files(self, directory: dict[Path, Inode]) -> list[str]:
+        """Return the names of the corrupt segments and snapshots in ``directory``.
 
         Quarantined (renamed) files don't count, because they are no longer used. A missing segment counts
         until a repair has created a later segment.
         """
-        paths = [path for path, inode in names.items() if inode.is_corrupt]
+        paths = [path for path, inode in directory.items() if inode.is_corrupt]
         if self._missing_segment and all(
-            path < self._missing_segment for path in names if path.suffix == ".log"
+            path < self._missing_segment for path in directory if path.suffix == ".log"
         ):
             paths.append(self._missing_segment)
         return sorted(path.name for path in paths if path.suffix in (".log", ".snap"))
@@ -413,7 +439,7 @@ class SimFileSystem:
     def clear_faults(self) -> None:
         """Cancel pending I/O errors and power cuts, and restore the free space."""
         self.fail_syncs = self.fail_writes = self.fail_reads = 0
-        self.calls_until_power_cut = -1
+        self.calls_until_power_cut = _NO_POWER_CUT
         self.restore_free_space()
 
     def count_down_to_power_cut(self) -> None:
@@ -421,7 +447,7 @@ class SimFileSystem:
         if self.calls_until_power_cut > 0:
             self.calls_until_power_cut -= 1
         elif self.calls_until_power_cut == 0:
-            self.calls_until_power_cut = -1
+            self.calls_until_power_cut = _NO_POWER_CUT
             raise PowerCut
 
     def maybe_fail_read(self) -> None:
@@ -439,9 +465,9 @@ class SimFileSystem:
 
         Unlike ``fill_disk``, this also reduces the total size that ``disk_usage`` reports.
         """
-        for names in self._possible_directory_states():
-            for path in [path for path, inode in names.items() if inode.reserved_bytes]:
-                del names[path]
+        for directory in self._possible_directory_states():
+            for path in [path for path, inode in directory.items() if inode.reserved_bytes]:
+                del directory[path]
         self.fill_disk(free_bytes)
         self._is_shrunk = True
 
@@ -521,9 +547,9 @@ class SimFileSystem:
 
     def rename(self, old: Path, new: Path) -> None:
         self.count_down_to_power_cut()
-        names = dict(self._names)
-        names[new] = names.pop(old)
-        self._update_directory(names)
+        directory = dict(self._names)
+        directory[new] = directory.pop(old)
+        self._update_directory(directory)
 
     def rewrite(self, path: Path, data: bytes) -> SimFile:
         """Overwrite a file from its start without shrinking it, and open it for appending after ``data``."""
@@ -576,6 +602,6 @@ class SimFileSystem:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         return self._names[path]
 
-    def _update_directory(self, names: dict[Path, Inode]) -> None:
-        self._names = names
-        self._unsynced_names.append(names)
+    def _update_directory(self, directory: dict[Path, Inode]) -> None:
+        self._names = directory
+        self._unsynced_names.append(directory)

@@ -61,8 +61,7 @@ class LinkState:
     # The number of active cuts. The link works only while this is 0.
     cuts: int = 0
 
-    # A generation number for the link's connections. Incremented on disconnect, which drops all in-flight
-    # frames.
+    # Incremented on every disconnect. Frames that were sent in an earlier generation are dropped.
     connection: int = 0
 
     frames_in_flight: int = 0
@@ -152,7 +151,8 @@ class SimNetwork:
             world.probes["frame cut off"] += 1
             return
         # A reliable link with limited bandwidth queues any number of frames instead of dropping them.
-        if state.frames_in_flight >= self.plan.max_frames and not (self.is_reliable and state.bytes_per_ms):
+        has_unbounded_queue = self.is_reliable and state.bytes_per_ms != 0
+        if state.frames_in_flight >= self.plan.max_frames and not has_unbounded_queue:
             world.probes["link full"] += 1
             return
         if not self.is_reliable and random.random() < self.plan.loss:
@@ -187,20 +187,20 @@ class SimNetwork:
         state.frames_in_flight += 1
         world.call_at(arrival_ms, partial(self._deliver_frame, link, state.connection, frame))
 
-    def _deliver_frame(self, link: Link, connection: int, frame: list[Envelope]) -> None:
+    def _deliver_frame(self, link: Link, generation: int, frame: list[Envelope]) -> None:
         state = self.links[link]
         state.frames_in_flight -= 1
-        if state.connection == connection and not state.cuts:
+        if state.connection == generation and not state.cuts:
             _, receiver = link
             self.deliver(receiver, frame)
 
     def send_stream_chunk(
-        self, link: Link, connection: int, extra_delay_ms: float, on_arrival: Callable[[], None]
+        self, link: Link, generation: int, extra_delay_ms: float, on_arrival: Callable[[], None]
     ) -> None:
         """Send data that travels outside the link's frames, such as a snapshot chunk or a status report.
 
-        ``on_arrival`` is called unless the chunk is lost or connection number ``connection`` has broken. The
-        sender isn't notified of a loss.
+        ``on_arrival`` is called unless the chunk is lost, or a disconnect has ended the link's
+        ``generation``. The sender isn't notified of a loss.
         """
         state = self.links[link]
         world = self.world
@@ -211,7 +211,7 @@ class SimNetwork:
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
 
         def arrive() -> None:
-            if state.connection == connection and not state.cuts:
+            if state.connection == generation and not state.cuts:
                 on_arrival()
 
         world.call_at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)

@@ -172,16 +172,14 @@ class SimulationPlan:
     # Mean delay between a client's requests.
     think_ms: float = 0.0
 
-    # Request timeout.
     timeout_ms: float = 0.0
 
-    # The fraction of requests that are reads.
     reads: float = 0.0
     # The fraction of reads that may be served under the leader lease.
     lease_reads: float = 0.0
     # The fraction of plain writes that are conditional.
     conditions: float = 0.0
-    value_bytes: int = 0  # maximum
+    value_bytes: int = 0
 
     # Whether an extra client waits for all members to confirm entries, as with ``replicated=all``.
     confirms: bool = False
@@ -201,7 +199,7 @@ class SimulationPlan:
     trial: str = ""
     intervals: TaskIntervals = TaskIntervals()
 
-    # The ids of the clusters that this cluster was restored from.
+    # The clusters that this cluster was restored from.
     former_ids: tuple[str, ...] = ()
 
     # Whether nodes repair corruption at startup.
@@ -213,11 +211,11 @@ class SimulationPlan:
     # Interval between scrubs (file integrity checks). 0 disables scrubbing.
     scrub_ms: float = 0.0
 
-    # The size limit of each server's archive (its on-disk history of changes), in the order of ``names``. 0
-    # means no archive. With an empty tuple, the nodes have neither archives nor wall clocks.
+    # The size limit of each server's archive (its on-disk history of changes), in the order of
+    # ``server_names``. 0 means no archive. With an empty tuple, the nodes have neither archives nor wall
+    # clocks.
     archives: tuple[int, ...] = ()
 
-    # How long archives retain changes.
     archive_ms: float = 86_400_000.0
 
     @property

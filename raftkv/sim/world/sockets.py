@@ -1,8 +1,12 @@
 """Simulated TCP connections, which carry all HTTP traffic from clients and between groups.
 
+A connection consists of two ``_SimSocket`` ends, and a ``_OneWayPipe`` in each direction. Written data moves
+from the sender's buffer through the pipe, which delays it, to the receiver's buffer and then to its protocol.
+
 - Data arrives in order. While a host is partitioned, its data is held back, as if TCP were retransmitting it.
 - When a process dies, its peers see their connections close.
-- A writer must wait once ``SocketNetwork.window_bytes`` of its data are unread.
+- At most ``SocketNetwork.window_bytes`` can be sent but unread. With a window of 100 bytes, a write of 150
+  sends 100, and the other 50 follow once the peer has read those.
 - An ``IdleTimeoutProxy`` and a TCP load balancer may sit between the processes and the nodes. A *foreign*
   server (one that isn't a raftkv node) may take over a node's address.
 - With ``SocketFaults``, data may also be delayed, lost, or delivered after the sender's connection has
@@ -18,7 +22,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from raftkv.sim.world.loop import VirtualLoop, resolve_future
 from raftkv.sim.world.world import Callback, SimWorld
@@ -143,8 +147,7 @@ class SocketNetwork:
         """Respond with ``status`` to clients waiting on ``host``, like a proxy that has switched servers."""
         for socket in list(self.open_sockets):
             if socket.peer is not None and socket.peer.loop.name == host and socket.is_awaiting_response:
-                socket.peer.peer = None
-                socket.peer = None
+                socket.detach_from_peer()
                 socket.feed_data_and_eof(_build_error_response(status))
 
     def _is_listening(self, host: str) -> bool:
@@ -152,6 +155,14 @@ class SocketNetwork:
             return False
         loop, _ = self.listeners[host]
         return not loop.is_closed()
+
+    def _pick_backend(self) -> str:
+        live_backends = [
+            backend
+            for backend in self._backends
+            if self._is_listening(backend) or backend in self.foreign_statuses
+        ]
+        return self.world.random.choice(live_backends or self._backends)
 
     def reset_connections(self, loop: VirtualLoop) -> None:
         """Abort all connections of the process that runs on ``loop``."""
@@ -165,12 +176,7 @@ class SocketNetwork:
         """Connect to ``host`` like ``loop.create_connection``, or raise ``ConnectionRefusedError``."""
         is_balanced = loop.name in self._balanced_clients
         if is_balanced:
-            live_backends = [
-                backend
-                for backend in self._backends
-                if self._is_listening(backend) or backend in self.foreign_statuses
-            ]
-            host = self.world.random.choice(live_backends or self._backends)
+            host = self._pick_backend()
         to_server = _OneWayPipe(self, loop.name, host)
         to_client = _OneWayPipe(self, host, loop.name)
         client_socket = _SimSocket(self, loop, to_server)
@@ -179,12 +185,13 @@ class SocketNetwork:
 
         def accept_or_refuse() -> None:
             """Handle the connection request when it reaches ``host``, and send the result back."""
-            server_loop, make_protocol = self.listeners.get(host, (None, asyncio.Protocol))
             error = None
 
             # Like a kernel, accept the connection even if the server process is paused.
-            if server_loop is not None and not server_loop.is_closed():
-                server_socket = client_socket.peer = _SimSocket(self, server_loop, to_client)
+            if self._is_listening(host):
+                server_loop, make_protocol = self.listeners[host]
+                server_socket = _SimSocket(self, server_loop, to_client)
+                client_socket.peer = server_socket
                 server_socket.peer = client_socket
                 server_loop.post_callback(lambda: server_socket.attach_protocol(make_protocol()))
             elif host in self.foreign_statuses:
@@ -218,36 +225,41 @@ def _build_error_response(status: str) -> bytes:
     return f"HTTP/1.1 {status}\r\nContent-Type: text/html\r\nConnection: close\r\n\r\n{page}".encode()
 
 
-class _OneWayPipe:
-    """One direction of a connection: a FIFO queue of (arrival time, delivery callback) pairs."""
+class _Packet(NamedTuple):
+    arrival_ms: float
+    on_arrival: Callback
 
-    def __init__(self, sockets: SocketNetwork, sender: str, receiver: str) -> None:
+
+class _OneWayPipe:
+    """One direction of a connection. It delays each packet randomly, but preserves their order."""
+
+    def __init__(self, network: SocketNetwork, sender: str, receiver: str) -> None:
         self.hosts = (sender, receiver)
-        self._sockets = sockets
-        self._queue: deque[tuple[float, Callback]] = deque()
+        self._sockets = network
+        self._queue: deque[_Packet] = deque()
 
     def send(self, on_arrival: Callback, extra_ms: float = 0.0) -> None:
         world = self._sockets.world
         at_ms = world.now_ms + self._sockets.draw_delay_ms(*self.hosts) + extra_ms
-        self._queue.append((at_ms, on_arrival))
+        self._queue.append(_Packet(at_ms, on_arrival))
         world.call_at(at_ms, self.deliver)
 
     def deliver(self) -> None:
         """Run the callbacks that are due, in order, unless either host is partitioned."""
-        sockets = self._sockets
+        network = self._sockets
         queue = self._queue
-        if any(map(sockets.cuts.get, self.hosts)):
-            sockets.blocked_pipes[self] = None
+        sender, receiver = self.hosts
+        if network.cuts.get(sender) or network.cuts.get(receiver):
+            network.blocked_pipes[self] = None
             return
-        while queue and queue[0][0] <= sockets.world.now_ms:
-            _, on_arrival = queue.popleft()
-            on_arrival()
+        while queue and queue[0].arrival_ms <= network.world.now_ms:
+            queue.popleft().on_arrival()
 
 
 class _SimSocket(asyncio.Transport):
     """One end of a connection."""
 
-    def __init__(self, sockets: SocketNetwork, loop: VirtualLoop, outgoing: _OneWayPipe) -> None:
+    def __init__(self, network: SocketNetwork, loop: VirtualLoop, outgoing: _OneWayPipe) -> None:
         _, peer_host = outgoing.hosts
         super().__init__({"peername": (peer_host, 0)})
         self.loop = loop
@@ -261,9 +273,9 @@ class _SimSocket(asyncio.Transport):
 
         # Whether a proxy has discarded the connection, and will close it when this end next sends data.
         self._is_dropped_by_proxy = False
-        self._sockets = sockets
-        self._world = sockets.world
-        self._open_sockets = sockets.open_sockets
+        self._sockets = network
+        self._world = network.world
+        self._open_sockets = network.open_sockets
         self._outgoing = outgoing
         self._protocol = asyncio.Protocol()
 
@@ -272,14 +284,14 @@ class _SimSocket(asyncio.Transport):
         self._is_reading = True
         self._is_closing = False
         # The remaining send window. Data that doesn't fit waits in ``_unsent`` until the peer reads.
-        self._window_bytes = sockets.window_bytes
+        self._window_bytes = network.window_bytes
         self._unsent = bytearray()
         self._must_send_eof = False
         self._is_writing_paused = False
         self.set_write_buffer_limits()
 
         # The times of the last write and the last received data.
-        self._written_at_ms = self._received_at_ms = sockets.world.now_ms
+        self._written_at_ms = self._received_at_ms = network.world.now_ms
         self._open_sockets[self] = None
 
     def attach_protocol(self, protocol: asyncio.Protocol) -> None:
@@ -291,6 +303,16 @@ class _SimSocket(asyncio.Transport):
 
     def set_protocol(self, protocol: Any) -> None:
         self._protocol = protocol
+
+    @property
+    def _is_closed(self) -> bool:
+        return self not in self._open_sockets
+
+    def detach_from_peer(self) -> None:
+        """Sever the connection without notifying either end. Data in transit is lost."""
+        if self.peer is not None:
+            self.peer.peer = None
+            self.peer = None
 
     def write(self, data: Any) -> None:
         if data and not self.is_closing():
@@ -313,7 +335,7 @@ class _SimSocket(asyncio.Transport):
 
     def _flush(self) -> None:
         """Send as much as the window allows. Once all data is sent, carry out a pending close or EOF."""
-        if self not in self._open_sockets:
+        if self._is_closed:
             return
         if size_bytes := min(len(self._unsent), self._window_bytes):
             data = bytes(self._unsent[:size_bytes])
@@ -321,7 +343,7 @@ class _SimSocket(asyncio.Transport):
             self._window_bytes -= size_bytes
             del self._unsent[:size_bytes]
         if self._unsent:
-            if self.peer is not None and self.peer not in self._open_sockets:
+            if self.peer is not None and self.peer._is_closed:
                 self._finish_close(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
         elif self._is_closing:
             self._finish_close(None)
@@ -330,17 +352,17 @@ class _SimSocket(asyncio.Transport):
             self._outgoing.send(partial(self._deliver_to_peer, _EOF))
 
     def _open_window(self, size_bytes: int) -> None:
-        """Grow the send window after the peer has read ``size_bytes``, and retry sending.
-
-        A peer that closes passes 0, so that a blocked writer wakes up and sees the reset.
-        """
+        """Grow the send window after the peer has read ``size_bytes``, and retry sending."""
         self._window_bytes += size_bytes
+        self._wake_blocked_writer()
+
+    def _wake_blocked_writer(self) -> None:
         if self._unsent:
             self.loop.call_soon(self._on_writable)
 
     def _on_writable(self) -> None:
         self._flush()
-        if self._is_writing_paused and len(self._unsent) <= self._low_bytes and self in self._open_sockets:
+        if self._is_writing_paused and len(self._unsent) <= self._low_bytes and not self._is_closed:
             self._is_writing_paused = False
             self._protocol.resume_writing()
 
@@ -349,14 +371,16 @@ class _SimSocket(asyncio.Transport):
         peer = self.peer
         world = self._world
         if peer is None:
-            if data and self._is_dropped_by_proxy:
-                world.probes["WebSocket reset by a proxy"] += self._is_upgraded
+            if data != _EOF and self._is_dropped_by_proxy:
+                world.probes["WebSocket reset by a proxy"] += int(self._is_upgraded)
                 self.feed_eof()
             return
-        if data and self._sockets.draw_fault("lost"):
+        if data == _EOF:
+            peer.feed_eof()
+        elif self._sockets.draw_fault("lost"):
             self._break_connection(peer, "is lost")
             peer.feed_eof()
-        elif data and self._sockets.draw_fault("late"):
+        elif self._sockets.draw_fault("late"):
             late_ms = world.random.uniform(0, MAX_LATE_DELIVERY_MS)
             self._break_connection(peer, f"arrives {late_ms:.0f} ms later")
             world.call_later(late_ms, partial(peer._receive, data))
@@ -369,7 +393,7 @@ class _SimSocket(asyncio.Transport):
         self._world.trace(
             f"a connection breaks, and data from {self.loop.name} to {peer.loop.name} {data_outcome}"
         )
-        self.peer = peer.peer = None
+        self.detach_from_peer()
         self.feed_eof()
 
     def _receive(self, data: bytes) -> None:
@@ -402,8 +426,8 @@ class _SimSocket(asyncio.Transport):
         if self._world.now_ms < idle_at_ms:
             self._world.call_at(idle_at_ms, partial(self.close_when_idle, proxy))
             return
-        self.peer = peer.peer = None
-        self._world.probes["idle WebSocket ended by a proxy"] += self._is_upgraded
+        self.detach_from_peer()
+        self._world.probes["idle WebSocket ended by a proxy"] += int(self._is_upgraded)
         if proxy.idle_action == "resets":
             self._is_dropped_by_proxy = True
             peer.feed_eof()
@@ -415,12 +439,15 @@ class _SimSocket(asyncio.Transport):
 
     def _drain_receive_buffer(self) -> None:
         while self._receive_buffer and self.is_reading():
-            if data := self._receive_buffer.popleft():
+            data = self._receive_buffer.popleft()
+            if data == _EOF:
+                keep_open = self._protocol.eof_received()
+                if not keep_open:
+                    self.close()
+            else:
                 if self.peer is not None:
                     self.peer._open_window(len(data))
                 self._protocol.data_received(data)
-            elif not self._protocol.eof_received():
-                self.close()
 
     def is_reading(self) -> bool:
         return self._is_reading and not self._is_closing
@@ -452,7 +479,7 @@ class _SimSocket(asyncio.Transport):
 
     def abort(self) -> None:
         """Close the connection immediately, and discard unsent data."""
-        if self in self._open_sockets:
+        if not self._is_closed:
             self._finish_close(None)
 
     def _finish_close(self, error: Exception | None) -> None:
@@ -462,4 +489,5 @@ class _SimSocket(asyncio.Transport):
         self._outgoing.send(partial(self._deliver_to_peer, _EOF))
         self.loop.call_soon(lambda: self._protocol.connection_lost(error))
         if self.peer is not None:
-            self.peer._open_window(0)
+            # If the peer still has data to send, it gets a connection reset.
+            self.peer._wake_blocked_writer()

@@ -46,7 +46,7 @@ class SimulatedTransport:
 
     def __init__(self) -> None:
         self._open: list[_HttpConnection] = []
-        self._idle: dict[str, list[_HttpConnection]] = {}  # by endpoint
+        self._idle: dict[str, list[_HttpConnection]] = {}
 
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
@@ -67,22 +67,22 @@ class SimulatedTransport:
         except BaseException:
             connection.transport.abort()
             raise
-        is_complete = False  # whether the whole body was read
+        is_body_complete = False
         is_closed = False
 
         async def iter_body() -> AsyncGenerator[bytes]:
-            nonlocal is_complete
+            nonlocal is_body_complete
             if request.method != "HEAD":
                 async for chunk in _read_response_body(connection, status, headers):
                     yield chunk
-            is_complete = True
+            is_body_complete = True
 
         def close() -> None:
             nonlocal is_closed
             if is_closed:
                 return
             is_closed = True
-            if is_complete and keep_alive and request.repeatable and not connection.at_eof():
+            if is_body_complete and keep_alive and request.repeatable and not connection.at_eof():
                 connection.idle_since_s = asyncio.get_running_loop().time()
                 self._idle.setdefault(endpoint, []).append(connection)
             else:

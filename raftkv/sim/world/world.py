@@ -27,13 +27,12 @@ class SimWorld:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.now_ms = 0.0
-        # The number of events executed so far.
         self.events = 0
 
         # The run's *story*: a step-by-step account for humans, which can be drawn as a diagram.
         self.steps: list[StoryStep] = []
 
-        # Whether ``steps`` also includes messages and commits.
+        # Whether ``story_steps`` also includes messages and commits.
         self.has_details = False
 
         # How often each rare event has occurred (see ``probes.py``).
@@ -44,13 +43,13 @@ class SimWorld:
         self._scheduled = 0
         self._hash = blake2b(digest_size=16)
 
-        # Trace lines that haven't been hashed yet.
         self._lines: list[str] = []
 
     def call_at(self, at_ms: float, callback: Callback) -> None:
         """Schedule ``callback`` for ``at_ms``, or for now if that time has passed. It can't be cancelled."""
         self._scheduled += 1
-        heapq.heappush(self._heap, (at_ms if at_ms > self.now_ms else self.now_ms, self._scheduled, callback))
+        due_ms = at_ms if at_ms > self.now_ms else self.now_ms
+        heapq.heappush(self._heap, (due_ms, self._scheduled, callback))
 
     def call_later(self, delay_ms: float, callback: Callback) -> None:
         self.call_at(self.now_ms + delay_ms, callback)
