@@ -305,9 +305,9 @@ def _choose_free_ports(count: int, reserved: set[int]) -> list[int]:
     # Don't use the global generator, because tests seed it.
     rng = random.SystemRandom()
     for _ in range(10_000):
-        # Blocks of 1000 ports alternate between client ports and peer ports.
-        first_port = rng.randrange(_PORT_RANGE.start, _PORT_RANGE.stop, 2 * PEER_PORT_OFFSET)
-        first_port += rng.randrange(PEER_PORT_OFFSET - count)
+        # Blocks alternate: 20000-20999 are client ports, 21000-21999 are their peer ports, and so on.
+        block_start = rng.randrange(_PORT_RANGE.start, _PORT_RANGE.stop, 2 * PEER_PORT_OFFSET)
+        first_port = block_start + rng.randrange(PEER_PORT_OFFSET - count)
         ports = list(range(first_port, first_port + count))
         if reserved.isdisjoint(ports) and all(
             is_port_free(port) and is_port_free(port + PEER_PORT_OFFSET) for port in ports
