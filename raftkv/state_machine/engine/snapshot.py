@@ -165,16 +165,16 @@ def _export_metadata(
     blocks = history.export_blocks()
     clients = machine.numbered_keys.export_rows()
     header_fields = {
-        "level": machine.feature_level,
+        "feature_level": machine.feature_level,
         "time_ms": machine.time_ms,
-        "compacted": history.compacted,
+        "compacted_revision": history.compacted,
         "checksum": history.checksum,
-        "next_lease": machine.leases.next_id,
-        "leases": len(machine.leases),
-        "idempotency_keys": len(idempotency_keys),
-        "changes": len(history),
+        "next_lease_id": machine.leases.next_id,
+        "lease_count": len(machine.leases),
+        "idempotency_key_count": len(idempotency_keys),
+        "change_count": len(history),
         "restored_revision": machine.store.restored_revision,
-        "clients": len(clients),
+        "client_count": len(clients),
     }
     lease_records = ((lease_id, lease.ttl_ms, lease.expires_ms, lease.origin) for lease_id, lease in leases)
     result_records = ((name, *stored_result) for name, stored_result in idempotency_keys)
@@ -271,6 +271,14 @@ class StateRestorer(Generic[Machine]):
         self._latest_rows.clear()
         return self._install(self._state)
 
+    def _pop_next_handler(self) -> Callable[[bytes], None]:
+        """Return the next handler and clear it, so that the restore can't continue if the handler fails."""
+        handler = self._next_handler
+        if handler is None:
+            raise ValueError("an earlier chunk was invalid, or the restore is finished")
+        self._next_handler = None
+        return handler
+
     def _chunk_handler(self, section: str) -> Callable[[bytes], None]:
         return {
             _ETCD_SECTION: self._load_etcd_state,
@@ -286,18 +294,21 @@ class StateRestorer(Generic[Machine]):
         header = decode_state_header(chunk)
         state = self._state
         state.store.revision = header.revision
-        if header.level > FEATURE_LEVEL:
+        if header.feature_level > FEATURE_LEVEL:
             raise UnknownSnapshotVersion(
-                f"feature level {header.level} (this release supports {FEATURE_LEVEL})"
+                f"feature level {header.feature_level} (this release supports {FEATURE_LEVEL})"
             )
-        if header.level < OLDEST_LEVEL or max(header.compacted, header.restored_revision) > header.revision:
+        has_future_revision = max(header.compacted_revision, header.restored_revision) > header.revision
+        if header.feature_level < OLDEST_LEVEL or has_future_revision:
             raise ValueError("the first chunk has invalid numbers")
-        state.feature_level = header.level
+        state.feature_level = header.feature_level
         state.time_ms = header.time_ms
-        state.leases.next_id = header.next_lease
-        state.store.history = ChangeHistory(header.compacted, header.checksum)
+        state.leases.next_id = header.next_lease_id
+        state.store.history = ChangeHistory(header.compacted_revision, header.checksum)
         state.store.restored_revision = header.restored_revision
-        timeline = Timeline.from_values(unpack_chunk(chunk, _MAX_HEADER_VALUES)[len(header) :])
+
+        timeline_values = unpack_chunk(chunk, _MAX_HEADER_VALUES)[len(header) :]
+        timeline = Timeline.from_values(timeline_values)
         state.timeline = timeline
         if max(timeline.begins_after, timeline.compacted, timeline.purged) > header.revision:
             raise ValueError("the first chunk has invalid numbers")
@@ -508,10 +519,6 @@ def decode_state_header(chunk: bytes) -> StateHeader:
     if not all(0 <= value <= MAX_REVISION for value in values):
         raise ValueError("the first chunk has invalid numbers")
     return StateHeader(*values[: len(StateHeader._fields)])
-
-
-def _reject_chunk(chunk: bytes) -> None:
-    raise ValueError("an earlier chunk was invalid, or the restore is finished")
 
 
 def unpack_chunk(chunk: bytes, max_values: int) -> list[Any]:

@@ -40,10 +40,10 @@ def test_an_interrupted_rollback_is_resumed(store: Store, monkeypatch: pytest.Mo
     errors = iter([QuotaExceeded("full"), None, NoQuorum("no leader")])
     apply = rollback.apply_operations
 
-    async def fail_or_apply(*arguments: Any) -> Any:
+    async def fail_or_apply(*arguments: Any, **options: Any) -> Any:
         if error := next(errors, None):
             raise error
-        return await apply(*arguments)
+        return await apply(*arguments, **options)
 
     monkeypatch.setattr(rollback, "apply_operations", fail_or_apply)
     preview = store.ask("GET /v1/diff", prefix="", from_=time).json

@@ -28,12 +28,12 @@ def signals_of(
     """
     now_s, sent = 0.0, []
 
-    def wait_for_input(fds: list[int], _: object, __: object, timeout_s: float) -> tuple[list[int]]:
+    def wait_for_input(fds: list[int], _: object, __: object, timeout_s: float) -> tuple[list[int], ...]:
         nonlocal now_s, pause_s
         if min(inputs, default=inf) <= now_s:
-            return (fds,)
+            return fds, [], []
         now_s, pause_s = now_s + timeout_s + pause_s, 0
-        return ([],)
+        return [], [], []
 
     def send(group: int, number: int) -> bool:
         if number in (signal.SIGTERM, signal.SIGKILL):
