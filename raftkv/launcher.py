@@ -34,7 +34,7 @@ _PORT_RANGE = range(20_000, 32_000)
 # How many earlier reservations a process retains when it reserves more ports. The oldest are released first.
 _MAX_RESERVED_PORTS = 100
 _LOG_TAIL_BYTES = 16_384
-_POLL_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
 
 @dataclass(slots=True, eq=False)
@@ -248,7 +248,7 @@ def stop_all(
     while any(node.alive for node in running) and time.monotonic() < deadline:
         if kill_now is not None and kill_now.is_set():
             break
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     killed = [node for node in running if node.alive]
     kill_all(killed)
     return killed

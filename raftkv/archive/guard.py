@@ -41,7 +41,7 @@ class FlushBatch(NamedTuple):
     revision: int
     # The approximate size of the events in the file.
     size_bytes: int
-    added_bytes: int
+    memory_growth_bytes: int
     # The event loop time at which the first event was passed to the thread.
     started_at_s: float
 
@@ -50,7 +50,7 @@ class FlushBatch(NamedTuple):
             self.events + later.events,
             later.revision,
             self.size_bytes + later.size_bytes,
-            self.added_bytes + later.added_bytes,
+            self.memory_growth_bytes + later.memory_growth_bytes,
             self.started_at_s,
         )
 
@@ -82,7 +82,9 @@ class ArchiveErrorGuard:
         """Whether the file was erased and hasn't been recreated yet."""
         return self._erase_cause is not None
 
-    def write(self, batch: FlushBatch, available_bytes: float, skip_event: RevisionSkipEvent) -> None:
+    def write_or_buffer(
+        self, batch: FlushBatch, available_bytes: float, skip_event: RevisionSkipEvent
+    ) -> None:
         """Write any buffered events, followed by ``batch``. File errors aren't raised.
 
         If the write fails or needs more than ``available_bytes`` of disk space, the events stay buffered for
@@ -106,7 +108,7 @@ class ArchiveErrorGuard:
         waited_too_long_for_space = (
             lacks_space and waited_s > _MAX_WAIT_FOR_SPACE_S and merged.size_bytes > available_bytes
         )
-        if merged.added_bytes > self._max_pending_bytes or waited_too_long_for_space:
+        if merged.memory_growth_bytes > self._max_pending_bytes or waited_too_long_for_space:
             logger.warning(
                 "The archive was blocked for too long: dropping its pending changes",
                 reason=self.blocked_reason,
@@ -117,7 +119,7 @@ class ArchiveErrorGuard:
                 [*retained_events, skip_event._replace(cause=cause)],
                 merged.revision,
                 size_bytes=0,
-                added_bytes=0,
+                memory_growth_bytes=0,
                 started_at_s=batch.started_at_s,
             )
 
@@ -185,7 +187,7 @@ class ArchiveErrorGuard:
         self.blocked_reason = self._logged_reason = reason
         self._unblocked_since_s = None
 
-    def log_recovery(self, now_s: float) -> None:
+    def update_recovery_status(self, now_s: float) -> None:
         """Once unblocked for ``_RECOVERED_AFTER_S``, log the recovery and clear ``unknown_error_reason``.
 
         Call this periodically with the event loop's time.

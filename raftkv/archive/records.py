@@ -82,16 +82,18 @@ class RevisionSpan(NamedTuple):
     ``resume_position=3``, the backfill has also fetched revision 40, except for positions 0 to 2.
     """
 
-    after: int
+    after_revision: int
     # An upper bound on the time of the changes before the span.
     after_wall_ms: int
-    until: int
+    until_revision: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_final: bool
-    missing: int = NO_PARTIAL_REVISION
+    resume_position: int = NO_PARTIAL_REVISION
 
     def with_end(self, revision: int) -> RevisionSpan:
-        return RevisionSpan(self.after, self.after_wall_ms, revision, self.is_final, self.missing)
+        return RevisionSpan(
+            self.after_revision, self.after_wall_ms, revision, self.is_final, self.resume_position
+        )
 
 
 class HistoricalRange(NamedTuple):
@@ -121,12 +123,12 @@ class BackfillPage(NamedTuple):
     ``after_revision`` from that position on.
     """
 
-    after: int
+    after_revision: int
     after_wall_ms: int
     records: list[ChangeRecord]
-    gaps: list[KeyGap]
+    key_gaps: list[KeyGap]
     range_gaps: list[RangeGap]
-    missing: int
+    resume_position: int
 
 
 class ArchiveReport(NamedTuple):
@@ -135,7 +137,7 @@ class ArchiveReport(NamedTuple):
     # Increases when the member has backfilled changes, which makes it worth querying again.
     backfill_count: int
     # The start of the member's ``RevisionSpan``, or 0 if it has no archive.
-    after: int
+    after_revision: int
     after_wall_ms: int
 
 

@@ -45,11 +45,11 @@ class ThreadWatchdog:
         # Incremented by the archive thread, because a call keeps running even if its caller is cancelled.
         self._finished_calls = 0
         # The last observed ``_progress_count``, and how long it has been unchanged.
-        self._last_progress = 0
+        self._last_progress_count = 0
         self._stalled_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         # The active ``stall_timeout`` blocks, each with the stall duration in seconds at which it expires.
-        self._timeouts: dict[asyncio.Timeout, float] = {}
+        self._stall_limits_s: dict[asyncio.Timeout, float] = {}
 
     async def run(self, call: Callable[[], T]) -> T:
         """Run ``call`` in the thread, and return its result or raise its exception."""
@@ -65,12 +65,12 @@ class ThreadWatchdog:
             self._schedule_check()
         return await self._thread.run(run_and_count)
 
-    def submit(self, call: Callable[[], object]) -> None:
+    def submit_unmonitored(self, call: Callable[[], object]) -> None:
         """Run ``call`` in the thread, without awaiting or monitoring it. ``call`` must not raise."""
         self._thread.submit(call)
 
     def is_stalled_for(self, duration_s: float) -> bool:
-        return self._stalled_s >= duration_s and self._progress_count == self._last_progress
+        return self._stalled_s >= duration_s and self._progress_count == self._last_progress_count
 
     @asynccontextmanager
     async def stall_timeout(self, duration_s: float) -> AsyncIterator[None]:
@@ -82,11 +82,11 @@ class ThreadWatchdog:
             raise TimeoutError
         # The timeout has no deadline of its own: ``_check_progress`` triggers it.
         async with asyncio.timeout(None) as timeout:
-            self._timeouts[timeout] = duration_s
+            self._stall_limits_s[timeout] = duration_s
             try:
                 yield
             finally:
-                del self._timeouts[timeout]
+                del self._stall_limits_s[timeout]
 
     def stop(self) -> None:
         """Stop monitoring, even if the thread still has work."""
@@ -100,8 +100,8 @@ class ThreadWatchdog:
 
     def _schedule_check(self) -> None:
         """Reset the stall time if the thread has made progress, and schedule the next check."""
-        if (progress := self._progress_count) != self._last_progress:
-            self._last_progress = progress
+        if (progress := self._progress_count) != self._last_progress_count:
+            self._last_progress_count = progress
             self._stalled_s = 0.0
         self._timer = asyncio.get_running_loop().call_later(_CHECK_INTERVAL_S, self._check_progress)
 
@@ -114,7 +114,7 @@ class ThreadWatchdog:
         self._stalled_s += _CHECK_INTERVAL_S
         if self.is_stalled_for(HANG_TIMEOUT_S) and not was_hung:
             logger.warning("The archive is blocked, waiting", file=str(self._file.path), reason=HUNG_REASON)
-        for timeout, duration_s in self._timeouts.items():
+        for timeout, duration_s in self._stall_limits_s.items():
             if self.is_stalled_for(duration_s) and not timeout.expired():
                 timeout.reschedule(asyncio.get_running_loop().time())
         self._schedule_check()

@@ -178,7 +178,7 @@ def populate_data_dir(
             file_system,
             config.data_dir,
             config.node_id,
-            last=summary.meta,
+            last_entry=summary.meta,
             cluster_ids=summary.cluster_ids,
             # Only one of the two minimums is used. A minimum of 0 has no effect.
             chunks=convert_for_new_cluster(read_chunks(), min_revision=0 if is_clock_revision else revision),

@@ -27,7 +27,7 @@ from raftkv.backup.locations import parse_location
 from raftkv.backup.parts import (
     BackupPart,
     IncompleteBackupError,
-    describe_store,
+    describe_sharded_backup,
     file_digest,
     verify_part,
     verify_snapshot,
@@ -86,8 +86,8 @@ def save(
             ) as downloader:
                 description = downloader.save(consistency, display_path, sink, progress)
         else:
-            description = _save_snapshot(download, display_path, sink, progress)
-    written = {"file": name, "bytes": sink.size_bytes, "sha256": sink.hash.hexdigest()}
+            description = _save_unsharded_snapshot(download, display_path, sink, progress)
+    written = {"file": name, "bytes": sink.size_bytes, "sha256": sink.hasher.hexdigest()}
     return {**written, **description, "endpoint": download.endpoint}
 
 
@@ -102,20 +102,20 @@ class _BackupSink:
 
     def __init__(self, file: IO[bytes], directory: Path | None) -> None:
         self._file = file
-        self._directory = directory
-        self.hash = hashlib.sha256()
+        self._temp_directory = directory
+        self.hasher = hashlib.sha256()
         self.size_bytes = 0
 
     def write(self, data: bytes) -> None:
         with translate_os_errors("writing the backup failed"):
             self._file.write(data)
-        self.hash.update(data)
+        self.hasher.update(data)
         self.size_bytes += len(data)
 
     def create_temporary_file(self) -> IO[bytes]:
         """Create an anonymous temporary file, which leaves nothing behind if this process is killed."""
-        with translate_os_errors(f"no temporary file can be created in {self._directory or 'TMPDIR'}"):
-            return tempfile.TemporaryFile(dir=self._directory)
+        with translate_os_errors(f"no temporary file can be created in {self._temp_directory or 'TMPDIR'}"):
+            return tempfile.TemporaryFile(dir=self._temp_directory)
 
 
 @contextmanager
@@ -147,7 +147,7 @@ def _write_file_atomically(path: Path) -> Iterator[_BackupSink]:
                 file.flush()
                 os.fsync(file.fileno())
             with temporary.open("rb") as written:
-                if file_digest(temporary, written) != sink.hash.hexdigest():
+                if file_digest(temporary, written) != sink.hasher.hexdigest():
                     raise BackupError(
                         f"{temporary} can't be read back: the data on disk differs from what was written"
                     )
@@ -167,7 +167,7 @@ def _open_owner_only(path: str, flags: int) -> int:
 # -- a single cluster ----------------------------------------------------------------------------------------
 
 
-def _save_snapshot(
+def _save_unsharded_snapshot(
     download: SnapshotDownload, display_path: Path, sink: _BackupSink, progress: Progress | None
 ) -> dict[str, Any]:
     """Copy the snapshot to ``sink`` while verifying it, and return its description."""
@@ -197,11 +197,11 @@ class _ShardedStoreDownloader:
 
     def __init__(self, client: Client, endpoint: str, initial_cluster_id: str) -> None:
         self._client = client
-        self._endpoint = endpoint
+        self._initial_endpoint = endpoint
         self._initial_cluster_id = initial_cluster_id
 
         # Readers are reused across attempts, because they remember which node is reachable.
-        self._readers_by_id: dict[str, GroupReader] = {}
+        self._readers_by_cluster_id: dict[str, GroupReader] = {}
 
     def save(
         self, consistency: Consistency, display_path: Path, sink: _BackupSink, progress: Progress | None
@@ -225,7 +225,7 @@ class _ShardedStoreDownloader:
                     for name, file in files.items()
                 ]
                 try:
-                    description = describe_store([verify_part(part, progress) for part in parts])
+                    description = describe_sharded_backup([verify_part(part, progress) for part in parts])
                 except FatalNodeError as error:
                     raise BackupError(f"a group sent an incomplete backup: {error}") from error
                 except IncompleteBackupError as error:
@@ -249,19 +249,21 @@ class _ShardedStoreDownloader:
         groups = sorted(table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
         if groups[0].cluster_id != self._initial_cluster_id:
             raise BackupError(
-                f"no backup was made, because the cluster at {self._endpoint} isn't a group of its store: "
+                f"no backup was made, because the cluster at {self._initial_endpoint} isn't a group of its store: "
                 "it was removed or replaced, or was restored and is waiting for raftkv shards confirm"
             )
         return {group.name: self._get_group_reader(group.cluster_id, group.urls) for group in groups}
 
     def _get_group_reader(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
-        if cluster_id not in self._readers_by_id:
-            preferred = [self._endpoint] if cluster_id == self._initial_cluster_id else []
-            self._readers_by_id[cluster_id] = GroupReader(self._client, cluster_id, [*preferred, *urls])
-        return self._readers_by_id[cluster_id]
+        if cluster_id not in self._readers_by_cluster_id:
+            preferred = [self._initial_endpoint] if cluster_id == self._initial_cluster_id else []
+            self._readers_by_cluster_id[cluster_id] = GroupReader(
+                self._client, cluster_id, [*preferred, *urls]
+            )
+        return self._readers_by_cluster_id[cluster_id]
 
     def close(self) -> None:
-        for reader in self._readers_by_id.values():
+        for reader in self._readers_by_cluster_id.values():
             reader.close()
 
 

@@ -16,7 +16,7 @@ from raftkv.backup.errors import BackupError
 _UNSUPPORTED_ERRNOS = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
-def lacks_hard_links(error: OSError) -> bool:
+def is_hard_link_unsupported(error: OSError) -> bool:
     """Return whether an ``os.link`` error means that hard links are unsupported.
 
     On FAT and exFAT, Linux reports this as EPERM.
@@ -25,7 +25,7 @@ def lacks_hard_links(error: OSError) -> bool:
 
 
 @contextmanager
-def require_file_locks(directory: Path) -> Iterator[None]:
+def translate_unsupported_flock(directory: Path) -> Iterator[None]:
     """Raise ``BackupError`` if ``flock`` fails in the block because the file system doesn't support it."""
     try:
         yield
@@ -44,12 +44,12 @@ def sync_directory(path: Path) -> None:
         return
     dir_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        sync_open_directory(dir_fd)
+        sync_directory_fd(dir_fd)
     finally:
         os.close(dir_fd)
 
 
-def sync_open_directory(dir_fd: int) -> None:
+def sync_directory_fd(dir_fd: int) -> None:
     """Make a directory's entries durable, if the file system supports that. Raises ``OSError``."""
     try:
         os.fsync(dir_fd)

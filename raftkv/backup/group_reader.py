@@ -25,15 +25,17 @@ class GroupReader:
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
         """Try ``urls`` first, and then ``client``'s endpoints, in case advertised URLs are unreachable."""
-        self._client = client.with_endpoints(EndpointPool(client.endpoints).with_preferred(urls).all)
+        self._client = client.with_endpoints(EndpointPool(client.endpoints).copy_with_members_first(urls).all)
         self._cluster_id = cluster_id
-        self._foreign_nodes: list[str] = []
+        self._foreign_endpoints: list[str] = []
 
     def fetch_shard_table(self) -> ShardTable:
-        return self._request_from_cluster(lambda client: client.shards.table())
+        return self._request_from_pinned_cluster(lambda client: client.shards.table())
 
     def download_snapshot(self, consistency: Consistency) -> SnapshotDownload:
-        return self._request_from_cluster(lambda client: client.snapshots.download(consistency=consistency))
+        return self._request_from_pinned_cluster(
+            lambda client: client.snapshots.download(consistency=consistency)
+        )
 
     def read_log(self, after: int) -> bytes:
         """Return the encoded log entries that follow index ``after``.
@@ -41,7 +43,7 @@ class GroupReader:
         Raises ``RevisionCompacted`` only if none of the cluster's reachable nodes has the entries.
         """
         try:
-            return self._request_from_cluster(lambda client: client.snapshots.read_log(after)).data
+            return self._request_from_pinned_cluster(lambda client: client.snapshots.read_log(after)).data
         except RevisionCompacted:
             # Errors carry no cluster id, so this one may come from a foreign node. The loop below queries
             # each node directly, checking its cluster id first. This error is raised if none responds.
@@ -58,20 +60,20 @@ class GroupReader:
     def close(self) -> None:
         self._client.close()
 
-    def _request_from_cluster(self, call: Callable[[Client], ResponseT]) -> ResponseT:
+    def _request_from_pinned_cluster(self, call: Callable[[Client], ResponseT]) -> ResponseT:
         """Repeat ``call`` until the expected cluster responds, dropping each foreign node's endpoint."""
         while True:
             try:
                 response = call(self._client)
             except Unreachable as error:
-                if self._foreign_nodes:
+                if self._foreign_endpoints:
                     error.detail += f". {self._describe_foreign_nodes()}"
                 raise
             if response.cluster_id == self._cluster_id:
                 return response
             if isinstance(response, SnapshotDownload):
                 response.close()
-            self._foreign_nodes.append(response.endpoint)
+            self._foreign_endpoints.append(response.endpoint)
             remaining = [endpoint for endpoint in self._client.endpoints if endpoint != response.endpoint]
             if not remaining:
                 raise Unreachable(self._describe_foreign_nodes())
@@ -80,4 +82,4 @@ class GroupReader:
                 self._client = old_client.with_endpoints(remaining)
 
     def _describe_foreign_nodes(self) -> str:
-        return f"{', '.join(self._foreign_nodes)}: not a node of cluster {self._cluster_id}"
+        return f"{', '.join(self._foreign_endpoints)}: not a node of cluster {self._cluster_id}"

@@ -31,10 +31,10 @@ class S3Reader(io.RawIOBase):
     def __init__(self, url: str, store: ObjectStore, name: str) -> None:
         self._url = url
         self._store = store
-        self._name = name
+        self._object_name = name
         self._supports_ranges = True
         # The caller's read position in the object.
-        self._offset = 0
+        self._read_offset = 0
 
         # The remaining chunks of the current response, or None if it was interrupted.
         self._stream: BytesStream | None = None
@@ -56,19 +56,19 @@ class S3Reader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        origins = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset, os.SEEK_END: self._size_bytes}
-        self._offset = origins[whence] + offset
-        return self._offset
+        origins = {os.SEEK_SET: 0, os.SEEK_CUR: self._read_offset, os.SEEK_END: self._size_bytes}
+        self._read_offset = origins[whence] + offset
+        return self._read_offset
 
     def readinto(self, buffer: Any) -> int:
-        if self._offset >= self._size_bytes:
+        if self._read_offset >= self._size_bytes:
             return 0
         with translate_store_errors(self._url):
             self._load_chunk_at_offset()
-        start = self._offset - self._chunk_offset
+        start = self._read_offset - self._chunk_offset
         data = self._chunk[start : start + len(buffer)]
         buffer[: len(data)] = data
-        self._offset += len(data)
+        self._read_offset += len(data)
         return len(data)
 
     def close(self) -> None:
@@ -77,15 +77,15 @@ class S3Reader(io.RawIOBase):
         super().close()
 
     @property
-    def _chunk_end(self) -> int:
+    def _chunk_end_offset(self) -> int:
         return self._chunk_offset + len(self._chunk)
 
     def _load_chunk_at_offset(self) -> None:
         """Receive chunks until ``_chunk`` contains the byte at the current offset."""
         failures = 0
-        while not self._chunk_offset <= self._offset < self._chunk_end:
-            is_behind = self._offset < self._chunk_offset
-            is_far_ahead = self._supports_ranges and self._offset > self._chunk_end + CHUNK_BYTES
+        while not self._chunk_offset <= self._read_offset < self._chunk_end_offset:
+            is_behind = self._read_offset < self._chunk_offset
+            is_far_ahead = self._supports_ranges and self._read_offset > self._chunk_end_offset + CHUNK_BYTES
             if self._stream is None or is_behind or is_far_ahead:
                 self._open_stream(self._request_object())
                 continue
@@ -100,19 +100,21 @@ class S3Reader(io.RawIOBase):
             except StopIteration:
                 raise BackupError(f"{self._url}: the download is truncated. Try again") from None
             else:
-                self._chunk_offset = self._chunk_end
+                self._chunk_offset = self._chunk_end_offset
                 self._chunk = memoryview(chunk)
 
     def _request_object(self) -> GetResult:
         """Request the object from the current offset, or from the start if ranges are unsupported."""
         if self._supports_ranges:
             try:
-                return self._store.get(self._name, options={"range": (self._offset, self._size_bytes)})
+                return self._store.get(
+                    self._object_name, options={"range": (self._read_offset, self._size_bytes)}
+                )
             except GenericError as error:
                 if not is_range_unsupported(error):
                     raise
                 self._supports_ranges = False
-        return self._store.get(self._name)
+        return self._store.get(self._object_name)
 
     def _open_stream(self, response: GetResult) -> None:
         # Compare versions on the client, because not every server honors If-Match.

@@ -11,13 +11,13 @@ class TeeReader:
     """A ``ReadableFile`` that also passes all data that is read to ``write``."""
 
     def __init__(self, download: ReadableFile, write: Callable[[bytes], object]) -> None:
-        self._download = download
+        self._source = download
         self._write = write
 
     def read(self, size_bytes: int) -> bytes:
-        data = self._download.read(size_bytes)
+        data = self._source.read(size_bytes)
         self._write(data)
         return data
 
     def close(self) -> None:
-        self._download.close()
+        self._source.close()

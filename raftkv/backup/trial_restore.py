@@ -41,10 +41,10 @@ _TIMEOUT_S = 300.0
 class ContentDigest(NamedTuple):
     """The count and SHA-256 of a snapshot's keys without a lease, including their values and revisions."""
 
-    keys: int
-    digest: str
+    key_count: int
+    keys_digest: str
     # The SHA-256 of the custom state, or None without a custom state machine.
-    custom_digest: str | None
+    custom_state_digest: str | None
 
 
 class _OpaqueStateMachine:
@@ -63,9 +63,7 @@ class _OpaqueStateMachine:
         self._data = data
 
 
-def restore_to_temporary_cluster(
-    part: BackupPart, summary: BackupSummary, progress: Progress | None
-) -> dict[str, Any]:
+def run_trial_restore(part: BackupPart, summary: BackupSummary, progress: Progress | None) -> dict[str, Any]:
     """Restore a part to a temporary cluster, compare their contents, and return a JSON summary.
 
     ``summary`` is the result of verifying ``part``. Raises ``BackupError``, ``FatalNodeError`` and
@@ -83,16 +81,18 @@ def restore_to_temporary_cluster(
             if len(checksums) > 1:
                 raise BackupError(f"{part.path}: the members would start with different data")
             restored = _run_on_new_loop(
-                _start_nodes_and_hash(configs, has_custom_state=expected.custom_digest is not None)
+                _run_nodes_and_hash_content(
+                    configs, has_custom_state=expected.custom_state_digest is not None
+                )
             )
     except OSError as error:
         raise BackupError(f"the backup can't be restored here: {error}") from error
     for node, content in restored.items():
-        if content.custom_digest != expected.custom_digest:
+        if content.custom_state_digest != expected.custom_state_digest:
             raise BackupError(f"{part.path}: the custom state of the restored {node} differs from the backup")
         if content != expected:
             raise BackupError(f"{part.path}: the keys of the restored {node} differ from the backup")
-    return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
+    return {"nodes": len(restored), "compared_keys": expected.key_count, "keys_sha256": expected.keys_digest}
 
 
 def _run_on_new_loop(coroutine: Coroutine[Any, Any, dict[str, ContentDigest]]) -> dict[str, ContentDigest]:
@@ -119,7 +119,9 @@ def _build_node_configs(directory: Path) -> list[Config]:
     ]
 
 
-async def _start_nodes_and_hash(configs: list[Config], *, has_custom_state: bool) -> dict[str, ContentDigest]:
+async def _run_nodes_and_hash_content(
+    configs: list[Config], *, has_custom_state: bool
+) -> dict[str, ContentDigest]:
     """Start the nodes, wait until the cluster is ready, and return each node's digest by node id."""
     async with AsyncExitStack() as stack:
         nodes = [Node(config, _OpaqueStateMachine() if has_custom_state else None) for config in configs]
@@ -156,8 +158,8 @@ def _hash_snapshot(path: Path, file: ReadableFile) -> ContentDigest:
     hasher = _SnapshotHasher()
     check_backup(path, file, hasher.feed)
     hasher.finish()
-    custom_digest = None if hasher.custom_state_bytes is None else hasher.custom_hash.hexdigest()
-    return ContentDigest(hasher.hashed_keys, hasher.hash.hexdigest(), custom_digest)
+    custom_digest = None if hasher.custom_state_bytes is None else hasher.custom_state_hash.hexdigest()
+    return ContentDigest(hasher.hashed_key_count, hasher.keys_hash.hexdigest(), custom_digest)
 
 
 class _SnapshotHasher(SnapshotChecker):
@@ -165,16 +167,16 @@ class _SnapshotHasher(SnapshotChecker):
 
     def __init__(self) -> None:
         super().__init__()
-        self.hashed_keys = 0
-        self.hash = hashlib.sha256()
-        self.custom_hash = hashlib.sha256()
+        self.hashed_key_count = 0
+        self.keys_hash = hashlib.sha256()
+        self.custom_state_hash = hashlib.sha256()
 
-    def _append_custom_state(self, payload: bytes) -> None:
-        self.custom_hash.update(payload)
+    def _visit_custom_payload(self, payload: bytes) -> None:
+        self.custom_state_hash.update(payload)
 
-    def _append_row(self, key: bytes, row: bytes) -> None:
+    def _visit_row(self, key: bytes, row: bytes) -> None:
         """Hash one key and its ``row``, which is the key's encoded value and metadata."""
-        super()._append_row(key, row)
+        super()._visit_row(key, row)
         if not unpack_lease_id(row) and not key.startswith(GROUP_ROWS_PREFIX):
-            self.hashed_keys += 1
-            self.hash.update(b"%d %d " % (len(key), len(row)) + key + row)
+            self.hashed_key_count += 1
+            self.keys_hash.update(b"%d %d " % (len(key), len(row)) + key + row)

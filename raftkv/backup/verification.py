@@ -10,7 +10,7 @@ from typing import Any
 from raftkv.backup.errors import BackupError
 from raftkv.backup.parts import (
     IncompleteBackupError,
-    describe_store,
+    describe_sharded_backup,
     file_digest,
     iter_backup_parts,
     verify_part,
@@ -50,7 +50,7 @@ def verify(
         is_sharded = bool(parts[0].group)
         if is_sharded:
             try:
-                report |= describe_store(verified)
+                report |= describe_sharded_backup(verified)
             except IncompleteBackupError as error:
                 raise BackupError(f"{source} is incomplete: {error}. Take another backup") from error
             report["bytes"] = backup.file.seek(0, os.SEEK_END)
@@ -58,9 +58,9 @@ def verify(
         else:
             report |= verified[0].describe()
         if trial_restore:
-            from raftkv.backup.trial_restore import restore_to_temporary_cluster  # noqa: PLC0415 - needs an extra
+            from raftkv.backup.trial_restore import run_trial_restore  # noqa: PLC0415 - needs an extra
 
             part_reports = report["groups"] if is_sharded else [report]
             for part, verified_part, part_report in zip(parts, verified, part_reports, strict=True):
-                part_report["restored"] = restore_to_temporary_cluster(part, verified_part.summary, progress)
+                part_report["restored"] = run_trial_restore(part, verified_part.summary, progress)
     return report

@@ -25,7 +25,7 @@ _MAX_VARIANTS = 20
 
 
 class LogMessage(NamedTuple):
-    logger: str
+    logger_name: str
     level: str
     text: str
 
@@ -53,7 +53,7 @@ class LogDeduplicator:
         # Reentrant, because a finalizer may log while its thread holds the lock.
         self._lock = threading.RLock()
         # Keyed by (message, values of the non-numeric fields).
-        self._variants: dict[tuple[LogMessage, tuple[str, ...]], _SuppressionState] = {}
+        self._state_by_variant: dict[tuple[LogMessage, tuple[str, ...]], _SuppressionState] = {}
         self._variant_counts = Counter[LogMessage]()
 
     def should_log(self, message: LogMessage, fields: Mapping[str, Any]) -> bool:
@@ -61,12 +61,12 @@ class LogDeduplicator:
         details = tuple(str(value) for value in fields.values() if not isinstance(value, int | float))
         with self._lock:
             key = message, details
-            if key not in self._variants and self._variant_counts[message] >= _MAX_VARIANTS:
+            if key not in self._state_by_variant and self._variant_counts[message] >= _MAX_VARIANTS:
                 key = message, ()
-            if key not in self._variants:
-                self._variants[key] = _SuppressionState(_MAX_SIMILAR_WARNINGS)
+            if key not in self._state_by_variant:
+                self._state_by_variant[key] = _SuppressionState(_MAX_SIMILAR_WARNINGS)
                 self._variant_counts[message] += 1
-            state = self._variants[key]
+            state = self._state_by_variant[key]
             if state.remaining_quota:
                 state.remaining_quota -= 1
                 return True
@@ -77,7 +77,7 @@ class LogDeduplicator:
     def flush_summaries(self) -> list[SuppressionSummary]:
         """Return the summaries of this interval's suppressed warnings, and start the next interval."""
         with self._lock:
-            summaries = {key: state.summary for key, state in self._variants.items() if state.summary}
-            self._variants = {key: _SuppressionState(remaining_quota=0) for key in summaries}
+            summaries = {key: state.summary for key, state in self._state_by_variant.items() if state.summary}
+            self._state_by_variant = {key: _SuppressionState(remaining_quota=0) for key in summaries}
             self._variant_counts = Counter(message for message, _ in summaries)
         return list(summaries.values())

@@ -69,7 +69,7 @@ def new_batch_size_histogram() -> Histogram:
 class NodeMetrics:
     """All histograms and counters of one node, since startup."""
 
-    requests: defaultdict[tuple[str, str], Histogram] = field(
+    request_latency: defaultdict[tuple[str, str], Histogram] = field(
         default_factory=lambda: defaultdict(new_latency_histogram)
     )
     """Request latency by method and route, including the wait time of long polls and lock requests.
@@ -79,7 +79,7 @@ class NodeMetrics:
     """
     errors: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     """Error responses, by code."""
-    websockets: int = 0
+    open_websockets: int = 0
     """Currently open WebSockets."""
     websocket_calls: int = 0
     """Calls served over a WebSocket, excluding calls that had to fall back to REST."""
@@ -89,13 +89,13 @@ class NodeMetrics:
     """Writes through etcd's API that weren't committed in time."""
     batch_size: Histogram = field(default_factory=new_batch_size_histogram)
     """Commands per batch created on this node."""
-    commit: Histogram = field(default_factory=new_latency_histogram)
+    commit_latency: Histogram = field(default_factory=new_latency_histogram)
     """Time from creating a batch until it is applied locally, which is when its clients get responses."""
-    apply: Histogram = field(default_factory=new_latency_histogram)
+    apply_duration: Histogram = field(default_factory=new_latency_histogram)
     """Time to apply the committed entries of a turn."""
-    turn: Histogram = field(default_factory=new_latency_histogram)
+    turn_duration: Histogram = field(default_factory=new_latency_histogram)
     """Duration of a turn, during which the event loop does nothing else."""
-    fsync: Histogram = field(default_factory=new_latency_histogram)
+    fsync_duration: Histogram = field(default_factory=new_latency_histogram)
     loop_lag: Histogram = field(default_factory=new_latency_histogram)
     """How late an event loop timer fires."""
     loop_stalls: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=100))

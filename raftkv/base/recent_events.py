@@ -18,7 +18,7 @@ class RecentEventLog:
 
     def __init__(self) -> None:
         self._events = deque[dict[str, Any]](maxlen=MAX_EVENTS)
-        self._count = 0
+        self._last_event_number = 0
         self._connected_peers: Collection[str] = ()
 
     def add(self, kind: NodeEventKind, term: int = 0, peer: str | None = None) -> None:
@@ -26,10 +26,10 @@ class RecentEventLog:
 
         ``peer`` is the new leader, the target of a leadership transfer, or the other end of a link.
         """
-        self._count += 1
+        self._last_event_number += 1
         self._events.append(
             {
-                "number": self._count,
+                "number": self._last_event_number,
                 "at_ms": round(asyncio.get_running_loop().time() * 1000),
                 "wall_ms": time.time() * 1000,
                 "kind": kind,

@@ -36,7 +36,7 @@ CACHE_TTL_S = 300.0
 _PREFETCH_TIMEOUT_S = 15.0
 
 # With AI_ADDRCONFIG, Windows can't resolve "localhost" while it is offline.
-_FLAGS = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
+_GETADDRINFO_FLAGS = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
 
 
 def start_lookup(host: str, port: int, *, family: int = 0, flags: int = 0) -> asyncio.Future[list[Any]]:
@@ -69,15 +69,15 @@ class _CacheEntry:
         self._host = host
         self._port = port
         self._family = family
-        self._lookup: asyncio.Future[list[Any]] | None = None
+        self._inflight_lookup: asyncio.Future[list[Any]] | None = None
         # The event loop time from which the latest lookup counts as slow.
-        self._slow_at_s = inf
-        self._addresses: list[Any] = []
+        self._slow_lookup_deadline_s = inf
+        self._cached_addresses: list[Any] = []
         self._expires_at_s = -inf
         self._has_warned = False
 
-    def is_unused(self, now_s: float) -> bool:
-        return self._lookup is None and now_s >= self._expires_at_s
+    def is_evictable(self, now_s: float) -> bool:
+        return self._inflight_lookup is None and now_s >= self._expires_at_s
 
     async def resolve(self, timeout_s: float | None) -> list[Any]:
         """Return fresh addresses, or the cached ones if the lookup is slow.
@@ -87,10 +87,10 @@ class _CacheEntry:
         ``timeout_s`` instead, and then raises ``socket.gaierror``.
         """
         now_s = asyncio.get_running_loop().time()
-        lookup = self._lookup or self._start_lookup()
-        if self._addresses and now_s < self._expires_at_s:
-            await asyncio.wait([lookup], timeout=max(0.0, self._slow_at_s - now_s))
-            return lookup.result() if lookup.done() else self._addresses
+        lookup = self._inflight_lookup or self._start_lookup()
+        if self._cached_addresses and now_s < self._expires_at_s:
+            await asyncio.wait([lookup], timeout=max(0.0, self._slow_lookup_deadline_s - now_s))
+            return lookup.result() if lookup.done() else self._cached_addresses
         await asyncio.wait([lookup], timeout=timeout_s)
         if not lookup.done():
             raise socket.gaierror(socket.EAI_AGAIN, "no response from the name server yet")
@@ -98,24 +98,26 @@ class _CacheEntry:
 
     def _start_lookup(self) -> asyncio.Future[list[Any]]:
         loop = asyncio.get_running_loop()
-        self._lookup = start_lookup(self._host, self._port, family=self._family, flags=_FLAGS)
-        self._slow_at_s = loop.time() + SLOW_LOOKUP_S
-        warning_timer = loop.call_at(self._slow_at_s, self._warn_slow_lookup)
-        self._lookup.add_done_callback(lambda _: warning_timer.cancel())
-        self._lookup.add_done_callback(self._store_result)
-        return self._lookup
+        self._inflight_lookup = start_lookup(
+            self._host, self._port, family=self._family, flags=_GETADDRINFO_FLAGS
+        )
+        self._slow_lookup_deadline_s = loop.time() + SLOW_LOOKUP_S
+        warning_timer = loop.call_at(self._slow_lookup_deadline_s, self._warn_slow_lookup)
+        self._inflight_lookup.add_done_callback(lambda _: warning_timer.cancel())
+        self._inflight_lookup.add_done_callback(self._store_result)
+        return self._inflight_lookup
 
     def _warn_slow_lookup(self) -> None:
-        if not self._has_warned and self._lookup is not None and not self._lookup.done():
+        if not self._has_warned and self._inflight_lookup is not None and not self._inflight_lookup.done():
             self._has_warned = True
             logger.warning("DNS lookup of %s is slow: check the name servers", self._host)
 
     def _store_result(self, lookup: asyncio.Future[list[Any]]) -> None:
         now_s = lookup.get_loop().time()
-        self._lookup = None
-        self._addresses = [] if lookup.exception() else lookup.result()
+        self._inflight_lookup = None
+        self._cached_addresses = [] if lookup.exception() else lookup.result()
         self._expires_at_s = now_s + CACHE_TTL_S
-        was_fast = now_s < self._slow_at_s
+        was_fast = now_s < self._slow_lookup_deadline_s
         if was_fast:
             self._has_warned = False
 
@@ -125,7 +127,7 @@ _Cache = dict[tuple[str, int, int], _CacheEntry]
 _caches = WeakKeyDictionary[asyncio.AbstractEventLoop, _Cache]()
 
 
-def _get_cache_entry(host: str, port: int, family: int) -> _CacheEntry:
+def _get_or_create_cache_entry(host: str, port: int, family: int) -> _CacheEntry:
     loop = asyncio.get_running_loop()
     cache = _caches.setdefault(loop, {})
     key = (host, port, family)
@@ -137,7 +139,7 @@ def _get_cache_entry(host: str, port: int, family: int) -> _CacheEntry:
 
 
 def _evict_expired_entries(cache: _Cache, loop: asyncio.AbstractEventLoop) -> None:
-    expired_keys = [key for key, entry in cache.items() if entry.is_unused(loop.time())]
+    expired_keys = [key for key, entry in cache.items() if entry.is_evictable(loop.time())]
     for key in expired_keys:
         del cache[key]
 
@@ -162,7 +164,7 @@ class SharedResolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        addresses = await _get_cache_entry(host, port, family).resolve(self._timeout_s)
+        addresses = await _get_or_create_cache_entry(host, port, family).resolve(self._timeout_s)
         return [
             ResolveResult(
                 hostname=host,
@@ -180,7 +182,7 @@ class SharedResolver(AbstractResolver):
         """Do nothing: other resolvers may need the running lookups."""
 
 
-async def prefetch(url: str) -> bool:
+async def prefetch_addresses(url: str) -> bool:
     """Cache the addresses of ``url``, for a request whose own timeout is too short for a slow lookup.
 
     Returns whether there is an address after at most 15 s. The request itself reports any error.

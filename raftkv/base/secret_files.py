@@ -35,7 +35,7 @@ class ReloadableSecret(ABC, Generic[T]):
         # The files' contents when ``current`` was loaded, and at the latest poll.
         self._loaded_contents = self._polled_contents = self._read_files()
         # Retries don't log the same error again.
-        self._last_error = ""
+        self._last_logged_error = ""
         self._reload_requested = asyncio.Event()
         self.current = self._load()
 
@@ -71,18 +71,18 @@ class ReloadableSecret(ABC, Generic[T]):
         self._polled_contents = await asyncio.to_thread(self._read_files)
         is_still_changing = self._polled_contents != previous_contents
         if is_still_changing or is_forced:
-            self._last_error = ""
+            self._last_logged_error = ""
         is_already_loaded = self._polled_contents == self._loaded_contents
         if not is_forced and (is_already_loaded or is_still_changing):
             return
         try:
             loaded = await asyncio.to_thread(self._load)
         except ValueError as error:
-            if str(error) != self._last_error:
+            if str(error) != self._last_logged_error:
                 logger.error(
                     f"Can't load the new {self._description}, keeping the old ones", reason=str(error)
                 )
-            self._last_error = str(error)
+            self._last_logged_error = str(error)
             return
         # The files may have changed again while they were being loaded.
         is_stable = await asyncio.to_thread(self._read_files) == self._polled_contents

@@ -67,9 +67,9 @@ class BackgroundLineWriter(io.RawIOBase):
         self._dropped_lines = 0
         self._is_writing = False
         # Whether ``flush_at_exit`` has run, after which writes bypass the thread.
-        self._is_finished = False
+        self._is_exiting = False
 
-        self._has_timed_out = False
+        self._has_exit_wait_timed_out = False
         self._condition = threading.Condition()
         self._thread = threading.Thread(target=self._write_loop, name="raftkv-stderr", daemon=True)
 
@@ -84,8 +84,8 @@ class BackgroundLineWriter(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         lines = bytes(data)
-        if self._is_finished:
-            self._write_directly(lines)
+        if self._is_exiting:
+            self._write_during_exit(lines)
             return len(lines)
         with self._condition:
             self._buffer.append(lines)
@@ -107,20 +107,20 @@ class BackgroundLineWriter(io.RawIOBase):
             if not self._condition.wait_for(self._is_idle, _EXIT_WAIT_S):
                 while len(self._buffer) > _EXIT_TAIL_LINES:
                     self._drop_oldest()
-                self._has_timed_out = not self._condition.wait_for(self._is_idle, _EXIT_WAIT_S)
-            self._is_finished = True
+                self._has_exit_wait_timed_out = not self._condition.wait_for(self._is_idle, _EXIT_WAIT_S)
+            self._is_exiting = True
 
-    def _write_directly(self, data: bytes) -> None:
+    def _write_during_exit(self, data: bytes) -> None:
         """Write from the calling thread. After one timeout, all further output is discarded."""
         with suppress(OSError):
-            while data and not self._has_timed_out:
+            while data and not self._has_exit_wait_timed_out:
                 _, writable_fds, _ = select.select([], [self._fd], [], _EXIT_WAIT_S)
                 if writable_fds:
                     # A writable pipe accepts ``PIPE_BUF`` bytes without blocking.
                     written_bytes = os.write(self._fd, data[: select.PIPE_BUF])
                     data = data[written_bytes:]
                 else:
-                    self._has_timed_out = True
+                    self._has_exit_wait_timed_out = True
 
     def _is_idle(self) -> bool:
         return not (self._buffer or self._is_writing)

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 import click
 
 
-def warn(message: str) -> None:
+def print_to_stderr(message: str) -> None:
     """Print a line. Write errors are ignored, because a closed stderr must not terminate the command."""
     with suppress(OSError):
         click.echo(message, err=True)
@@ -17,7 +17,7 @@ def warn(message: str) -> None:
 
 class _StderrLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        warn(record.getMessage())
+        print_to_stderr(record.getMessage())
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from raftkv.base.text_files import decode_text
 from raftkv.cli.ambient_options import is_ambient_option
 from raftkv.cli.units import lacks_unit, parse_duration
 
-CONFIG_META = "raftkv.config"
+CONFIG_PATH_META_KEY = "raftkv.config"
 """The ``ctx.meta`` key of the config file's path, for commands that start other commands."""
 
 # Highest precedence first. ``DEFAULT_MAP`` is the config file.
@@ -51,7 +51,7 @@ def get_config_key(option: click.Option) -> str:
     return (long_names[0] if long_names else option.opts[0]).lstrip("-").replace("-", "_")
 
 
-def takes_precedence(ctx: click.Context, first: str, second: str) -> bool:
+def has_higher_precedence_source(ctx: click.Context, first: str, second: str) -> bool:
     """Return whether the parameter ``first`` was set by a source of higher precedence than ``second``."""
 
     def rank(name: str) -> int:
@@ -84,7 +84,7 @@ def make_config_option(*, from_environment: bool) -> click.Option:
 def _load_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | None) -> None:
     if path is None:
         return
-    ctx.meta[CONFIG_META] = path
+    ctx.meta[CONFIG_PATH_META_KEY] = path
     root = ctx.find_root()
     defaults = _ConfigFileReader(path, root).read_defaults()
     # The defaults are nested by command. Descend to the command that was given this --config.
@@ -98,14 +98,14 @@ class _ConfigFileReader:
 
     def __init__(self, path: Path, root: click.Context) -> None:
         self._path = path
-        self._root = root
+        self._root_ctx = root
 
-        self._top_level: dict[str, Any] = {}
+        self._top_level_values: dict[str, Any] = {}
 
         # Top-level keys that name an option of at least one command.
         self._known_keys: set[str] = set()
         # The subset that is ambient for at least one command. The remaining keys have no effect.
-        self._used_keys: set[str] = set()
+        self._ambient_keys: set[str] = set()
 
     def read_defaults(self) -> dict[str, Any]:
         """Return click's ``default_map`` for all commands. Raises ``click.UsageError``."""
@@ -116,14 +116,16 @@ class _ConfigFileReader:
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
             raise self._make_usage_error(str(error)) from error
         tables = {key: value for key, value in document.items() if isinstance(value, dict)}
-        self._top_level = {_normalize_key(key): value for key, value in document.items() if key not in tables}
-        defaults = self._build_command_defaults(self._root.command, name="", table=tables)
-        if unknown_keys := self._top_level.keys() - self._known_keys:
+        self._top_level_values = {
+            _normalize_key(key): value for key, value in document.items() if key not in tables
+        }
+        defaults = self._build_command_defaults(self._root_ctx.command, name="", table=tables)
+        if unknown_keys := self._top_level_values.keys() - self._known_keys:
             raise self._make_usage_error(f"no command has the option {min(unknown_keys)!r}")
         # Keys that aren't ambient only cause a warning: 0.3.0 accepted them, so they must not prevent a node
         # from starting. Stay silent during shell completion (``resilient_parsing``).
-        if not self._root.resilient_parsing:
-            for key in sorted(self._known_keys - self._used_keys):
+        if not self._root_ctx.resilient_parsing:
+            for key in sorted(self._known_keys - self._ambient_keys):
                 advice = "Move it to the table of its command"
                 click.echo(f"Warning: {self._path}: {key!r} is ignored at the top level. {advice}", err=True)
         return defaults
@@ -144,12 +146,12 @@ class _ConfigFileReader:
         self, group: click.Group, name: str, table: dict[str, Any]
     ) -> dict[str, Any]:
         prefix = f"{name}." if name else ""
-        children = group.list_commands(self._root)
+        children = group.list_commands(self._root_ctx)
         if unknown_commands := list(table.keys() - children):
             raise self._make_usage_error(f"there is no command for [{prefix}{unknown_commands[0]}]")
         return {
             child: self._build_command_defaults(
-                group.get_command(self._root, child), f"{prefix}{child}", table.get(child, {})
+                group.get_command(self._root_ctx, child), f"{prefix}{child}", table.get(child, {})
             )
             for child in children
         }
@@ -168,22 +170,22 @@ class _ConfigFileReader:
         table_values = {_normalize_key(key): value for key, value in table.items()}
         if unknown_keys := list(table_values.keys() - options.keys()):
             raise self._make_usage_error(f"[{name}] has no option {unknown_keys[0]!r} that a file can set")
-        matching_keys = self._top_level.keys() & options.keys()
+        matching_keys = self._top_level_values.keys() & options.keys()
         ambient_values = {
-            key: self._top_level[key]
+            key: self._top_level_values[key]
             for key in matching_keys
             if is_ambient_option(name.replace(".", " "), key)
         }
         self._known_keys.update(matching_keys)
-        self._used_keys.update(ambient_values)
+        self._ambient_keys.update(ambient_values)
         values = ambient_values | table_values
         return {
-            str(option.name): self._convert_value(option, values[key])
+            str(option.name): self._to_click_default(option, values[key])
             for key, option in options.items()
             if key in values
         }
 
-    def _convert_value(self, option: click.Option, value: Any) -> object:
+    def _to_click_default(self, option: click.Option, value: Any) -> object:
         """Return the ``default_map`` entry for a TOML value.
 
         If the value needs a warning or has the wrong type, the entry is a function that warns or raises.
@@ -192,7 +194,7 @@ class _ConfigFileReader:
         """
         if get_config_key(option) in _NODE_RETENTION_OPTIONS and lacks_unit(value):
             # Warn once, and only if the command uses the value.
-            return cache(lambda: self._read_unitless_retention(option, value))
+            return cache(lambda: self._parse_unitless_retention_and_warn(option, value))
         if isinstance(value, str):
             return [value] if option.multiple else value
 
@@ -209,15 +211,15 @@ class _ConfigFileReader:
         try:
             # Click reports an invalid value itself, when the command runs.
             with suppress(click.BadParameter):
-                option.type_cast_value(self._root, value)
+                option.type_cast_value(self._root_ctx, value)
         except (TypeError, ValueError, AttributeError, OverflowError):
             return False
         return True
 
-    def _read_unitless_retention(self, option: click.Option, value: str | float) -> timedelta:
+    def _parse_unitless_retention_and_warn(self, option: click.Option, value: str | float) -> timedelta:
         """Read ``value`` as seconds, and print a warning with the retention in words."""
         retention_s = parse_duration(value)
-        if not self._root.resilient_parsing:
+        if not self._root_ctx.resilient_parsing:
             in_words = format_duration_in_words(round(retention_s * 1000))
             click.echo(
                 f"Warning: {self._path}: {option.opts[0].lstrip('-')} = {value} has no unit, so it means "
@@ -227,7 +229,7 @@ class _ConfigFileReader:
         return timedelta(seconds=retention_s)
 
     def _make_usage_error(self, message: str) -> click.UsageError:
-        return click.UsageError(f"{self._path}: {message}", self._root)
+        return click.UsageError(f"{self._path}: {message}", self._root_ctx)
 
 
 def _normalize_key(key: str) -> str:

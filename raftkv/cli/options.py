@@ -74,7 +74,7 @@ def parse_time_limit(ctx: click.Context, parameter: click.Parameter, value: str 
     return limit_s
 
 
-def normalize_duration(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+def parse_duration_for_api(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     """Parse a duration, and return it in the API's text format. The node checks the upper limit."""
     if value is None:
         return None
@@ -93,7 +93,7 @@ def parse_endpoints(ctx: click.Context, parameter: click.Parameter, value: Any) 
         raise click.BadParameter(str(error)) from None
 
 
-def parse_bytes(ctx: click.Context, parameter: click.Parameter, value: str | None) -> bytes | None:
+def parse_raw_bytes(ctx: click.Context, parameter: click.Parameter, value: str | None) -> bytes | None:
     """Return the argument's raw bytes, which don't have to be valid UTF-8."""
     return None if value is None else os.fsencode(value)
 

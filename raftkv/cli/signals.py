@@ -52,7 +52,7 @@ def ignore_sighup() -> None:
 
 
 @contextmanager
-def run_until_interrupted(limit: int | None = None) -> Iterator[None]:
+def stop_quietly_on_interrupt(limit: int | None = None) -> Iterator[None]:
     """Exit the block without an error on Ctrl-C or SIGTERM. Used by commands that stream changes.
 
     If the command has a ``limit`` (``--limit``), SIGTERM kills the process instead, because a script would

@@ -39,7 +39,7 @@ class BaseClient:
     @property
     def _known_cluster(self) -> ClusterIdTracker:
         """The tracker of the cluster id, which changes after a restore or a recovery."""
-        return self._executor.cluster
+        return self._executor.cluster_tracker
 
     def _new_retry_state(self, description: str) -> RetryState:
         return self._executor.new_retry_state(description)
@@ -55,7 +55,7 @@ class BaseClient:
 
     def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
         """Return a context manager that keeps a lease or lock release from delaying a shutdown for long."""
-        return self._lifecycle.release_timeout.apply_timeout()
+        return self._lifecycle.release_timeout.timeout_on_shutdown()
 
     @property
     def stopping(self) -> bool:
@@ -65,7 +65,7 @@ class BaseClient:
     @property
     def cluster_id(self) -> str:
         """The id of the cluster, or "" before its first response. A restore or a recovery changes it."""
-        return self._executor.cluster.id
+        return self._executor.cluster_tracker.id
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -150,9 +150,9 @@ class BaseClient:
         settings: dict[str, Any] = {
             "endpoints": executor.endpoints.configured,
             "timeout": executor.timeout_s,
-            "idempotent": executor.idempotent,
+            "idempotent": executor.generates_idempotency_keys,
             "learn": executor.discovery.enabled,
-            "websocket": executor.sockets.enabled,
+            "websocket": executor.websockets.enabled,
             "ca": executor.tls.ca,
             "cert": executor.tls.cert,
             "key": executor.tls.key,

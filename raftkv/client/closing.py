@@ -37,7 +37,7 @@ class ClientCloser:
         if (
             close_task is not None
             and runtime.owns_task(close_task)
-            and not self._lifecycle.is_within_activity
+            and not self._lifecycle.is_caller_in_activity
         ):
             await wait_for_task(runtime, close_task)
 
@@ -46,11 +46,11 @@ class ClientCloser:
         self._executor.reopen()
         self._lifecycle.reset()
 
-    async def close_on_exit(self) -> None:
+    async def close_on_context_exit(self) -> None:
         """Close the client on exit from ``async with``, without waiting for the current task's activities."""
         self._lifecycle.stop()
         runtime = self._executor.runtime
-        await runtime.shield(self._close(runtime.current_task()))
+        await runtime.shield(self._drain_and_disconnect(runtime.current_task()))
 
     async def close(self) -> None:
         """Close the client.
@@ -60,22 +60,22 @@ class ClientCloser:
         """
         runtime = self._executor.runtime
         try:
-            await self._stop_activities()
+            await self._request_stop()
         finally:
-            if self._lifecycle.is_within_activity:
-                self._close_task = runtime.spawn(self._close(calling_task=None))
+            if self._lifecycle.is_caller_in_activity:
+                self._close_task = runtime.spawn(self._drain_and_disconnect(calling_task=None))
             else:
-                await runtime.shield(self._close(runtime.current_task()))
+                await runtime.shield(self._drain_and_disconnect(runtime.current_task()))
 
-    async def _stop_activities(self) -> None:
+    async def _request_stop(self) -> None:
         """Tell all activities to stop, without waiting for them to finish. Safe to call repeatedly."""
         self._lifecycle.stop()
 
-        if self._lifecycle.is_running:
+        if self._lifecycle.has_running_activities:
             for _ in range(_FINALIZER_PASSES):
                 await self._executor.runtime.sleep(0)
 
-    async def _close(self, calling_task: object) -> None:
+    async def _drain_and_disconnect(self, calling_task: object) -> None:
         """Wait for the activities and for all cleanups, then disconnect.
 
         This runs in its own task. ``calling_task`` is the task that waits for it, or None. That task's
@@ -83,7 +83,7 @@ class ClientCloser:
         """
         self._close_task = cast("Task[None]", self._executor.runtime.current_task())
         try:
-            await self._stop_activities()
+            await self._request_stop()
             await self._lifecycle.wait_for_activities(calling_task)
             await self._executor.runtime.wait_for_cleanups()
         finally:

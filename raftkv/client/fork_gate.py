@@ -41,7 +41,7 @@ class ForkGate:
         The body should make its blocking waits through ``call_allowing_forks``.
         """
         thread_id = threading.get_native_id()
-        self._mark_busy(thread_id)
+        self._wait_and_mark_busy(thread_id)
         try:
             yield
         finally:
@@ -56,9 +56,9 @@ class ForkGate:
             wait(*arguments)
         finally:
             if was_busy:
-                self._mark_busy(thread_id)
+                self._wait_and_mark_busy(thread_id)
 
-    def _mark_busy(self, thread_id: int) -> None:
+    def _wait_and_mark_busy(self, thread_id: int) -> None:
         """Mark the thread as busy, waiting until no fork is in progress."""
         self._busy_threads.add(thread_id)
         while self._active_forks.value:

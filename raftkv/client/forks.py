@@ -94,7 +94,7 @@ def register_fork_listener(listener: ForkListener) -> None:
     _registry.listeners.add(listener)
 
 
-def call_after_fork(callback: Callable[[], object]) -> None:
+def register_fork_callback(callback: Callable[[], object]) -> None:
     """Register ``callback`` to run in each forked child.
 
     Callbacks run in registration order, after all ``after_fork`` methods. They may start threads, but must

@@ -63,21 +63,21 @@ class RetryState:
         self.has_started = False
         self.retries_at_startup = False
         self.deadline = inf
-        self._now = now
+        self._clock = now
         self._background_errors = background_errors
-        self._failures = 0
+        self._consecutive_failures = 0
         # The error codes logged since the last success, so that each code is logged only once.
         self._logged_codes: set[str] = set()
 
     @property
     def is_healthy(self) -> bool:
         """Whether the operation has started, and hasn't failed since its last success."""
-        return self.has_started and not self._failures
+        return self.has_started and not self._consecutive_failures
 
     def record_success(self) -> None:
         """Mark the operation as started, and reset its backoff."""
         self.has_started = True
-        if self._failures:
+        if self._consecutive_failures:
             logger.info("Recovered from errors in %s", self.description)
             self.clear()
 
@@ -87,7 +87,7 @@ class RetryState:
             is_retryable = not is_permanent(error)
         else:
             is_retryable = self.retries_at_startup and is_transient(error)
-        remaining_s = self.deadline - self._now()
+        remaining_s = self.deadline - self._clock()
         if not is_retryable or remaining_s <= 0:
             raise error
         return min(remaining_s, self.record_failure(error))
@@ -98,17 +98,17 @@ class RetryState:
         Background tasks call this instead of ``backoff_or_raise``, because they have no caller to raise to.
         """
         self._background_errors[self] = error
-        self._failures += 1
+        self._consecutive_failures += 1
         if error.code not in self._logged_codes:
             self._logged_codes.add(error.code)
             logger.warning("Retrying %s after an error: %s", self.description, error)
         initial_s, max_s = _TRANSIENT_BACKOFF_S if is_transient(error) else _REJECTION_BACKOFF_S
-        return compute_backoff_s(self._failures, initial_s, max_s)
+        return compute_backoff_s(self._consecutive_failures, initial_s, max_s)
 
     def clear(self) -> None:
         """Reset the backoff, and remove the operation from ``background_errors``."""
         self._background_errors.pop(self, None)
-        self._failures = 0
+        self._consecutive_failures = 0
         self._logged_codes.clear()
 
     def __enter__(self) -> Self:

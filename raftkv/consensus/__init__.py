@@ -58,7 +58,7 @@ Differences from the paper
 - *Fast election*: when the connection to the leader breaks, followers request PreVotes within milliseconds.
   See ``election.py``.
 - An AppendEntries rejection carries a hint that lets the leader skip whole terms. Both sides use the same
-  rule (``Log.find_conflict_by_term``).
+  rule (``Log.find_last_possible_match``).
 - The leader sends a new commit index immediately to followers that are waiting for it. Other followers
   receive it with the next message, or after a short delay.
 - *Leader leases* (thesis 6.4.1) are disabled by default. A follower is bound by the leases that it explicitly

@@ -20,7 +20,7 @@ class ProposalBacklog:
     """Queues batches in ``Leader.backlog``, and appends them to the log as capacity becomes available."""
 
     def __init__(self, state: RaftState, replication: LogReplicator) -> None:
-        self._core = state
+        self._state = state
         self._replication = replication
 
     def add_forwarded(self, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
@@ -33,56 +33,56 @@ class ProposalBacklog:
         queued, or is in our log but not yet in the sender's. On a slow link the original is just waiting
         behind other entries, and duplicates would add to the congestion.
         """
-        log = self._core.log
+        log = self._state.log
         progress = leader.progress[sender]
-        # ``proposed_indexes`` lists the log entries that hold the sender's recent batches.
-        progress.prune_proposed_indexes(log.boundary.index)
+        # ``forwarded_indexes`` lists the log entries that hold the sender's recent batches.
+        progress.prune_forwarded_indexes(log.boundary.index)
         for batch in batches:
             # Only a faulty node sends an oversized batch.
             if len(batch) > MAX_ENTRY_BYTES:
                 continue
             # Each ``slice`` call returns just the entry at ``index``.
             is_appended = any(
-                log.slice(index, 0, index)[0].data == batch for index in progress.proposed_indexes
+                log.slice(index, 0, index)[0].data == batch for index in progress.forwarded_indexes
             )
             if is_appended or (sender, batch) in leader.backlog:
                 continue
-            if not self._free_slots(leader, sender):
+            if not self._count_free_slots(leader, sender):
                 oldest_batch = next(queued for proposer, queued in leader.backlog if proposer == sender)
                 leader.backlog.remove((sender, oldest_batch))
             leader.backlog.append((sender, batch))
-            self.append_waiting(leader)
+            self.flush_to_log(leader)
 
     def can_accept_local(self, leader: Leader) -> bool:
         """Return whether a batch from the leader's own clients would be appended or queued now."""
         if not leader.backlog:
             return self._replication.accepts_entries(leader)
-        return leader.transfer is None and self._free_slots(leader, self._core.node_id) > 0
+        return leader.transfer is None and self._count_free_slots(leader, self._state.node_id) > 0
 
-    def add_local(self, leader: Leader, batches: Sequence[bytes]) -> bool:
+    def try_add_local(self, leader: Leader, batches: Sequence[bytes]) -> bool:
         """Queue batches from the leader's own clients.
 
         Local batches need a position in the queue, because forwarded batches would otherwise use up all
         capacity as it frees up. Returns False during a leadership transfer, or if the batches don't fit in
         the leader's share of the backlog.
         """
-        local_id = self._core.node_id
-        if leader.transfer is not None or len(batches) > self._free_slots(leader, local_id):
+        local_id = self._state.node_id
+        if leader.transfer is not None or len(batches) > self._count_free_slots(leader, local_id):
             return False
         leader.backlog += [(local_id, batch) for batch in batches]
         return True
 
-    def append_waiting(self, leader: Leader) -> None:
+    def flush_to_log(self, leader: Leader) -> None:
         """Append queued batches in arrival order, for as long as the leader accepts entries."""
         while leader.backlog and self._replication.accepts_entries(leader):
             sender, batch = leader.backlog.popleft()
             index = self._replication.append(leader, EntryKind.BATCH, batch)
             if (progress := leader.progress.get(sender)) is not None:
                 # The batch is a follower's. Track it to detect duplicates, and to report its commit.
-                progress.proposed_indexes.append(index)
+                progress.forwarded_indexes.append(index)
                 leader.forwarded_entries.append((index, sender))
 
-    def _free_slots(self, leader: Leader, sender: NodeId) -> int:
+    def _count_free_slots(self, leader: Leader, sender: NodeId) -> int:
         """Return how many more batches from ``sender`` may be queued."""
         queued_count = sum(1 for proposer, _ in leader.backlog if proposer == sender)
-        return self._core.limits.max_backlog_batches - queued_count
+        return self._state.limits.max_backlog_batches - queued_count

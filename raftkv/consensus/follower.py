@@ -26,19 +26,19 @@ class FollowerHandler:
     """Handles the leader's entries, heartbeats and snapshots after ``ConsensusNode.step`` checks the term."""
 
     def __init__(self, state: RaftState) -> None:
-        self._core = state
+        self._state = state
 
     def on_append_entries(self, sender: NodeId, request: AppendEntries) -> None:
         """Append the leader's entries, or reject them if the logs don't match at ``prev_log_index``.
 
         This implements rules 2-5 of AppendEntries in Figure 2.
         """
-        state = self._core
+        state = self._state
 
         # Don't reply while the caller has paused replication, because any reply would make the leader resend
         # its entries. Without a reply, it sends only an empty request with each heartbeat, as it does after a
         # lost message.
-        if state.is_paused:
+        if state.is_replication_paused:
             return
         log = state.log
         entries = request.entries
@@ -46,7 +46,7 @@ class FollowerHandler:
             # Skip the entries that we have compacted. They are committed, so they match the leader's (L9).
             entries = entries[log.boundary.index - request.prev_log_index :]
         elif not log.matches(request.prev_log_index, request.prev_log_term):
-            hint_index = log.find_conflict_by_term(request.prev_log_index, request.prev_log_term)
+            hint_index = log.find_last_possible_match(request.prev_log_index, request.prev_log_term)
             hint_term = log.term_at(hint_index)
             assert hint_term is not None
             state.send(sender, AppendEntriesRejection(request.prev_log_index, hint_index, hint_term))
@@ -61,13 +61,13 @@ class FollowerHandler:
 
         # Commit no further than this request covers. Our later entries may be from another leader (L3).
         state.commit_index = max(state.commit_index, min(request.leader_commit, covered_index))
-        self._update_freshness(request.leader_commit)
+        self._maybe_mark_up_to_date(request.leader_commit)
 
     def on_heartbeat(self, follower: Follower, sender: NodeId, heartbeat: Heartbeat) -> None:
         """Adopt the leader's commit index and clock, and reply if the heartbeat's round number is new."""
-        state = self._core
-        state.observed_time = max(
-            state.observed_time, ClusterTimestamp(state.current_term, heartbeat.time_ms)
+        state = self._state
+        state.observed_cluster_time = max(
+            state.observed_cluster_time, ClusterTimestamp(state.current_term, heartbeat.time_ms)
         )
         if heartbeat.match_index > state.log.last_index:
             if state.node_id not in state.membership.all_voters:
@@ -78,7 +78,7 @@ class FollowerHandler:
                 f"ends at {state.log.last_index}: its data directory was lost or replaced"
             )
         state.commit_index = max(state.commit_index, min(heartbeat.leader_commit, heartbeat.match_index))
-        self._update_freshness(heartbeat.leader_commit)
+        self._maybe_mark_up_to_date(heartbeat.leader_commit)
         # A heartbeat that repeats a round only delivers the commit index, and needs no reply.
         if heartbeat.round > follower.acked_round:
             follower.acked_round = heartbeat.round
@@ -93,19 +93,19 @@ class FollowerHandler:
             )
             state.send(sender, reply)
 
-    def _update_freshness(self, leader_commit: Index) -> None:
+    def _maybe_mark_up_to_date(self, leader_commit: Index) -> None:
         """Set ``up_to_date_at_ms`` to now if we have everything that the leader has committed.
 
         That timestamp bounds the age of stale reads. The commit index must point to an entry from the current
         term, because a new leader learns what is committed only with its own first commit. After a restart of
         the whole cluster, no node knows of any commits until then.
         """
-        state = self._core
+        state = self._state
         if state.commit_index < leader_commit or state.log.term_at(state.commit_index) != state.current_term:
             return
-        was_ever_up_to_date = state.up_to_date_ms > -inf
+        was_ever_up_to_date = state.up_to_date_at_ms > -inf
         if was_ever_up_to_date or self._has_caught_up_since_startup():
-            state.up_to_date_ms = state.now_ms
+            state.up_to_date_at_ms = state.now_ms
 
     def _has_caught_up_since_startup(self) -> bool:
         """Return whether our commit index covers all ``?replicated=all`` writes from before our startup.
@@ -117,14 +117,14 @@ class FollowerHandler:
         - We were a member and confirmed the write. Then it was in our log at startup.
         - We weren't a member yet. Then it precedes the entry that added us.
         """
-        state = self._core
+        state = self._state
         join_index = state.membership_history.find_join_index(state.node_id, state.directory_id)
         startup_index = min(state.startup_last_index, state.log.last_index)
         return join_index is not None and state.commit_index >= max(join_index, startup_index)
 
     def on_install_snapshot(self, sender: NodeId, message: InstallSnapshot) -> None:
         """Install the leader's snapshot, unless our log already covers it (Figure 13, rules 6-8)."""
-        state = self._core
+        state = self._state
         meta = message.meta
         if state.log.matches(meta.index, meta.term):
             # The snapshot is redundant. The log must stay, because we may have acknowledged entries that

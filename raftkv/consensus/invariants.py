@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from raftkv.consensus.log import Log
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import Entry, Index, InvariantViolation, NodeId, Term
 
 
@@ -72,7 +72,7 @@ def check_durability(committed: Entry, durable_logs: Collection[Sequence[Entry]]
     copies = sum(
         len(log) >= committed.index and log[committed.index - 1] == committed for log in durable_logs
     )
-    if copies < majority(len(durable_logs)):
+    if copies < majority_size(len(durable_logs)):
         raise InvariantViolation(
             f"durability: committed entry {committed.index}@{committed.term} is on {copies} of "
             f"{len(durable_logs)} disks"

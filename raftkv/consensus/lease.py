@@ -69,7 +69,7 @@ def on_lease_grant(state: RaftState, leader: Leader, progress: Progress, grant: 
     for round_number, round_started_ms in leader.unconfirmed_rounds:
         if round_number == grant.round:
             start_ms = lease_start_ms(round_started_ms, state.now_ms)
-            expires_ms = start_ms + safe_lease_ms(grant.lease_ms, state.timing)
+            expires_ms = start_ms + drift_adjusted_lease_ms(grant.lease_ms, state.timing)
             progress.vote_lease_expires_ms = max(progress.vote_lease_expires_ms, expires_ms)
 
 
@@ -82,6 +82,6 @@ def lease_start_ms(round_started_ms: float, received_ms: float) -> float:
     return round_started_ms
 
 
-def safe_lease_ms(lease_ms: float, timing: RaftTiming) -> float:
+def drift_adjusted_lease_ms(lease_ms: float, timing: RaftTiming) -> float:
     """Return the minimum time that passes on our clock while ``lease_ms`` passes on any other clock."""
     return lease_ms * (1 - timing.max_clock_drift) / (1 + timing.max_clock_drift)

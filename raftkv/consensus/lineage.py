@@ -21,12 +21,12 @@ MAX_REPLACED_IDS = 8
 _REPLACED_PREFIX = "replaced."
 
 
-def ancestor_ids(lineage: Sequence[str]) -> tuple[str, ...]:
+def ancestor_cluster_ids(lineage: Sequence[str]) -> tuple[str, ...]:
     """Return the ids of the clusters that the data came from, newest first."""
     return tuple(entry for entry in lineage[1:] if not entry.startswith(_REPLACED_PREFIX))
 
 
-def replaced_ids(lineage: Sequence[str]) -> tuple[str, ...]:
+def replaced_cluster_ids(lineage: Sequence[str]) -> tuple[str, ...]:
     """Return the ids of the replaced clusters that aren't ancestors."""
     return tuple(
         entry.removeprefix(_REPLACED_PREFIX) for entry in lineage if entry.startswith(_REPLACED_PREFIX)
@@ -40,8 +40,8 @@ def new_lineage(cluster_id: str, source: Sequence[str], replaces: Sequence[str])
     previously ran on its nodes, newest first.
     """
     # The source cluster itself is the newest ancestor.
-    ancestors = (*source[:1], *ancestor_ids(source))
-    unique_replaced_ids = dict.fromkeys((*replaces, *replaced_ids(source)))
+    ancestors = (*source[:1], *ancestor_cluster_ids(source))
+    unique_replaced_ids = dict.fromkeys((*replaces, *replaced_cluster_ids(source)))
     replaced = [_REPLACED_PREFIX + old_id for old_id in unique_replaced_ids if old_id not in ancestors]
     replaced = replaced[:MAX_REPLACED_IDS]
     # One slot is for ``cluster_id``.

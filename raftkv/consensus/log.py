@@ -24,7 +24,7 @@ from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantViolation
 class Log:
     """The log entries that follow ``boundary``, addressed by their Raft index."""
 
-    __slots__ = ("_entries", "boundary", "first_unwritten", "last_index", "truncations")
+    __slots__ = ("_entries", "boundary", "first_unwritten_index", "last_index", "truncations")
 
     def __init__(self, entries: Iterable[Entry] = (), boundary: SnapshotMeta = NO_SNAPSHOT) -> None:
         self.boundary = boundary
@@ -35,13 +35,13 @@ class Log:
         self.truncations = 0
 
         # The index of the first entry that hasn't been passed to storage yet, if any. The caller resets it.
-        self.first_unwritten: Index | None = None
+        self.first_unwritten_index: Index | None = None
 
         self._entries: list[Entry] = []
         for entry in entries:
             self.append(entry)
         # ``append`` has set this, but the initial entries are already on disk.
-        self.first_unwritten = None
+        self.first_unwritten_index = None
 
     @property
     def last_term(self) -> Term:
@@ -58,7 +58,7 @@ class Log:
         position = index - self.boundary.index - 1
         return self._entries[position].term if 0 <= position < len(self._entries) else None
 
-    def meta_at(self, index: Index) -> SnapshotMeta:
+    def snapshot_meta_at(self, index: Index) -> SnapshotMeta:
         """Return the metadata of a snapshot that ends at ``index``, which must be in the log."""
         if index == self.boundary.index:
             return self.boundary
@@ -116,8 +116,8 @@ class Log:
             )
         self._entries.append(entry)
         self.last_index = entry.index
-        if self.first_unwritten is None or entry.index < self.first_unwritten:
-            self.first_unwritten = entry.index
+        if self.first_unwritten_index is None or entry.index < self.first_unwritten_index:
+            self.first_unwritten_index = entry.index
 
     def splice(self, entries: Sequence[Entry], commit_index: Index) -> Sequence[Entry]:
         """Merge a leader's entries into the log, and return those that were new.
@@ -146,7 +146,7 @@ class Log:
 
     def compact(self, index: Index) -> None:
         """Remove the entries up to and including ``index``, which must be in the log."""
-        boundary = self.meta_at(index)
+        boundary = self.snapshot_meta_at(index)
         del self._entries[: index - self.boundary.index]
         self.boundary = boundary
 
@@ -156,9 +156,9 @@ class Log:
         self._entries = []
         self.last_index = boundary.index
         self.truncations += 1
-        self.first_unwritten = None
+        self.first_unwritten_index = None
 
-    def find_conflict_by_term(self, index: Index, term: Term) -> Index:
+    def find_last_possible_match(self, index: Index, term: Term) -> Index:
         """Return the highest index, up to ``index``, whose term is at most ``term``.
 
         After a rejected AppendEntries, both sides use this to skip whole terms (end of section 5.3). For
@@ -171,7 +171,7 @@ class Log:
         position = bisect_right(self._entries, term, 0, search_end, key=lambda entry: entry.term)
         return Index(self.boundary.index + position)
 
-    def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
+    def is_candidate_up_to_date(self, last_index: Index, last_term: Term) -> bool:
         """Return whether a log with the given last entry is at least as up to date as this log.
 
         The later last term wins. If the terms are equal, the longer log wins (section 5.4.1).

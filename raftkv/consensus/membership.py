@@ -114,24 +114,24 @@ def decode_membership(data: bytes) -> Membership:
     for line in lines:
         match line.split(" "):
             case ["voters", *names]:
-                voters = _check_names(names)
+                voters = _check_ids(names)
             case ["outgoing", *names]:
-                outgoing = _check_names(names)
+                outgoing = _check_ids(names)
             case ["learner", name, ("promote" | "stay") as mode]:
-                learners.append(Learner(check_name(name), promote=mode == "promote"))
+                learners.append(Learner(check_id(name), promote=mode == "promote"))
             case ["learner", name, ("promote" | "force" | "stay") as mode, replaces]:
                 promote = mode != "stay"
                 is_forced = mode == "force"
-                learners.append(Learner(check_name(name), promote, check_name(replaces), is_forced))
+                learners.append(Learner(check_id(name), promote, check_id(replaces), is_forced))
             case ["address", name, address]:
-                addresses.append((check_name(name), check_address(address)))
+                addresses.append((check_id(name), check_address(address)))
             case ["run", name, directory, number, raw_id, *memory] if _are_numbers(number, *memory):
-                incarnation_id = "" if raw_id == "-" else check_name(raw_id)
+                incarnation_id = "" if raw_id == "-" else check_id(raw_id)
                 memory_bytes = int(memory[0]) if memory else 0
-                incarnation = Incarnation(check_name(directory), int(number), incarnation_id, memory_bytes)
-                incarnations.append((check_name(name), incarnation))
+                incarnation = Incarnation(check_id(directory), int(number), incarnation_id, memory_bytes)
+                incarnations.append((check_id(name), incarnation))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
-                cluster_ids = _check_names(ids)
+                cluster_ids = _check_ids(ids)
             case _:
                 raise ValueError(f"unknown line in a membership: {line[:80]!r}")
     membership = Membership(
@@ -148,11 +148,11 @@ def _are_numbers(*words: str) -> bool:
     return all(word.isdecimal() and len(word) <= _MAX_NUMBER_DIGITS for word in words)
 
 
-def _check_names(words: Iterable[str]) -> tuple[NodeId, ...]:
-    return tuple(check_name(word) for word in words)
+def _check_ids(words: Iterable[str]) -> tuple[NodeId, ...]:
+    return tuple(check_id(word) for word in words)
 
 
-def check_name(name: str) -> NodeId:
+def check_id(name: str) -> NodeId:
     """Return ``name`` if it is a valid node id, or raise ValueError. Other ids have the same syntax."""
     if not 0 < len(name) <= MAX_NAME_CHARS or not _NAME_CHARS.issuperset(name):
         raise ValueError(f"invalid id {name[:80]!r}: use 1-{MAX_NAME_CHARS} of A-Z a-z 0-9 . _ -")
@@ -182,40 +182,40 @@ class MembershipHistory:
     The first is the initial membership or the snapshot's. The rest come from CONFIG entries in the log.
     """
 
-    __slots__ = ("_memberships", "current")
+    __slots__ = ("_history", "current")
 
     def __init__(
         self, membership: Membership, start_index: Index, later_entries: Iterable[Entry] = ()
     ) -> None:
         """Start with ``membership`` at ``start_index``, followed by those in ``later_entries``."""
         # Oldest first, and never empty.
-        self._memberships = [IndexedMembership(start_index, membership)]
+        self._history = [IndexedMembership(start_index, membership)]
 
         # The last membership in ``_history``, cached because every message needs it.
         self.current = membership
         self.add_entries(later_entries)
 
     @property
-    def current_index(self) -> Index:
+    def current_start_index(self) -> Index:
         """The index at which the current membership took effect."""
-        return self._memberships[-1].start_index
+        return self._history[-1].start_index
 
     @property
     def first_index(self) -> Index:
         """The first index at which the membership is known."""
-        return self._memberships[0].start_index
+        return self._history[0].start_index
 
     def membership_at(self, index: Index) -> Membership:
         """Return the membership in effect at ``index``, which must be at least ``first_index``."""
         return self.memberships_from(index)[0]
 
-    def start_and_membership_at(self, index: Index) -> IndexedMembership:
+    def indexed_membership_at(self, index: Index) -> IndexedMembership:
         """Return the membership in effect at ``index``, with its start index."""
-        return self._memberships[self._find_position(index)]
+        return self._history[self._find_position(index)]
 
     def memberships_from(self, index: Index) -> list[Membership]:
         """Return the membership in effect at ``index``, followed by all later memberships."""
-        return [membership for _, membership in self._memberships[self._find_position(index) :]]
+        return [membership for _, membership in self._history[self._find_position(index) :]]
 
     def find_join_index(self, node: NodeId, directory_id: str) -> Index | None:
         """Return the index at which ``node`` last became a member, even if it has since been removed.
@@ -224,7 +224,7 @@ class MembershipHistory:
         was an earlier node with the same id but a different data directory.
         """
         join_index = None
-        for start_index, membership in reversed(self._memberships):
+        for start_index, membership in reversed(self._history):
             if node in membership.members:
                 incarnation = membership.get_incarnation(node)
                 if incarnation is not None and incarnation.directory != directory_id:
@@ -236,8 +236,8 @@ class MembershipHistory:
 
     def _find_position(self, index: Index) -> int:
         """Return the list position of the membership in effect at ``index``."""
-        position = len(self._memberships) - 1
-        while self._memberships[position].start_index > index:
+        position = len(self._history) - 1
+        while self._history[position].start_index > index:
             position -= 1
             if position < 0:
                 raise InvariantViolation(f"the membership at {index} was requested, but is no longer known")
@@ -253,18 +253,18 @@ class MembershipHistory:
                     raise InvariantViolation(
                         f"entry {entry.index} has no valid membership: {error}"
                     ) from None
-                self._memberships.append(IndexedMembership(entry.index, self.current))
+                self._history.append(IndexedMembership(entry.index, self.current))
 
     def truncate(self, index: Index) -> None:
         """Drop the memberships at or after ``index`` after a log truncation, restoring the previous one."""
-        while len(self._memberships) > 1 and self._memberships[-1].start_index >= index:
-            self._memberships.pop()
-            self.current = self._memberships[-1].membership
+        while len(self._history) > 1 and self._history[-1].start_index >= index:
+            self._history.pop()
+            self.current = self._history[-1].membership
 
     def compact(self, index: Index) -> None:
         """Drop the memberships that were superseded at or before ``index``, the new log boundary."""
-        while len(self._memberships) > 1 and self._memberships[1].start_index <= index:
-            del self._memberships[0]
+        while len(self._history) > 1 and self._history[1].start_index <= index:
+            del self._history[0]
 
 
 # -- the effect of changes ---------------------------------------------------------------------------------
@@ -295,7 +295,7 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
         case UpdateAddress(node, address):
             if node not in current.members:
                 raise ChangeRejected(f"{node} is not a member, so its address can't be changed")
-            return _copy_membership(current, addresses=dict(current.addresses) | {node: address})
+            return _copy_with_changes(current, addresses=dict(current.addresses) | {node: address})
         case RegisterIncarnation():
             return _register_incarnation(current, change)
 
@@ -306,19 +306,19 @@ def enter_joint(current: Membership, target: Membership) -> Membership:
         return target
     addresses = dict(current.addresses) | dict(target.addresses)
     incarnations = dict(current.incarnations) | dict(target.incarnations)
-    return _copy_membership(target, outgoing=current.voters, addresses=addresses, incarnations=incarnations)
+    return _copy_with_changes(target, outgoing=current.voters, addresses=addresses, incarnations=incarnations)
 
 
 def leave_joint(membership: Membership) -> Membership:
     """Return C_new, the membership that ends joint consensus by dropping the outgoing voters."""
-    return _copy_membership(membership, outgoing=())
+    return _copy_with_changes(membership, outgoing=())
 
 
 def promote_learner(current: Membership, learner: Learner) -> Membership:
     """Return a membership in which ``learner`` is a voter and any voter that it replaces is removed."""
     voters = ({*current.voters} | {learner.node}) - {learner.replaces}
     learners = [other for other in current.learners if other != learner]
-    return _copy_membership(current, voters=voters, learners=learners)
+    return _copy_with_changes(current, voters=voters, learners=learners)
 
 
 def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Membership:
@@ -340,7 +340,7 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
         raise ChangeRejected(f"a cluster has at most {MAX_MEMBERS} members")
     learners = [learner for learner in current.learners if learner.node != node]
     learners.append(Learner(node, change.promote, replaces, is_forced=force and change.promote))
-    return _copy_membership(
+    return _copy_with_changes(
         current, learners=learners, addresses=dict(current.addresses) | {node: change.address}
     )
 
@@ -354,7 +354,7 @@ def _register_incarnation(current: Membership, change: RegisterIncarnation) -> M
     if registered is not None and (reason := find_incarnation_conflict(registered, incarnation)):
         raise ChangeRejected(f"{node} can't be registered: {reason}")
     addresses = dict(current.addresses) | {node: change.address}
-    return _copy_membership(
+    return _copy_with_changes(
         current, addresses=addresses, incarnations=dict(current.incarnations) | {node: incarnation}
     )
 
@@ -364,14 +364,14 @@ def _remove_member(current: Membership, node: NodeId) -> Membership:
         return current
     if current.voters == (node,):
         raise ChangeRejected(f"{node} is the last voter and can't be removed")
-    return _copy_membership(
+    return _copy_with_changes(
         current,
         voters={*current.voters} - {node},
         learners=[learner for learner in current.learners if learner.node != node],
     )
 
 
-def _copy_membership(
+def _copy_with_changes(
     current: Membership,
     *,
     voters: Iterable[NodeId] | None = None,

@@ -77,20 +77,20 @@ class PaxosElection(RaftElection):
     """
 
     def _build_pre_vote(self) -> PreVote:
-        log = self._core.log
-        next_term = Term(self._core.current_term + 1)
-        return PaxosPreVote(next_term, log.last_index, log.last_term, *_last_committed_position(self._core))
+        log = self._state.log
+        next_term = Term(self._state.current_term + 1)
+        return PaxosPreVote(next_term, log.last_index, log.last_term, *_last_committed_position(self._state))
 
     def _build_request_vote(self, *, transfer: bool) -> RequestVote:
-        log = self._core.log
-        return Prepare(log.last_index, log.last_term, transfer, *_last_committed_position(self._core))
+        log = self._state.log
+        return Prepare(log.last_index, log.last_term, transfer, *_last_committed_position(self._state))
 
     def on_request_vote_reply(self, sender: NodeId, reply: RequestVoteReply) -> bool:
         """Adopt any entries that the vote carries, and count it. Return whether this node has just won."""
-        if not isinstance(self._core.role, Candidate):
+        if not isinstance(self._state.role, Candidate):
             self.on_late_vote(reply)
         elif isinstance(reply, Promise) and reply.entries:
-            has_caught_up = self._adopt_voter_log(reply)
+            has_caught_up = self._adopt_voter_log_if_better(reply)
             if not has_caught_up:
                 # The voter's better log couldn't be adopted, so its vote doesn't count (rule 3).
                 return False
@@ -102,34 +102,34 @@ class PaxosElection(RaftElection):
         This is safe only if this node has had no leader in the current term, because it must keep any entries
         that it acknowledged to that leader.
         """
-        had_leader_this_term = self._last_term_with_leader == self._core.current_term
+        had_leader_this_term = self._last_term_with_leader == self._state.current_term
         if isinstance(reply, Promise) and reply.entries and not had_leader_this_term:
-            self._adopt_voter_log(reply)
+            self._adopt_voter_log_if_better(reply)
 
-    def _adopt_voter_log(self, promise: Promise) -> bool:
+    def _adopt_voter_log_if_better(self, promise: Promise) -> bool:
         """Adopt the voter's log if it is better than ours. Return whether ours is now at least as good."""
-        state = self._core
+        state = self._state
         last_entry = promise.entries[-1]
-        previous_voters = self._core.peers
+        previous_voters = self._state.other_voters
         if (state.log.last_term, state.log.last_index) >= (last_entry.term, last_entry.index):
             return True
         has_common_entry = state.log.matches(promise.prev_log_index, promise.prev_log_term)
-        if not has_common_entry or self._lacks_committed_entry(promise):
+        if not has_common_entry or self._voter_lacks_committed_entry(promise):
             return False
         state.splice_entries(promise.entries)
         if isinstance(state.role, Candidate):
             # The adopted entries may have added voters, whose votes haven't been requested yet (rule 3).
-            for peer in state.peers:
+            for peer in state.other_voters:
                 if peer not in previous_voters:
                     state.send_when_durable(peer, self._build_request_vote(transfer=False))
         return True
 
-    def _lacks_committed_entry(self, promise: Promise) -> bool:
+    def _voter_lacks_committed_entry(self, promise: Promise) -> bool:
         """Return whether the voter's log lacks our last committed entry.
 
         This can happen if our commit index advanced after we requested the vote.
         """
-        commit_index, commit_term = _last_committed_position(self._core)
+        commit_index, commit_term = _last_committed_position(self._state)
         # The committed entry's offset in ``promise.entries``.
         offset = commit_index - promise.prev_log_index - 1
         if offset < 0:
@@ -139,5 +139,5 @@ class PaxosElection(RaftElection):
 
 
 def _last_committed_position(state: RaftState) -> tuple[Index, Term]:
-    meta = state.log.meta_at(state.commit_index)
+    meta = state.log.snapshot_meta_at(state.commit_index)
     return meta.index, meta.term

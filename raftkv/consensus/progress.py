@@ -61,7 +61,7 @@ class SendPacer:
     last_send_at_ms: float = float("-inf")
     next_send_at_ms: float = float("-inf")
 
-    def postpone(self, now_ms: float, timing: RaftTiming) -> None:
+    def postpone_next_send(self, now_ms: float, timing: RaftTiming) -> None:
         """Restart the delay for an idle follower, because a request has just succeeded without it.
 
         With a ``pace_ms`` of 2, each call moves the next message to 2 ms from now, but to at most 20 ms after
@@ -91,12 +91,12 @@ class Progress:
 
     # Whether the connection broke, and no message has arrived since. Unlike ``not has_responded``, this is
     # False at the start of a term.
-    link_lost: bool = False
+    is_link_lost: bool = False
 
     # The follower's reported reason why it should not lead, or "" if it may (health.py).
     unhealthy_reason: str = ""
 
-    is_slow: bool = False
+    is_disk_slow: bool = False
 
     # The end of the backoff after a failed leadership transfer to this follower.
     no_transfer_before_ms: float = float("-inf")
@@ -133,7 +133,7 @@ class Progress:
     is_idle: bool = False
 
     # When the leader last learned that an operation is waiting for this follower (``wake_from_idle``).
-    awaited_at_ms: float = float("-inf")
+    last_woken_at_ms: float = float("-inf")
 
     # The round of the last heartbeat sent to the follower. Rounds are heartbeat sequence numbers.
     sent_round: int = 0
@@ -155,15 +155,15 @@ class Progress:
     awaited_commit_index: Index = Index(0)
 
     # The indexes of the entries that the follower forwarded, and may not know to be committed yet.
-    proposed_indexes: deque[Index] = field(default_factory=deque)
+    forwarded_indexes: deque[Index] = field(default_factory=deque)
 
     # The baseline for detecting a lack of progress.
-    match_at_heartbeat: Index = Index(0)
+    match_index_at_last_heartbeat: Index = Index(0)
 
     def record_contact(self, now_ms: float) -> None:
         self.last_contact_ms = now_ms
         self.has_responded = True
-        self.link_lost = False
+        self.is_link_lost = False
 
     def record_disconnect(self) -> None:
         """Record a broken connection.
@@ -171,14 +171,14 @@ class Progress:
         Until its next message, the follower counts as unreachable, and membership changes don't rely on it.
         """
         self.has_responded = False
-        self.link_lost = True
+        self.is_link_lost = True
 
-    def wake(self, now_ms: float, commit_index: Index) -> None:
+    def wake_from_idle(self, now_ms: float, commit_index: Index) -> None:
         """Record that an operation is waiting for this follower.
 
         If the follower was idle, the deferred entries and commit index are sent without further delay.
         """
-        self.awaited_at_ms = now_ms
+        self.last_woken_at_ms = now_ms
         if self.is_idle:
             self.is_idle = False
             self.entry_pacer.is_needed_for_quorum = True
@@ -187,7 +187,7 @@ class Progress:
 
     def is_reachable(self, now_ms: float, timing: RaftTiming) -> bool:
         """Return whether the follower sent a message within an election timeout and is still connected."""
-        return not self.link_lost and now_ms - self.last_contact_ms <= timing.election_timeout_min_ms
+        return not self.is_link_lost and now_ms - self.last_contact_ms <= timing.election_timeout_min_ms
 
     def become_probe(self, next_index: Index) -> None:
         self.mode = ReplicationMode.PROBE
@@ -212,7 +212,7 @@ class Progress:
             return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
         return self.mode is ReplicationMode.PROBE and not self.is_probe_inflight
 
-    def must_wait_for_ordering(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+    def hold_back_if_could_overtake(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         """Hold back ``entries`` if they could overtake earlier entries, and return whether they must wait.
 
         They could if they need the bulk connection while earlier entries are in flight on the urgent
@@ -229,7 +229,7 @@ class Progress:
         self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
         return True
 
-    def record_sent(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+    def route_and_record_append(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         """Record an outgoing AppendEntries, and return whether it must use the bulk connection.
 
         The bulk connection is needed if more than ``max_urgent_bytes`` would be in flight, or to stay behind
@@ -272,22 +272,22 @@ class Progress:
         self.next_index = max(self.next_index, Index(self.match_index + 1))
         return advanced
 
-    def prune_proposed_indexes(self, boundary: Index) -> None:
+    def prune_forwarded_indexes(self, boundary: Index) -> None:
         """Stop tracking forwarded entries that the follower knows to be committed, or that are compacted.
 
         ``boundary`` is the index of the last compacted entry.
         """
         follower_commit_index = min(self.match_index, self.sent_commit_index)
         prune_through = max(follower_commit_index, boundary)
-        while self.proposed_indexes and self.proposed_indexes[0] <= prune_through:
-            self.proposed_indexes.popleft()
+        while self.forwarded_indexes and self.forwarded_indexes[0] <= prune_through:
+            self.forwarded_indexes.popleft()
 
-    def check_stalled(self) -> bool:
+    def check_stalled_since_last_call(self) -> bool:
         """Return whether entries or a probe are in flight with no progress since the last heartbeat.
 
         Call this exactly once per heartbeat, because it also records the baseline for the next check.
         """
-        has_advanced = self.match_index > self.match_at_heartbeat
-        self.match_at_heartbeat = self.match_index
+        has_advanced = self.match_index > self.match_index_at_last_heartbeat
+        self.match_index_at_last_heartbeat = self.match_index
         is_awaiting_reply = self.is_probe_inflight or bool(self.inflight)
         return is_awaiting_reply and not has_advanced

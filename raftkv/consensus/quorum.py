@@ -23,7 +23,7 @@ class VoteResult(Enum):
     LOST = "lost"
 
 
-def majority(voter_count: int) -> int:
+def majority_size(voter_count: int) -> int:
     """Return the size of a majority, for ``voter_count`` >= 1. Any two majorities have a voter in common."""
     return voter_count // 2 + 1
 
@@ -36,13 +36,13 @@ def majority_value(values: Iterable[ComparableT]) -> ComparableT:
     acknowledged, and the time since which a majority has been in contact.
     """
     ordered = sorted(values, reverse=True)
-    return ordered[majority(len(ordered)) - 1]
+    return ordered[majority_size(len(ordered)) - 1]
 
 
 def count_votes(voters: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
     """Return whether an election is won, lost or still undecided. Votes from non-voters are ignored."""
     replies = [votes.get(voter) for voter in voters]
-    quorum_size = majority(len(replies))
+    quorum_size = majority_size(len(replies))
     if replies.count(True) >= quorum_size:
         return VoteResult.WON
 

@@ -32,13 +32,13 @@ class StepDownPolicy:
     def __init__(
         self, state: RaftState, replication: LogReplicator, transfers: LeaderTransferHandler
     ) -> None:
-        self._core = state
+        self._state = state
         self._replication = replication
         self._transfers = transfers
 
     def tick(self, leader: Leader) -> bool:
         """Start a leadership transfer if one is due. Return whether the leader must step down instead."""
-        state = self._core
+        state = self._state
         now_ms = state.now_ms
         timing = state.timing
         if state.health.is_healthy(now_ms):
@@ -67,10 +67,10 @@ class StepDownPolicy:
 
         During joint consensus, this must hold for both the old and the new voters.
         """
-        state = self._core
+        state = self._state
 
         def is_working(progress: Progress) -> bool:
-            return progress.is_reachable(state.now_ms, state.timing) and not progress.is_slow
+            return progress.is_reachable(state.now_ms, state.timing) and not progress.is_disk_slow
 
         is_leader_working = not state.health.is_disk_slow(state.now_ms)
         # With booleans, ``quorum_value`` returns whether a quorum has the value True.

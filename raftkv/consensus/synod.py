@@ -25,7 +25,7 @@ from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 
 Value = TypeVar("Value", bound=Hashable)
 
@@ -41,7 +41,7 @@ class Acceptor(Generic[Value]):
     """The state of an acceptor. Both fields must be durable before a reply is sent."""
 
     # The highest ballot that the acceptor has promised. It ignores lower ballots.
-    promised: int = 0
+    promised_ballot: int = 0
 
     # The value that the acceptor accepted last, with its ballot.
     accepted: AcceptedProposal[Value] | None = None
@@ -51,21 +51,21 @@ class Acceptor(Generic[Value]):
 
         Returns whether the promise was made. If so, the reply to the proposer must include ``accepted``.
         """
-        if ballot < self.promised:
+        if ballot < self.promised_ballot:
             return False
-        self.promised = ballot
+        self.promised_ballot = ballot
         return True
 
     def accept(self, ballot: int, value: Value) -> bool:
         """Accept ``value`` unless a higher ballot was promised (phase 2). Return whether it was accepted."""
-        if ballot < self.promised:
+        if ballot < self.promised_ballot:
             return False
-        self.promised = ballot
+        self.promised_ballot = ballot
         self.accepted = AcceptedProposal(ballot, value)
         return True
 
 
-def choose_value(promises: Iterable[AcceptedProposal[Value] | None], value: Value) -> Value:
+def select_value_to_propose(promises: Iterable[AcceptedProposal[Value] | None], value: Value) -> Value:
     """Return the value to propose in phase 2: the accepted value with the highest ballot, else ``value``.
 
     ``promises`` holds the proposal that each acceptor of a majority had accepted when it promised, if any.
@@ -78,17 +78,17 @@ def choose_value(promises: Iterable[AcceptedProposal[Value] | None], value: Valu
 class PaxosLearner(Generic[Value]):
     """Tracks which acceptors have accepted each proposal, to determine the chosen value."""
 
-    _acceptors: dict[AcceptedProposal[Value], set[str]] = field(default_factory=dict)
+    _acceptors_by_proposal: dict[AcceptedProposal[Value], set[str]] = field(default_factory=dict)
 
-    def learn(self, acceptor: str, accepted: AcceptedProposal[Value]) -> None:
-        self._acceptors.setdefault(accepted, set()).add(acceptor)
+    def record_acceptance(self, acceptor: str, accepted: AcceptedProposal[Value]) -> None:
+        self._acceptors_by_proposal.setdefault(accepted, set()).add(acceptor)
 
     def chosen_value(self, groups: Collection[Collection[str]]) -> Value | None:
         """Return the value that a majority of each of ``groups`` has accepted in one ballot, if any.
 
         ``groups`` holds the voter sets: two during a membership change, otherwise one.
         """
-        for accepted, acceptors in self._acceptors.items():
-            if all(len(acceptors.intersection(group)) >= majority(len(group)) for group in groups):
+        for accepted, acceptors in self._acceptors_by_proposal.items():
+            if all(len(acceptors.intersection(group)) >= majority_size(len(group)) for group in groups):
                 return accepted.value
         return None

@@ -30,7 +30,7 @@ class LeaderTransferHandler:
     """Starts, drives and aborts leadership transfers on the leader."""
 
     def __init__(self, state: RaftState) -> None:
-        self._core = state
+        self._state = state
 
     def start_transfer(self, leader: Leader, target: NodeId | None) -> str:
         """Start a transfer to ``target``. Return "" on success, or the reason why it can't start.
@@ -41,7 +41,7 @@ class LeaderTransferHandler:
         - A different target replaces it.
         - This node's own id cancels it.
         """
-        state = self._core
+        state = self._state
         if target == state.node_id:
             leader.transfer = None
             return ""
@@ -54,23 +54,23 @@ class LeaderTransferHandler:
                 return "no other member is reachable and up to date"
         elif reason := self._rejection_reason(leader, target):
             return reason
-        self._set_target(leader, target)
+        self._start_unchecked_transfer(leader, target)
         return ""
 
     def transfer_to_healthier(self, leader: Leader) -> bool:
         """Start a transfer to a member that is healthier than this node. Return False if there is none."""
         target = self._choose_target(leader, must_be_healthier=True)
         if target is not None:
-            self._set_target(leader, target)
+            self._start_unchecked_transfer(leader, target)
         return target is not None
 
-    def _set_target(self, leader: Leader, target: NodeId) -> None:
-        state = self._core
+    def _start_unchecked_transfer(self, leader: Leader, target: NodeId) -> None:
+        state = self._state
         leader.transfer = LeaderTransfer(target, state.now_ms + state.timing.election_timeout_min_ms)
 
     def _rejection_reason(self, leader: Leader, target: NodeId) -> str:
         """Return why a transfer to ``target`` would fail, or "" if it may succeed."""
-        state = self._core
+        state = self._state
         if target not in state.membership.voters:
             if state.membership.get_learner(target) is not None:
                 return f"{target} is a learner"
@@ -88,7 +88,7 @@ class LeaderTransferHandler:
 
     def _can_catch_up(self, progress: Progress) -> bool:
         """Return whether the entries that the follower lacks fit in one window of in-flight messages."""
-        log = self._core.log
+        log = self._state.log
         match_index = progress.match_index
         # The follower needs entries that have been compacted, so it must receive a snapshot first.
         if progress.mode is ReplicationMode.SNAPSHOT or (
@@ -100,7 +100,7 @@ class LeaderTransferHandler:
         # Assume that it can catch up.
         if progress.mode is ReplicationMode.PROBE:
             return True
-        first_window = log.slice(Index(match_index + 1), self._core.limits.max_inflight_bytes)
+        first_window = log.slice(Index(match_index + 1), self._state.limits.max_inflight_bytes)
         return not first_window or first_window[-1].index == log.last_index
 
     def _choose_target(self, leader: Leader, *, must_be_healthier: bool = False) -> NodeId | None:
@@ -109,7 +109,7 @@ class LeaderTransferHandler:
         Healthy voters with the most complete log are preferred. ``must_be_healthier`` excludes voters with a
         slow disk and, unless our own disk is slow, those with any other reason not to lead.
         """
-        state = self._core
+        state = self._state
 
         allow_slow_disk = not must_be_healthier
         # A voter that is unhealthy for another reason, such as a full disk, still leads better than a node
@@ -121,7 +121,7 @@ class LeaderTransferHandler:
             progress = leader.progress[peer]
             return (
                 not self._rejection_reason(leader, peer),
-                not progress.is_slow,
+                not progress.is_disk_slow,
                 progress.mode is ReplicationMode.REPLICATE,
                 progress.match_index,
                 progress.last_contact_ms,
@@ -134,14 +134,14 @@ class LeaderTransferHandler:
                 and progress.is_reachable(state.now_ms, state.timing)
                 and state.now_ms >= progress.no_transfer_before_ms
                 and (allow_other_problems or not progress.unhealthy_reason)
-                and (allow_slow_disk or not progress.is_slow)
+                and (allow_slow_disk or not progress.is_disk_slow)
             )
 
         return max(filter(is_eligible, leader.progress), key=preference, default=None)
 
-    def tick(self, leader: Leader) -> None:
+    def abort_if_timed_out(self, leader: Leader) -> None:
         """Abort a transfer that has timed out, and back off from its target."""
-        state = self._core
+        state = self._state
         transfer = leader.transfer
         if transfer is not None and state.now_ms >= transfer.deadline_ms:
             leader.transfer = None
@@ -159,7 +159,7 @@ class LeaderTransferHandler:
         Called at the end of each *turn*, when the node has handled a set of inputs. The message is resent
         every heartbeat interval, in case it was lost.
         """
-        state = self._core
+        state = self._state
         transfer = leader.transfer
         if transfer is None or state.now_ms < transfer.timeout_now_due_ms:
             return
@@ -170,5 +170,5 @@ class LeaderTransferHandler:
             return
         if leader.progress[transfer.target].match_index == state.log.last_index:
             transfer.timeout_now_due_ms = state.now_ms + state.timing.heartbeat_ms
-            leader.sent_timeout_now = True
+            leader.has_sent_timeout_now = True
             state.send(transfer.target, TimeoutNow())

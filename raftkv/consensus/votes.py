@@ -20,7 +20,7 @@ def entries_for_vote(
     The result is empty if the candidate needs no entries. Otherwise, it holds everything after the last entry
     that both logs are known to share. The vote is denied if those entries are compacted or exceed ``limits``.
     """
-    if log.is_up_to_date(request.last_log_index, request.last_log_term):
+    if log.is_candidate_up_to_date(request.last_log_index, request.last_log_term):
         return ()
     if not isinstance(request, PaxosPreVote | Prepare):
         # The candidate is behind, and uses Raft.
@@ -29,7 +29,7 @@ def entries_for_vote(
     # Look for the voter's last entry from the candidate's last term, up to the candidate's last index. The
     # candidate has it too, because a log that contains an entry also contains all earlier entries from that
     # term.
-    common_index = log.find_conflict_by_term(request.last_log_index, request.last_log_term)
+    common_index = log.find_last_possible_match(request.last_log_index, request.last_log_term)
     is_common = log.matches(common_index, request.last_log_term)
     if not (is_common and request.commit_index <= common_index <= request.last_log_index):
         # Fall back to the candidate's last committed entry.

@@ -86,28 +86,28 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._resources = ExitStack()
         # The jobs claimed by the scheduler's main loop, and the time of the claim. The loop holds the
         # scheduler's lock while it has claims.
-        self._claims: dict[str, _StoredJob] = {}
+        self._claimed_jobs: dict[str, _StoredJob] = {}
         self._claimed_at = _EPOCH
         # The job that ``add_job`` last rejected as a duplicate. With ``replace_existing``, the scheduler
         # passes it to ``update_job`` next.
-        self._conflicting_job: Job | None = None
+        self._last_duplicate_job: Job | None = None
         # All index entries, as last reported by the view.
         self._known_entries: set[_KeyVersion] = set()
         # The index entries that are stale, or whose jobs this process can't run.
         self._skipped_entries: set[_KeyVersion] = set()
         # The earliest due stamp when the main loop last read the index, and the earliest one added since
         # then. The loop sleeps until the earlier of the two.
-        self._planned_due = _NOT_PLANNED
-        self._earliest_added_due = _NEVER
+        self._planned_wakeup_stamp = _NOT_PLANNED
+        self._earliest_added_stamp = _NEVER
 
     def start(self, scheduler: BaseScheduler, alias: str) -> None:
         super().start(scheduler, alias)
         self._skipped_entries.clear()
         view = self._resources.enter_context(self._client.view(self._index_prefix))
-        view.on_change(self._wake_if_earlier)
+        view.on_change(self._on_index_change)
 
     def shutdown(self) -> None:
-        self._claims.clear()
+        self._claimed_jobs.clear()
         self._resources.close()
         if self._owns_client:
             self._client.close()
@@ -116,48 +116,48 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def lookup_job(self, job_id: str) -> Job | None:
         item = self._client.get(self._jobs_prefix + job_id)
-        return None if item is None else self._load_job(item)
+        return None if item is None else self._try_load_job(item)
 
     def get_all_jobs(self) -> list[Job]:
-        jobs = filter(None, map(self._load_job, self._client.scan(self._jobs_prefix)))
-        return sorted(jobs, key=lambda job: _encode_due_time(job.next_run_time))
+        jobs = filter(None, map(self._try_load_job, self._client.scan(self._jobs_prefix)))
+        return sorted(jobs, key=lambda job: _encode_stamp(job.next_run_time))
 
     def add_job(self, job: Job) -> None:
         state = _get_job_state(job)
-        due_stamp = _encode_due_time(job.next_run_time)
+        due_stamp = _encode_stamp(job.next_run_time)
         if not self._compare_and_set_job(job.id, old=None, state=state, due_stamp=due_stamp):
-            self._conflicting_job = job
+            self._last_duplicate_job = job
             raise ConflictingIdError(job.id)
 
     def update_job(self, job: Job) -> None:
         """Store a changed job. The main loop also calls this after a run, which completes its claim."""
-        if job.id in self._claims and self._claims[job.id] is job:
+        if job.id in self._claimed_jobs and self._claimed_jobs[job.id] is job:
             self._complete_claim(job.id, job.next_run_time)
             return
         while True:
             item = self._client.get(self._jobs_prefix + job.id)
             # With ``replace_existing``, the old job may have finished and been removed between ``add_job``
             # and this call. The new job is then simply created.
-            if item is None and job is not self._conflicting_job:
+            if item is None and job is not self._last_duplicate_job:
                 raise JobLookupError(job.id)
             stored_state: JobState = {}
             # A job that can't be unpickled can still be replaced.
             with suppress(Exception):
                 stored_state = _unpickle_job_state(item) if item else {}
             state = _merge_job_state(stored_state, job)
-            due_stamp = _encode_due_time(state["next_run_time"])
+            due_stamp = _encode_stamp(state["next_run_time"])
             # Keep the stored due time unless the job is rescheduled, to preserve any active claim.
-            if item and stored_state and due_stamp == _encode_due_time(stored_state["next_run_time"]):
-                due_stamp = _read_due_time(item)
+            if item and stored_state and due_stamp == _encode_stamp(stored_state["next_run_time"]):
+                due_stamp = _read_due_stamp(item)
             if self._compare_and_set_job(job.id, item, state, due_stamp):
                 return
 
     def remove_job(self, job_id: str) -> None:
         """Delete a job. The main loop also calls this after a job's last run, which completes its claim."""
-        if job_id in self._claims:
+        if job_id in self._claimed_jobs:
             self._complete_claim(job_id, next_run_time=None)
             return
-        while not self._compare_and_set_job(job_id, old=self._get_item_or_raise(job_id), state=None):
+        while not self._compare_and_set_job(job_id, old=self._get_job_item_or_raise(job_id), state=None):
             pass
 
     def remove_all_jobs(self) -> None:
@@ -171,9 +171,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         abandon_claims_at = started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION
         jobs: list[_StoredJob] = []
         try:
-            for due_stamp, job_id, entry in self._iter_index_entries():
+            for due_stamp, job_id, entry in self._iter_unskipped_entries():
                 is_batch_complete = len(jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
-                is_due = due_stamp <= _encode_due_time(now)
+                is_due = due_stamp <= _encode_stamp(now)
                 if not is_due or (jobs and is_batch_complete):
                     break
                 job = self._try_claim_job(job_id, due_stamp, entry, until=started_at + self._takeover_delay)
@@ -189,20 +189,22 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         # completed.
         if datetime.now(UTC) > abandon_claims_at:
             jobs.clear()
-        self._claims = {job.id: job for job in jobs}
+        self._claimed_jobs = {job.id: job for job in jobs}
         self._claimed_at = now
         return list(jobs)
 
     def get_next_run_time(self) -> datetime | None:
-        self._claims.clear()
-        self._earliest_added_due = _NEVER
+        self._claimed_jobs.clear()
+        self._earliest_added_stamp = _NEVER
         try:
-            self._planned_due = next((stamp for stamp, _, _ in self._iter_index_entries()), _NEVER)
+            self._planned_wakeup_stamp = next(
+                (stamp for stamp, _, _ in self._iter_unskipped_entries()), _NEVER
+            )
         except raftkv.RaftkvError as error:
             # NB: Raising would kill the scheduler's thread.
             logger.warning("Can't read when the next job is due, and will try again: %s", error)
             return datetime.now(UTC) + _RETRY_DELAY
-        wakeup_stamp = min(self._planned_due, self._earliest_added_due)
+        wakeup_stamp = min(self._planned_wakeup_stamp, self._earliest_added_stamp)
         return _decode_stamp(wakeup_stamp)
 
     def _try_claim_job(
@@ -211,18 +213,18 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         """Claim and return the job of a due index entry. Return None if this scheduler shouldn't run it."""
         item = self._client.get(self._jobs_prefix + job_id)
         # The index entry is stale if the job has since been removed, rescheduled or claimed.
-        job = self._load_job(item) if item and _read_due_time(item) == due_stamp else None
+        job = self._try_load_job(item) if item and _read_due_stamp(item) == due_stamp else None
         if job is None or not self._can_submit(job):
             self._skipped_entries.add((entry.key, entry.mod_revision))
             return None
         try:
-            if self._skip_restored_runs(job, item, entry):
+            if self._skip_runs_before_restore(job, item, entry):
                 return None
             is_claimed = self._compare_and_set_job(
                 job_id,
                 old=item,
                 state=job.original_state,
-                due_stamp=_encode_due_time(until),
+                due_stamp=_encode_stamp(until),
                 padding=_CLAIM_PADDING,
             )
         except raftkv.TooLarge as error:
@@ -231,7 +233,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             return None
         return job if is_claimed else None
 
-    def _skip_restored_runs(
+    def _skip_runs_before_restore(
         self, job: _StoredJob, job_item: raftkv.Item | None, index_entry: raftkv.Item
     ) -> bool:
         """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
@@ -272,7 +274,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             job.id,
             job_item,
             job.original_state | {"next_run_time": next_run_time},
-            _encode_due_time(next_run_time),
+            _encode_stamp(next_run_time),
         )
         return True
 
@@ -290,16 +292,16 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _complete_claim(self, job_id: str, next_run_time: datetime | None) -> None:
         """Complete a claim by storing the next run time, or removing the job if it has none. Never raises."""
-        claimed_run_stamp = _encode_due_time(self._claims.pop(job_id).original_state["next_run_time"])
+        claimed_run_stamp = _encode_stamp(self._claimed_jobs.pop(job_id).original_state["next_run_time"])
         try:
             while item := self._client.get(self._jobs_prefix + job_id):
                 state = _unpickle_job_state(item)
                 # Another process has paused or rescheduled the job, or has taken the run over.
-                if _encode_due_time(state["next_run_time"]) != claimed_run_stamp:
+                if _encode_stamp(state["next_run_time"]) != claimed_run_stamp:
                     break
                 state["next_run_time"] = next_run_time
                 new_state = state if next_run_time else None
-                if self._compare_and_set_job(job_id, item, new_state, _encode_due_time(next_run_time)):
+                if self._compare_and_set_job(job_id, item, new_state, _encode_stamp(next_run_time)):
                     break
         except Exception as error:
             # NB: Raising would kill the scheduler's thread.
@@ -310,7 +312,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         if datetime.now(UTC) >= self._claimed_at + self._takeover_delay:
             logger.warning("The run of the job %r may be repeated: it was recorded too late", job_id)
 
-    def _wake_if_earlier(self, index: dict[str, raftkv.Item]) -> None:
+    def _on_index_change(self, index: dict[str, raftkv.Item]) -> None:
         """Record the index entries, and wake the scheduler if a new one is due before its planned wakeup."""
         entries = {(key, entry.mod_revision) for key, entry in index.items()}
         added = entries - self._known_entries
@@ -318,11 +320,11 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         if added:
             first_key, _ = min(added)
             due_stamp = first_key.removeprefix(self._index_prefix).partition("/")[0]
-            self._earliest_added_due = min(self._earliest_added_due, due_stamp)
-            if due_stamp < self._planned_due and self._scheduler.running:
+            self._earliest_added_stamp = min(self._earliest_added_stamp, due_stamp)
+            if due_stamp < self._planned_wakeup_stamp and self._scheduler.running:
                 self._scheduler.wakeup()
 
-    def _iter_index_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
+    def _iter_unskipped_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
         """Yield ``(due_stamp, job_id, entry)`` for each index entry that isn't skipped, earliest first."""
         start = self._index_prefix
         while True:
@@ -336,7 +338,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             # Continue at the smallest key after this page.
             start = page.items[-1].key + "\0"
 
-    def _get_item_or_raise(self, job_id: str) -> raftkv.Item:
+    def _get_job_item_or_raise(self, job_id: str) -> raftkv.Item:
         item = self._client.get(self._jobs_prefix + job_id)
         if item is None:
             raise JobLookupError(job_id)
@@ -357,7 +359,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         key = self._jobs_prefix + job_id
         txn = self._client.txn()
         txn.when(raftkv.absent(key) if old is None else raftkv.ModRevision(key) == old.mod_revision)
-        old_stamp = _NEVER if old is None else _read_due_time(old)
+        old_stamp = _NEVER if old is None else _read_due_stamp(old)
         if old_stamp not in (due_stamp, _NEVER):
             txn.then(raftkv.Delete(f"{self._index_prefix}{old_stamp}/{job_id}"))
         if due_stamp != _NEVER:
@@ -368,7 +370,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             txn.then(raftkv.Put(key, f"{due_stamp}\n".encode() + pickle.dumps(state, protocol=5) + padding))
         return txn.commit().succeeded
 
-    def _load_job(self, item: raftkv.Item) -> _StoredJob | None:
+    def _try_load_job(self, item: raftkv.Item) -> _StoredJob | None:
         job: _StoredJob = _StoredJob.__new__(_StoredJob)
         try:
             job.__setstate__(_unpickle_job_state(item))
@@ -412,13 +414,13 @@ def _merge_job_state(stored: JobState, job: Job) -> JobState:
         and new_run_time
         and is_periodic
         and repr(stored["trigger"]) == repr(job.trigger)
-        and _is_scheduled_by_trigger(job)
+        and _is_first_run_set_by_trigger(job)
     ):
         state["next_run_time"] = stored_run_time
     return state
 
 
-def _is_scheduled_by_trigger(job: Job) -> bool:
+def _is_first_run_set_by_trigger(job: Job) -> bool:
     """Return whether a new job's first run time comes from its trigger, rather than from the user."""
     trigger = copy(job.trigger)
     jitter = timedelta(seconds=getattr(job.trigger, "jitter", None) or 0)
@@ -435,7 +437,7 @@ def _is_scheduled_by_trigger(job: Job) -> bool:
     )
 
 
-def _encode_due_time(time: datetime | None) -> str:
+def _encode_stamp(time: datetime | None) -> str:
     if time is None:
         return _NEVER
     # Use integer division, because a float would lose precision.
@@ -447,7 +449,7 @@ def _decode_stamp(stamp: str) -> datetime | None:
     return None if stamp == _NEVER else _EPOCH + timedelta(microseconds=int(stamp))
 
 
-def _read_due_time(item: raftkv.Item) -> str:
+def _read_due_stamp(item: raftkv.Item) -> str:
     """Return a stored job's due stamp, which is the first line of its value."""
     return item.value.partition(b"\n")[0].decode()
 

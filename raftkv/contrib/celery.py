@@ -60,7 +60,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
     max_interval = 5.0
 
     # Set only if this scheduler created the client, and so must close it.
-    _own_client: raftkv.Client | None = None
+    _owned_client: raftkv.Client | None = None
     _has_send_failed = False
 
     def setup_schedule(self) -> None:
@@ -70,17 +70,17 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
         name = self.app.conf.get("raftkv_beat_name") or self.app.main or "default"
         self._prefix = f"celery-beat/{{{name}}}/"
-        self._takeover_s = float(self.app.conf.get("raftkv_beat_takeover_s", 30))
-        if self._takeover_s <= 0:
-            raise ValueError(f"raftkv_beat_takeover_s must be positive, not {self._takeover_s!r}")
+        self._takeover_delay_s = float(self.app.conf.get("raftkv_beat_takeover_s", 30))
+        if self._takeover_delay_s <= 0:
+            raise ValueError(f"raftkv_beat_takeover_s must be positive, not {self._takeover_delay_s!r}")
         self._client: raftkv.Client = self.app.conf.get("raftkv_client")
         if self._client is None:
-            self._client = self._own_client = raftkv.Client()
+            self._client = self._owned_client = raftkv.Client()
 
     def close(self) -> None:
         # Celery may call this without having called ``setup_schedule``.
-        if self._own_client is not None:
-            self._own_client.close()
+        if self._owned_client is not None:
+            self._owned_client.close()
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
@@ -93,10 +93,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             for key, item in items.items():
                 items_by_directory[key.rpartition("/")[0]].append(item)
             for entry in list(self.schedule.values()):
-                markers = items_by_directory[f"{self._prefix}unsent/{_entry_key_name(entry)}"]
+                markers = items_by_directory[f"{self._prefix}unsent/{_encode_entry_name(entry)}"]
                 self._take_over_unsent_runs(entry, markers)
-                last_run = items.get(f"{self._prefix}last/{_entry_key_name(entry)}")
-                waits_s.append(self._run_if_due(entry, last_run, markers))
+                last_run = items.get(f"{self._prefix}last/{_encode_entry_name(entry)}")
+                waits_s.append(self._claim_and_send_if_due(entry, last_run, markers))
         except raftkv.RaftkvError as error:
             logger.warning(
                 "A raftkv request failed, so due tasks are delayed until the next attempt: %s", error
@@ -118,11 +118,11 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         """Create Celery's cached producer. The first call blocks until the broker is reachable."""
         _ = self.producer
 
-    def _run_if_due(
+    def _claim_and_send_if_due(
         self, entry: ScheduleEntry, last_run: raftkv.Item | None, older_markers: list[raftkv.Item]
     ) -> float:
         """Claim and send the entry's next run if it is due. Return the seconds until the next check."""
-        last_run_key = f"{self._prefix}last/{_entry_key_name(entry)}"
+        last_run_key = f"{self._prefix}last/{_encode_entry_name(entry)}"
         now = self._client.now()
         if last_run is None:
             # The entry is new, so its schedule starts now.
@@ -132,12 +132,12 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
         entry.total_run_count = last_run.json()["count"]
         last_run_at = datetime.fromisoformat(last_run.json()["at"])
-        is_due, wait_s = self._is_due_at(entry, last_run_at, now)
+        is_due, wait_s = self._evaluate_schedule_at(entry, last_run_at, now)
         if is_due:
-            if self._skip_restored_runs(entry, last_run, now):
+            if self._skip_runs_before_restore(entry, last_run, now):
                 return _CHECK_IMMEDIATELY_S
             run_number = entry.total_run_count + 1
-            marker_key = f"{self._prefix}unsent/{_entry_key_name(entry)}/{run_number}"
+            marker_key = f"{self._prefix}unsent/{_encode_entry_name(entry)}/{run_number}"
             task_id = entry.options.get("task_id") or str(uuid4())
             txn = self._client.txn().when(raftkv.ModRevision(last_run_key) == last_run.mod_revision)
             txn.then(
@@ -145,12 +145,12 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
                 raftkv.Put(marker_key, _encode_unsent_marker(now, task_id)),
             )
             is_claimed = txn.commit().succeeded
-            if is_claimed and not self._send_task(entry, marker_key, task_id):
+            if is_claimed and not self._try_send_claimed_run(entry, marker_key, task_id):
                 # Sending failed. The new marker stays for a retry, and supersedes the older markers.
                 self._delete_markers(older_markers)
         return float(self.max_interval if wait_s is None else wait_s)
 
-    def _skip_restored_runs(self, entry: ScheduleEntry, last_run: raftkv.Item, now: datetime) -> bool:
+    def _skip_runs_before_restore(self, entry: ScheduleEntry, last_run: raftkv.Item, now: datetime) -> bool:
         """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
 
         Their tasks may already have been sent, in which case the restore has lost the record of that.
@@ -162,8 +162,8 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         if restore.time is None or restore.time < last_run_at:
             logger.warning("raftkv was restored at an unknown time, so %s may repeat a run", entry.name)
             return False
-        if not self._is_due_at(entry, last_run_at, restore.time).is_due:
-            self._warn_if_overdue(entry, last_run_at, now)
+        if not self._evaluate_schedule_at(entry, last_run_at, restore.time).is_due:
+            self._warn_if_run_may_repeat(entry, last_run_at, now)
             return False
         skipped_until = restore.time
         if isinstance(entry.schedule, interval) and entry.schedule.run_every and not entry.schedule.relative:
@@ -171,19 +171,21 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             # entry last ran at 9:10, and the restore was at 11:30. Skip until 11:10, to run next at 12:10.
             skipped_until -= (restore.time - last_run_at) % entry.schedule.run_every
         logger.warning(_SKIPPED_AFTER_RESTORE, f"the runs of {entry.name} until {skipped_until}")
-        self._warn_if_overdue(entry, skipped_until, now)
+        self._warn_if_run_may_repeat(entry, skipped_until, now)
         txn = self._client.txn().when(raftkv.ModRevision(last_run.key) == last_run.mod_revision)
         new_last_run = _encode_last_run(skipped_until, entry.total_run_count + 1)
         txn.then(raftkv.Put(last_run.key, new_last_run)).commit()
         return True
 
-    def _warn_if_overdue(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> None:
+    def _warn_if_run_may_repeat(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> None:
         """Warn if a run is overdue after a restore, because the old cluster may already have sent it."""
         overdue_cutoff = max(last_run_at, now - _MAX_LATENESS)
-        if self._is_due_at(entry, last_run_at, overdue_cutoff).is_due:
+        if self._evaluate_schedule_at(entry, last_run_at, overdue_cutoff).is_due:
             logger.warning("raftkv was restored or recovered, so %s may repeat an overdue run", entry.name)
 
-    def _is_due_at(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> _ScheduleStatus:
+    def _evaluate_schedule_at(
+        self, entry: ScheduleEntry, last_run_at: datetime, now: datetime
+    ) -> _ScheduleStatus:
         """Set ``entry.last_run_at``, and evaluate the schedule at ``now`` instead of this host's time."""
         schedule = entry.schedule
         # A crontab schedule reads the hour fields of both times, so they must be in its time zone.
@@ -212,7 +214,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         if not markers:
             return
         now = self._client.now()
-        expired = [marker for marker in markers if _marker_age_s(marker, now) >= self._takeover_s]
+        expired = [marker for marker in markers if _marker_age_s(marker, now) >= self._takeover_delay_s]
         if not expired:
             return
         *older, newest = sorted(expired, key=_marker_run_number)
@@ -227,13 +229,13 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         txn.then(raftkv.Put(newest.key, _encode_unsent_marker(now, task_id)))
         if txn.commit().succeeded:
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)
-            self._send_task(entry, newest.key, task_id)
+            self._try_send_claimed_run(entry, newest.key, task_id)
 
     def _delete_markers(self, markers: list[raftkv.Item]) -> None:
         for marker in markers:
             self._client.delete(marker.key)
 
-    def _send_task(self, entry: ScheduleEntry, marker_key: str, task_id: str) -> bool:
+    def _try_send_claimed_run(self, entry: ScheduleEntry, marker_key: str, task_id: str) -> bool:
         """Send a claimed run and delete its marker. If sending fails, keep the marker and return False."""
         logger.info("Claimed a run of %s (%s) as %s", entry.name, entry.task, task_id)
         entry_with_task_id = self.Entry(**dict(entry, options=entry.options | {"task_id": task_id}))
@@ -242,13 +244,15 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         # Monitors such as Sentry's wrap this method, and expect the producer as a keyword.
         self.apply_entry(entry_with_task_id, producer=self.producer)
         if self._has_send_failed:
-            logger.warning("Sending %s failed. A beat will try again in %g s", entry.name, self._takeover_s)
+            logger.warning(
+                "Sending %s failed. A beat will try again in %g s", entry.name, self._takeover_delay_s
+            )
             return False
         self._client.delete(marker_key)
         return True
 
 
-def _entry_key_name(entry: ScheduleEntry) -> str:
+def _encode_entry_name(entry: ScheduleEntry) -> str:
     """Return the entry's name as used in keys, hashed if it is too long."""
     name = str(entry.name)
     if len(name.encode()) <= _MAX_NAME_BYTES:

@@ -27,12 +27,12 @@ LARGE_BYTES = 256 << 10
 ARCHIVE_READ_BYTES = 2 << 20
 
 # The approximate duration per byte of one step of a large request, on the leader and then on the followers.
-_S_PER_BYTE = 0.004 / (1 << 20)
+_PAUSE_S_PER_BYTE = 0.004 / (1 << 20)
 # How long a computation may run before it yields to other tasks.
 _SLICE_S = 0.001
 _CALLBACK_BATCH_SIZE = 32
 # The maximum number of event loop iterations that ``yield_to_event_loop`` waits for.
-_LOOP_PASSES = 6
+_MAX_YIELD_ITERATIONS = 6
 
 T = TypeVar("T")
 
@@ -49,7 +49,7 @@ async def yield_to_event_loop() -> None:
     """
     now = asyncio.get_running_loop().time
     deadline = now() + 2 * _SLICE_S
-    for _ in range(_LOOP_PASSES):
+    for _ in range(_MAX_YIELD_ITERATIONS):
         await asyncio.sleep(0)
         # Return early on a busy node, so that the computation isn't starved.
         if now() > deadline:
@@ -123,13 +123,13 @@ class TimeSlicer:
         return collected
 
 
-async def pause_if_large(size_bytes: int) -> None:
+async def pause_if_large_request(size_bytes: int) -> None:
     """Sleep between two steps of a large request, long enough for other requests to be replicated.
 
     Otherwise they would have to wait for all of its steps: parsing, writing, applying and responding.
     """
     if size_bytes > LARGE_BYTES:
-        await asyncio.sleep(size_bytes * _S_PER_BYTE)
+        await asyncio.sleep(size_bytes * _PAUSE_S_PER_BYTE)
 
 
 def apply_read_limit(results: Sequence[Any], already_read_bytes: int = 0) -> tuple[list[Any] | None, int]:

@@ -29,9 +29,9 @@ class LeaseReserve:
         self._machine = machine
 
         # The number of leases that in-flight writes will add.
-        self._pending_leases = 0
+        self._pending_lease_count = 0
 
-    def count_new_leases(self, command: UserCommand) -> int:
+    def count_new_ttl_leases(self, command: UserCommand) -> int:
         """Return the maximum number of client keys that gain a TTL, and thus a lease, from ``command``."""
         match command:
             case Put():
@@ -41,11 +41,11 @@ class LeaseReserve:
                 return 0
             case Txn():
                 return max(
-                    sum(map(self.count_new_leases, command.then)),
-                    sum(map(self.count_new_leases, command.otherwise)),
+                    sum(map(self.count_new_ttl_leases, command.then)),
+                    sum(map(self.count_new_ttl_leases, command.otherwise)),
                 )
             case Batch():
-                return sum(map(self.count_new_leases, command.commands))
+                return sum(map(self.count_new_ttl_leases, command.commands))
             case _:
                 return 0
 
@@ -56,9 +56,9 @@ class LeaseReserve:
 
     def can_admit(self, new_leases: int, user: str) -> bool:
         """Return whether ``new_leases`` fit outside the reserve, and within the user's fair share."""
-        shares = self._machine.leases.shares
+        shares = self._machine.leases.count_by_user
         # ``has_capacity`` checks for one more lease, so deduct all the others from the capacity.
-        other_leases = self._pending_leases + new_leases - 1
+        other_leases = self._pending_lease_count + new_leases - 1
 
         # The fair-share rule admits a lease while the user holds fewer leases than are free. Each other lease
         # raises the first number and lowers the second, so it counts twice. ``NO_USER`` has no share.
@@ -76,8 +76,8 @@ class LeaseReserve:
     @contextmanager
     def track_pending(self, new_leases: int) -> Iterator[None]:
         """Count ``new_leases`` as in use for the duration of the ``with`` block."""
-        self._pending_leases += new_leases
+        self._pending_lease_count += new_leases
         try:
             yield
         finally:
-            self._pending_leases -= new_leases
+            self._pending_lease_count -= new_leases

@@ -70,17 +70,17 @@ class RangeView:
         self._end = end
         # The archive isn't used for internal keys, which sort below ``FIRST_KEY``.
         self._archive = archive if start >= FIRST_KEY else None
-        self._reader = RangeReader(store, revision, start, end, is_hidden)
+        self._memory_reader = RangeReader(store, revision, start, end, is_hidden)
 
     @property
     def is_in_memory(self) -> bool:
         """Whether the range can currently be read without the archive."""
-        return self.revision >= self._store.history.compacted
+        return self.revision >= self._store.history.compacted_revision
 
     async def count(self) -> int:
         """Return the number of keys in the range."""
-        if self._hidden_key_filter is None and await self._try_catch_up():
-            return self._reader.count()
+        if self._hidden_key_filter is None and await self._try_catch_up_reader():
+            return self._memory_reader.count()
 
         # Slow path, needed only during a shard move or when reading from the archive.
         count = 0
@@ -137,8 +137,8 @@ class RangeView:
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Return up to ``limit`` (key, row) pairs and the next bound, like ``RangeReader.read_rows``."""
-        if await self._try_catch_up():
-            return self._reader.read_rows(limit, bound, reverse=reverse)
+        if await self._try_catch_up_reader():
+            return self._memory_reader.read_rows(limit, bound, reverse=reverse)
         start, end = self._remaining_range(bound, reverse=reverse)
         reader, archive_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
         rows, next_bound = reader.read_rows(limit, None, reverse=reverse)
@@ -149,13 +149,13 @@ class RangeView:
             return self._start, self._end
         return (self._start, bound) if reverse else (bound, self._end)
 
-    async def _try_catch_up(self) -> bool:
+    async def _try_catch_up_reader(self) -> bool:
         """Update the reader with the changes since the last step, and return whether it is usable.
 
         False means that the changes are no longer in memory, so the caller must read from the archive.
         """
         try:
-            while not self._reader.catch_up():
+            while not self._memory_reader.catch_up():
                 await yield_to_event_loop()
         except CompactedError:
             return False
@@ -166,8 +166,8 @@ class RangeView:
         self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any
     ) -> ListingPage:
         """Perform one step of ``read_page``, from memory if possible, and otherwise from the archive."""
-        if await self._try_catch_up():
-            return self._reader.read_page(limit, bound=bound, reverse=reverse, **options)
+        if await self._try_catch_up_reader():
+            return self._memory_reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining_range(bound, reverse=reverse)
         reader, next_bound = await self._open_archive_reader(
             start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
@@ -194,7 +194,7 @@ class RangeView:
         """
         store = self._store
         archive = self._archive
-        while archive is not None and await archive.can_read(self.revision):
+        while archive is not None and await archive.wait_until_readable(self.revision):
             current_revision = store.revision
             single_key_row = store.get_row(start) if end == start + b"\0" else None
 
@@ -211,7 +211,7 @@ class RangeView:
             # Shorten the step further if the archive's page ends earlier.
             next_bound = archived.next_key or next_bound
             step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
-            _check_range_gaps(archived, step_start, step_end, single_key_row)
+            _raise_if_gap_affects_range(archived, step_start, step_end, single_key_row)
             reader = RangeReader(store, current_revision, step_start, step_end, self._hidden_key_filter)
             reader.override_rows(
                 (record.key, record.old) for record in archived.records if not self._is_hidden(record.key)
@@ -256,7 +256,7 @@ def _advance_bound_past_folder(bound: bytes, folder: bytes, *, reverse: bool) ->
     return None if folder_end is None else max(bound, folder_end)
 
 
-def _check_range_gaps(
+def _raise_if_gap_affects_range(
     archived: HistoricalRange, start: bytes, end: bytes | None, single_key_row: bytes | None
 ) -> None:
     """Raise ``RevisionCompacted`` if a gap (changes evicted from the archive) may affect ``[start, end)``.
@@ -299,7 +299,7 @@ async def get_item_at_revision(
 
 def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
     """Return the oldest revision that a read can request, from memory or from the archive."""
-    in_memory = store.history.compacted
+    in_memory = store.history.compacted_revision
     return in_memory if archive is None else min(in_memory, archive.oldest_revision)
 
 

@@ -79,7 +79,7 @@ class ExemptWrite(NamedTuple):
     the keys that it deletes or replaces.
     """
 
-    exemption: ExemptionKind
+    kind: ExemptionKind
     growth_bytes: int
     credited_keys: frozenset[bytes] = frozenset()
 
@@ -91,10 +91,10 @@ class QuotaExemptionPolicy:
         self._store = store
         self._quota = quota
         # The store's smallest size since it became full, or None if it isn't full.
-        self._baseline_bytes: int | None = None
+        self._min_bytes_while_full: int | None = None
         # The total growth of the in-flight exempt writes.
-        self._pending_bytes = 0
-        self._credited_keys: set[bytes] = set()
+        self._pending_growth_bytes = 0
+        self._pending_credited_keys: set[bytes] = set()
 
     @property
     def _used_bytes(self) -> int:
@@ -109,15 +109,15 @@ class QuotaExemptionPolicy:
         fits, the store no longer counts as full.
         """
         if self._store.size_bytes + self._quota.overhead_bytes + adds_bytes <= self._quota.limit_bytes:
-            self._baseline_bytes = None
+            self._min_bytes_while_full = None
             return None
         if adds_bytes:
             txn = _unwrap_single_txn(command, adds_bytes)
-            return None if txn is None else self._find_credit_exemption(txn, adds_bytes)
+            return None if txn is None else self._find_space_freeing_exemption(txn, adds_bytes)
         # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED``.
         if isinstance(command, Txn) and ACCOUNTS_CHANGED in command.then:
             return self._find_account_exemption(command)
-        strictest_kind = min(map(_classify_exemption, _iter_claims_and_grants(command)), default=None)
+        strictest_kind = min(map(_classify_claim_or_grant, _iter_claims_and_grants(command)), default=None)
         if strictest_kind is None:
             return None
         return ExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
@@ -126,39 +126,39 @@ class QuotaExemptionPolicy:
         """Record the full store's size, and return whether ``write`` is within the limit of its exemption."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
-        self._baseline_bytes = min(used_bytes, self._baseline_bytes or used_bytes)
-        baseline_bytes = max(self._baseline_bytes, quota_bytes)
-        projected_bytes = used_bytes + self._pending_bytes + write.growth_bytes
-        return projected_bytes <= baseline_bytes + self._exemption_limit_bytes(write)
+        self._min_bytes_while_full = min(used_bytes, self._min_bytes_while_full or used_bytes)
+        baseline_bytes = max(self._min_bytes_while_full, quota_bytes)
+        projected_bytes = used_bytes + self._pending_growth_bytes + write.growth_bytes
+        return projected_bytes <= baseline_bytes + self._allowed_excess_bytes(write)
 
     def make_quota_error(self, write: ExemptWrite) -> QuotaExceeded:
         """Build the error for a write that ``can_admit`` has denied."""
         quota = self._quota
-        exemption_name = write.exemption.name.lower().replace("_", " ")
+        exemption_name = write.kind.name.lower().replace("_", " ")
         return QuotaExceeded(
             f"the store holds {format_size(self._used_bytes)}. "
             f"Its quota of {format_size(quota.limit_bytes)} and "
-            f"its reserve of {format_size(self._exemption_limit_bytes(write))} for {exemption_name} "
+            f"its reserve of {format_size(self._allowed_excess_bytes(write))} for {exemption_name} "
             f"are used up: delete keys, revoke leases, or {quota.increase_hint}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
 
     @contextmanager
-    def reserve(self, write: ExemptWrite) -> Iterator[None]:
+    def track_pending(self, write: ExemptWrite) -> Iterator[None]:
         """Count the growth and the credited keys of ``write`` as in flight during the ``with`` block."""
-        self._pending_bytes += write.growth_bytes
-        self._credited_keys |= write.credited_keys
+        self._pending_growth_bytes += write.growth_bytes
+        self._pending_credited_keys |= write.credited_keys
         try:
             yield
         finally:
-            self._pending_bytes -= write.growth_bytes
-            self._credited_keys -= write.credited_keys
+            self._pending_growth_bytes -= write.growth_bytes
+            self._pending_credited_keys -= write.credited_keys
 
-    def _exemption_limit_bytes(self, write: ExemptWrite) -> int:
+    def _allowed_excess_bytes(self, write: ExemptWrite) -> int:
         quota_bytes = int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES))
-        return quota_bytes * write.exemption.limit_percent // 100
+        return quota_bytes * write.kind.limit_percent // 100
 
-    def _find_credit_exemption(self, txn: Txn, adds_bytes: int) -> ExemptWrite | None:
+    def _find_space_freeing_exemption(self, txn: Txn, adds_bytes: int) -> ExemptWrite | None:
         """Return the exemption that ``txn`` qualifies for by deleting or replacing keys, or None.
 
         Only single-key operations earn credit, and only if they run whenever ``txn`` writes anything.
@@ -170,14 +170,14 @@ class QuotaExemptionPolicy:
             operation.key: size_bytes
             for operation in txn.then
             if isinstance(operation, Put | Delete)
-            and operation.key not in self._credited_keys
+            and operation.key not in self._pending_credited_keys
             and (size_bytes := self._existing_row_bytes(operation.key))
         }
         credited_keys = frozenset(freed_bytes_by_key)
         freed_overhead_bytes = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES) * len(credited_keys)
         credit_bytes = sum(freed_bytes_by_key.values()) + freed_overhead_bytes
         growth_bytes = self._estimate_stored_bytes(txn) - credit_bytes
-        unused_quota_bytes = max(0, self._quota.limit_bytes - self._used_bytes - self._pending_bytes)
+        unused_quota_bytes = max(0, self._quota.limit_bytes - self._used_bytes - self._pending_growth_bytes)
         if growth_bytes <= unused_quota_bytes:
             return ExemptWrite(ExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), credited_keys)
 
@@ -187,7 +187,7 @@ class QuotaExemptionPolicy:
         deleted_bytes = sum(freed_bytes_by_key.get(key, 0) for key in deleted_keys)
         if adds_bytes > deleted_bytes:
             return None
-        other_kinds = map(_classify_exemption, _iter_claims_and_grants(txn))
+        other_kinds = map(_classify_claim_or_grant, _iter_claims_and_grants(txn))
         strictest_kind = min([ExemptionKind.CLAIMS_AND_MOVED_VALUES, *other_kinds])
         return ExemptWrite(strictest_kind, growth_bytes, credited_keys)
 
@@ -297,6 +297,6 @@ def _iter_claims_and_grants(command: UserCommand) -> Iterator[UserCommand]:
                 yield from _iter_claims_and_grants(subcommand)
 
 
-def _classify_exemption(command: UserCommand) -> ExemptionKind:
+def _classify_claim_or_grant(command: UserCommand) -> ExemptionKind:
     is_plain_claim = isinstance(command, Claim) and not command.waiter
     return ExemptionKind.CLAIMS_AND_MOVED_VALUES if is_plain_claim else ExemptionKind.LEASES_AND_WAITERS

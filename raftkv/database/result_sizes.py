@@ -46,24 +46,26 @@ class _ResultSizeEstimator:
             case EtcdRange():
                 if command.count_only:
                     return 0
-                return self._estimate_range(command.start, command.end, max(0, command.limit))
+                return self._estimate_range_bytes(command.start, command.end, max(0, command.limit))
             case Get():
                 return len(self._store.get_row(command.key) or b"")
             case Batch():
                 return sum(map(self.estimate, command.commands))
             case GetRange():
-                return self._estimate_range(
+                return self._estimate_range_bytes(
                     command.start, command.end, command.limit, reverse=command.reverse
                 )
             # Without a lease, a claim returns no value.
             case Claim(lease=lease) if lease:
                 return max(self._sample_row_sizes(command.start, command.end, _CLAIM_CANDIDATES), default=0)
             case EtcdDelete(with_previous=True):
-                return self._estimate_range(command.start, command.end, limit=0)
+                return self._estimate_range_bytes(command.start, command.end, limit=0)
             case _:
                 return 0
 
-    def _estimate_range(self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False) -> int:
+    def _estimate_range_bytes(
+        self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False
+    ) -> int:
         """Estimate the size of the first ``limit`` rows of a range, or of all rows if ``limit`` is 0."""
         # The range is a single key.
         if end == start + b"\0":

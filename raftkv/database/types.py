@@ -31,12 +31,12 @@ class Quota:
     # The memory overhead that counts towards the limit, in addition to the keys and rows.
     overhead_bytes: int = 0
     # The members whose full logs block writes, formatted for error messages, such as "n1 (the leader)".
-    full_log_members: str = ""
+    blocking_members_text: str = ""
 
     @property
     def is_blocked_by_full_log(self) -> bool:
         """Whether writes that add data must wait until the members with full logs have taken snapshots."""
-        return self.full_log_members != ""
+        return self.blocking_members_text != ""
 
     @property
     def increase_hint(self) -> str:

@@ -55,15 +55,15 @@ class PlaygroundCluster:
         # guided tutorials in ``stories.py``.
         self.scene: dict[str, Any] | None = None
         self._directory = directory
-        self._port = port
-        self._origins = origins
+        self._first_node_port = port
+        self._page_origins = origins
         self._http = http
         # A random id that changes with each new cluster. Empty until the cluster has started.
         self._run_id = ""
         # The nodes from ``start_second_group``. They aren't in ``nodes``, and their traffic isn't relayed.
         self._second_group: list[NodeProcess] = []
         self._relays: list[TcpRelay] = []
-        self._paused: set[str] = set()
+        self._paused_names: set[str] = set()
 
     async def start(self, size: int, consensus: str = "raft", *options: str) -> str:
         """Replace the cluster with a new one of ``size`` nodes, and return the name of its leader.
@@ -72,7 +72,7 @@ class PlaygroundCluster:
         ``raftkv serve``.
         """
         await self.stop()
-        nodes = self._plan_nodes("g1", size, self._port)
+        nodes = self._prepare_nodes("g1", size, self._first_node_port)
         self._relays = make_relays(nodes)
         for relay in self._relays:
             await relay.open()
@@ -88,15 +88,15 @@ class PlaygroundCluster:
 
     async def start_second_group(self, size: int) -> list[NodeProcess]:
         """Start a second cluster, which can join the first as a group of a sharded store."""
-        self._second_group = self._plan_nodes("g2", size, self._port + len(self.nodes))
+        self._second_group = self._prepare_nodes("g2", size, self._first_node_port + len(self.nodes))
         for node in self._second_group:
             node.start()
         await self._wait_for_leader_among(self._second_group)
         return self._second_group
 
-    def _plan_nodes(self, group: str, size: int, port: int) -> list[NodeProcess]:
+    def _prepare_nodes(self, group: str, size: int, port: int) -> list[NodeProcess]:
         (self._directory / group).mkdir(parents=True)
-        options = ["--min-free-disk=1000000", *(f"--allow-origin={origin}" for origin in self._origins)]
+        options = ["--min-free-disk=1000000", *(f"--allow-origin={origin}" for origin in self._page_origins)]
         nodes = NodeProcess.plan_cluster(self._directory / group, size, first_port=port, options=options)
         for node in nodes:
             # This entry point adds disk fault injection, and exits when the process with this PID does.
@@ -115,13 +115,13 @@ class PlaygroundCluster:
         self.nodes = {}
         self._second_group = []
         self._relays = []
-        self._paused = set()
+        self._paused_names = set()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def get_state(self) -> dict[str, Any]:
         """Return the JSON state that the page renders. No nodes are listed until the cluster has started."""
         nodes = [
-            {"name": name, "url": node.url, "killed": not node.alive, "paused": name in self._paused}
+            {"name": name, "url": node.url, "killed": not node.alive, "paused": name in self._paused_names}
             | {fault: self._fault_marker_path(name, fault).exists() for fault in DISK_FAULTS}
             for name, node in self.nodes.items()
             if self._run_id
@@ -139,7 +139,7 @@ class PlaygroundCluster:
 
     def kill(self, name: str) -> None:
         self.nodes[name].kill()
-        self._paused.discard(name)
+        self._paused_names.discard(name)
 
     def restart(self, name: str) -> None:
         self.kill(name)
@@ -147,11 +147,11 @@ class PlaygroundCluster:
 
     def pause(self, name: str) -> None:
         self.nodes[name].pause()
-        self._paused.add(name)
+        self._paused_names.add(name)
 
     def resume(self, name: str) -> None:
         self.nodes[name].resume()
-        self._paused.discard(name)
+        self._paused_names.discard(name)
 
     def set_disk_fault(self, name: str, fault: str, *, is_on: bool) -> None:
         """Turn one of the ``DISK_FAULTS`` on or off, using the marker file that the node checks."""
@@ -181,8 +181,8 @@ class PlaygroundCluster:
         for relay in self._relays:
             if name in (relay.source.name, relay.target.name) and relay.is_blocked:
                 # Abort both sides of each connection first, to discard the data that the relay held back.
-                relay.reset(relay.source)
-                relay.reset(relay.target)
+                relay.abort_and_reject_connections(relay.source)
+                relay.abort_and_reject_connections(relay.target)
                 relay.heal()
 
     def delay_links(self, seconds: float) -> None:

@@ -30,16 +30,16 @@ class WriteLoadGenerator:
         self._key_numbers = count(1)
         self._task: asyncio.Task[None] | None = None
         # The latest result of ``verify_writes``, as JSON for the web page.
-        self._last_check: dict[str, Any] | None = None
+        self._last_verification: dict[str, Any] | None = None
 
     def get_state(self) -> dict[str, Any]:
         counts = {outcome: len(keys) for outcome, keys in self.keys_by_outcome.items()}
-        return {**counts, "is_running": self._task is not None, "check": self._last_check}
+        return {**counts, "is_running": self._task is not None, "check": self._last_verification}
 
     def start(self) -> None:
         if self._task is None:
             self._task = asyncio.create_task(self._run_write_loop())
-        self._last_check = None
+        self._last_verification = None
 
     async def stop(self) -> None:
         """Stop writing, and wait until every in-flight write has an outcome."""
@@ -97,7 +97,7 @@ class WriteLoadGenerator:
             if unknown:
                 applied = len(unknown & stored)
                 text += f" Of the {len(unknown)} with an unknown outcome, {applied} were applied."
-        self._last_check = {"is_good": passed, "text": text}
+        self._last_verification = {"is_good": passed, "text": text}
         return passed, text
 
     async def _fetch_stored_keys(self) -> set[str] | None:

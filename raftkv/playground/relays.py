@@ -44,9 +44,9 @@ class TcpRelay:
         # The bandwidth limit per direction, shared by all connections.
         self.bytes_per_s = math.inf
         # For each receiver, the monotonic time until which the link to it is busy.
-        self._idle_at_s: dict[str, float] = {source.name: 0.0, target.name: 0.0}
-        self._forwarding = asyncio.Event()
-        self._forwarding.set()
+        self._busy_until_s: dict[str, float] = {source.name: 0.0, target.name: 0.0}
+        self._unblocked_event = asyncio.Event()
+        self._unblocked_event.set()
         self._is_rejecting = False
         self._tasks: set[asyncio.Task[None]] = set()
         # The open connections between the relay and each endpoint, by endpoint name.
@@ -65,13 +65,13 @@ class TcpRelay:
 
     @property
     def is_blocked(self) -> bool:
-        return not self._forwarding.is_set()
+        return not self._unblocked_event.is_set()
 
     def block(self) -> None:
         """Hold back all data in both directions until ``heal`` is called."""
-        self._forwarding.clear()
+        self._unblocked_event.clear()
 
-    def reset(self, endpoint: RelayEndpoint) -> None:
+    def abort_and_reject_connections(self, endpoint: RelayEndpoint) -> None:
         """Abort the connections on ``endpoint``'s side and reject new ones. The other end isn't notified."""
         self.block()
         self._is_rejecting = True
@@ -81,7 +81,7 @@ class TcpRelay:
     def heal(self) -> None:
         """Accept connections and forward data again."""
         self._is_rejecting = False
-        self._forwarding.set()
+        self._unblocked_event.set()
 
     async def forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one connection until it is closed."""
@@ -118,8 +118,8 @@ class TcpRelay:
                 data = await reader.read(1 << 16)
             if self.delay_s:
                 await asyncio.sleep(self.delay_s)
-            await asyncio.sleep(self.reserve_transfer_time_s(len(data), receiver, time.monotonic()))
-            await self._forwarding.wait()
+            await asyncio.sleep(self.reserve_bandwidth(len(data), receiver, time.monotonic()))
+            await self._unblocked_event.wait()
             if not data or writer.is_closing():
                 writer.transport.abort()
                 return
@@ -127,11 +127,11 @@ class TcpRelay:
             with contextlib.suppress(ConnectionError):
                 await writer.drain()
 
-    def reserve_transfer_time_s(self, size_bytes: int, receiver: RelayEndpoint, now_s: float) -> float:
+    def reserve_bandwidth(self, size_bytes: int, receiver: RelayEndpoint, now_s: float) -> float:
         """Reserve the link to ``receiver``. Return the seconds until this and earlier data has arrived."""
-        start_at_s = max(now_s, self._idle_at_s[receiver.name])
-        self._idle_at_s[receiver.name] = start_at_s + size_bytes / self.bytes_per_s
-        return self._idle_at_s[receiver.name] - now_s
+        start_at_s = max(now_s, self._busy_until_s[receiver.name])
+        self._busy_until_s[receiver.name] = start_at_s + size_bytes / self.bytes_per_s
+        return self._busy_until_s[receiver.name] - now_s
 
 
 def make_relays(nodes: Sequence[NodeProcess]) -> list[TcpRelay]:

@@ -35,7 +35,7 @@ _MAX_TRACE_BYTES = 256 << 20
 class PlaygroundSettings(NamedTuple):
     # The port of the web page. The nodes use the next higher ports.
     port: int
-    nodes: int
+    node_count: int
     consensus: str
     traces: Sequence[Story] = ()
 
@@ -59,7 +59,7 @@ async def run_playground(settings: PlaygroundSettings) -> AsyncIterator[Playgrou
             runner = web.AppRunner(_PlaygroundServer(settings, cluster).application, shutdown_timeout=0.1)
             await runner.setup()
             try:
-                await cluster.start(settings.nodes, settings.consensus)
+                await cluster.start(settings.node_count, settings.consensus)
                 await web.TCPSite(runner, HOST, settings.port).start()
                 yield cluster
             finally:
@@ -73,9 +73,9 @@ class _PlaygroundServer:
         self._cluster = cluster
         self._command_lock = asyncio.Lock()
         # The progress of the current guided story, as the JSON object that is sent to the page.
-        self._story: dict[str, Any] | None = None
+        self._story_progress: dict[str, Any] | None = None
         # The remaining steps of that story: a generator that runs one step and yields its narration.
-        self._steps: StorySteps | None = None
+        self._remaining_steps: StorySteps | None = None
         # Record the built-in traces, which compare Raft and Paxos, up front: later, the event loop relays the
         # nodes' heartbeats and must not block.
         comparisons = [
@@ -136,7 +136,12 @@ class _PlaygroundServer:
             {"name": name, "title": story.title, "summary": story.summary} for name, story in STORIES.items()
         ]
         return web.json_response(
-            {**self._cluster.get_state(), "at": time.monotonic(), "stories": stories, "story": self._story}
+            {
+                **self._cluster.get_state(),
+                "at": time.monotonic(),
+                "stories": stories,
+                "story": self._story_progress,
+            }
         )
 
     async def _serve_traces(self, request: web.Request) -> web.Response:
@@ -176,12 +181,12 @@ class _PlaygroundServer:
                 case "check", _:
                     await cluster.load.verify_writes()
                 case "reset", _:
-                    self._story = self._steps = None
-                    await cluster.start(self._settings.nodes, self._settings.consensus)
+                    self._story_progress = self._remaining_steps = None
+                    await cluster.start(self._settings.node_count, self._settings.consensus)
                 case "story", {"name": str(name)} if name in STORIES:
                     title, _, step_count, run_story = STORIES[name]
-                    self._story = {"name": name, "title": title, "steps": step_count, "texts": []}
-                    self._steps = run_story(cluster)
+                    self._story_progress = {"name": name, "title": title, "steps": step_count, "texts": []}
+                    self._remaining_steps = run_story(cluster)
                     await self._advance_story()
                 case "next", _:
                     await self._advance_story()
@@ -191,10 +196,10 @@ class _PlaygroundServer:
 
     async def _advance_story(self) -> None:
         """Run the next step of the current story, and record its narration or its failure."""
-        if self._story is None or self._steps is None:
+        if self._story_progress is None or self._remaining_steps is None:
             return
         try:
-            if text := await anext(self._steps, ""):
-                self._story["texts"].append(" ".join(text.split()))
+            if text := await anext(self._remaining_steps, ""):
+                self._story_progress["texts"].append(" ".join(text.split()))
         except PlaygroundError as error:
-            self._story["failure"] = f"The story can't go on: {error}. Restart it under All stories."
+            self._story_progress["failure"] = f"The story can't go on: {error}. Restart it under All stories."

@@ -2,7 +2,7 @@
 
 A *batch* is the list of commands in one log entry. The cost of applying a command is measured in *steps* of
 one to two microseconds (``state_machine/commands/cost.py``). Once a batch has cost more than
-``max_entry_steps``, the state machine *postpones* its remaining commands: it skips them, and they must be
+``postpone_threshold_steps``, the state machine *postpones* its remaining commands: it skips them, and they must be
 replicated again. To avoid that, the queue estimates each command's cost from earlier batches, and fills a
 batch only with commands that it expects to be applied.
 
@@ -16,9 +16,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.consensus.types import MAX_ENTRY_BYTES
-from raftkv.replica.pending import ReplicaLimits, Waiter, queue_full_error
-from raftkv.state_machine.commands.commands import KEEP_ALIVE_TAG, peek_tag
-from raftkv.state_machine.commands.cost import MAX_WORK, max_entry_steps
+from raftkv.replica.pending import ReplicaLimits, Waiter, make_queue_full_error
+from raftkv.state_machine.commands.commands import KEEP_ALIVE_TAG, peek_command_tag
+from raftkv.state_machine.commands.cost import MAX_WORK, postpone_threshold_steps
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import PostponedResult
 
@@ -26,7 +26,7 @@ from raftkv.state_machine.commands.results import PostponedResult
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)
 
 # The cost at which a batch counts as full. ``MAX_WORK`` is the default step limit of a single command.
-_BATCH_STEPS = max_entry_steps(MAX_WORK)
+_FULL_BATCH_STEPS = postpone_threshold_steps(MAX_WORK)
 
 # Maximum size of the MessagePack header that precedes each command in a batch.
 _HEADER_BYTES = 5
@@ -53,45 +53,45 @@ class CommandQueue:
     def __init__(self, limits: ReplicaLimits) -> None:
         self.size_bytes = 0
         self._limits = limits
-        self._renewals: deque[PendingCommand] = deque()
-        self._commands: deque[PendingCommand] = deque()
+        self._lease_renewals: deque[PendingCommand] = deque()
+        self._regular_commands: deque[PendingCommand] = deque()
 
         # Expected steps per command. A cost class has no entry if it costs nothing or hasn't been measured.
-        self._estimates: dict[CostClass, int] = {}
+        self._steps_by_cost_class: dict[CostClass, int] = {}
 
     def __len__(self) -> int:
-        return len(self._renewals) + len(self._commands)
+        return len(self._lease_renewals) + len(self._regular_commands)
 
     def add(self, data: bytes, ticket: object, deadline_ms: float) -> None:
         """Queue an encoded command. Raises ``TooManyRequests`` if the queue is full."""
         limits = self._limits
         size = len(data)
         if len(self) >= limits.max_waiting_requests or self.size_bytes + size > limits.max_waiting_bytes:
-            raise queue_full_error()
-        command = PendingCommand(ticket, deadline_ms, data, (peek_tag(data), size.bit_length()))
-        self._queue_for(command).append(command)
+            raise make_queue_full_error()
+        command = PendingCommand(ticket, deadline_ms, data, (peek_command_tag(data), size.bit_length()))
+        self._select_queue(command).append(command)
         self.size_bytes += size
 
-    def requeue(self, commands: Sequence[PendingCommand]) -> None:
+    def requeue_postponed(self, commands: Sequence[PendingCommand]) -> None:
         """Return postponed commands to the front of the queue.
 
         The queue limits don't apply, because these commands were already admitted.
         """
         for command in reversed(commands):
             command.was_postponed = True
-            self._queue_for(command).appendleft(command)
+            self._select_queue(command).appendleft(command)
             self.size_bytes += len(command.data)
 
-    def _queue_for(self, command: PendingCommand) -> deque[PendingCommand]:
+    def _select_queue(self, command: PendingCommand) -> deque[PendingCommand]:
         tag, _ = command.cost_class
-        return self._renewals if tag == KEEP_ALIVE_TAG else self._commands
+        return self._lease_renewals if tag == KEEP_ALIVE_TAG else self._regular_commands
 
-    def update_estimates(self, batch: Sequence[PendingCommand], apply_result: ApplyResult) -> None:
+    def update_cost_estimates(self, batch: Sequence[PendingCommand], apply_result: ApplyResult) -> None:
         """Set the estimate for each cost class in ``batch`` to the mean cost measured in that batch."""
         if apply_result.results is None:
             # The state machine skipped the batch, as a duplicate or as obsolete.
             return
-        if not apply_result.work and not self._estimates:
+        if not apply_result.total_steps and not self._steps_by_cost_class:
             # The batch cost no steps, and there are no estimates to remove.
             return
         samples: defaultdict[CostClass, list[int]] = defaultdict(list)
@@ -100,30 +100,30 @@ class CommandQueue:
                 samples[command.cost_class].append(apply_result.command_steps.get(position, 0))
         for cost_class, steps in samples.items():
             if mean := sum(steps) // len(steps):
-                self._estimates[cost_class] = mean
+                self._steps_by_cost_class[cost_class] = mean
             else:
-                self._estimates.pop(cost_class, None)
+                self._steps_by_cost_class.pop(cost_class, None)
 
-    def _estimate_steps(self, commands: Sequence[PendingCommand]) -> int:
-        estimates = self._estimates
+    def _estimate_cost_steps(self, commands: Sequence[PendingCommand]) -> int:
+        estimates = self._steps_by_cost_class
         return sum([estimates.get(command.cost_class, 0) for command in commands]) if estimates else 0
 
-    def is_expensive(self, batch: Sequence[PendingCommand], size_bytes: int) -> bool:
+    def is_batch_expensive(self, batch: Sequence[PendingCommand], size_bytes: int) -> bool:
         """Return whether a batch is expected to be slow enough to count toward ``max_inflight_expensive``."""
-        steps = self._estimate_steps(batch)
+        steps = self._estimate_cost_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
             # A full batch normally ends a little above ``_FULL_BATCH_STEPS`` (see ``_pop_regular_commands``).
-            return steps > 2 * _BATCH_STEPS
+            return steps > 2 * _FULL_BATCH_STEPS
         # Scale the threshold for oversized batches: a large value costs many steps merely because of its
         # size, which ``max_inflight_bytes`` already limits.
-        return steps >= _BATCH_STEPS * max(1, size_bytes / self._limits.max_batch_bytes)
+        return steps >= _FULL_BATCH_STEPS * max(1, size_bytes / self._limits.max_batch_bytes)
 
     @property
     def has_full_batch(self) -> bool:
         return (
             len(self) >= self._limits.max_batch_commands
             or self.size_bytes >= self._limits.max_batch_bytes
-            or self._estimate_steps(self._commands) >= _BATCH_STEPS
+            or self._estimate_cost_steps(self._regular_commands) >= _FULL_BATCH_STEPS
         )
 
     def pop_batch(self) -> list[PendingCommand]:
@@ -134,23 +134,23 @@ class CommandQueue:
         guaranteed half of ``max_batch_commands``.
         """
         max_count = self._limits.max_batch_commands
-        renewal_slots = min(len(self._renewals), (max_count + 1) // 2)
-        commands = self._pop_commands(max_count - renewal_slots)
+        renewal_slots = min(len(self._lease_renewals), (max_count + 1) // 2)
+        commands = self._pop_regular_commands(max_count - renewal_slots)
         total_bytes = sum([len(command.data) for command in commands])
         renewals: list[PendingCommand] = []
-        while self._renewals:
+        while self._lease_renewals:
             count = len(commands) + len(renewals)
             if count >= max_count:
                 break
-            renewal_bytes = len(self._renewals[0].data)
+            renewal_bytes = len(self._lease_renewals[0].data)
             if total_bytes + renewal_bytes + count * _HEADER_BYTES > MAX_COMMAND_BYTES:
                 break
             total_bytes += renewal_bytes
-            renewals.append(self._renewals.popleft())
+            renewals.append(self._lease_renewals.popleft())
         self.size_bytes -= total_bytes
         return renewals + commands
 
-    def _pop_commands(self, max_count: int) -> list[PendingCommand]:
+    def _pop_regular_commands(self, max_count: int) -> list[PendingCommand]:
         """Pop the commands that fit in ``_FULL_BATCH_STEPS``, plus the oldest command that doesn't fit.
 
         That *overflow* command goes last, where its cost can't cause another command to be postponed.
@@ -159,7 +159,7 @@ class CommandQueue:
         (100). The result is A, D, B. C stays at the front of the queue, so cheap commands overtake expensive
         ones.
         """
-        queue = self._commands
+        queue = self._regular_commands
         selected: list[PendingCommand] = []
         skipped: list[PendingCommand] = []
         overflow: PendingCommand | None = None
@@ -167,8 +167,8 @@ class CommandQueue:
         total_steps = 0
         for _ in range(min(len(queue), max_count)):
             command = queue.popleft()
-            estimate = self._estimates.get(command.cost_class, 0)
-            fits_step_budget = total_steps + estimate < _BATCH_STEPS
+            estimate = self._steps_by_cost_class.get(command.cost_class, 0)
+            fits_step_budget = total_steps + estimate < _FULL_BATCH_STEPS
             if overflow is not None and not fits_step_budget:
                 skipped.append(command)
                 continue
@@ -191,14 +191,16 @@ class CommandQueue:
                 selected.sort(key=lambda command: not command.was_postponed)
         return selected
 
-    def waiters(self) -> list[PendingCommand]:
+    def list_commands(self) -> list[PendingCommand]:
         """Return all queued commands, including lease renewals."""
-        return [*self._renewals, *self._commands]
+        return [*self._lease_renewals, *self._regular_commands]
 
     def remove_matching(self, matches: Callable[[Waiter], bool]) -> list[PendingCommand]:
         """Remove and return the matching commands, which will not be proposed."""
-        removed = [command for command in self.waiters() if matches(command)]
-        self._renewals = deque([command for command in self._renewals if not matches(command)])
-        self._commands = deque([command for command in self._commands if not matches(command)])
+        removed = [command for command in self.list_commands() if matches(command)]
+        self._lease_renewals = deque([command for command in self._lease_renewals if not matches(command)])
+        self._regular_commands = deque(
+            [command for command in self._regular_commands if not matches(command)]
+        )
         self.size_bytes -= sum([len(command.data) for command in removed])
         return removed

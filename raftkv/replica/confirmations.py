@@ -9,7 +9,7 @@ that index.
 - The leader is queried too, which makes it send any entries that it has deferred for idle followers
   (``wake_followers``).
 - A member confirms an index once the entry is both applied *and* durable on its own disk. After a restart, it
-  serves no stale (local) reads until it has reapplied that entry (``FollowerHandler._update_freshness``).
+  serves no stale (local) reads until it has reapplied that entry (``FollowerHandler._maybe_mark_up_to_date``).
 - A request waits for all members of the latest committed membership and of any later membership in the log,
   so it stops waiting for a member once that member's removal commits. A node that learns of its removal
   serves no stale reads until it applies an entry that adds it back (``Replica._update_is_member``).
@@ -49,11 +49,11 @@ class PendingConfirmations:
     def __init__(self, node: ConsensusNode, shared: TrackerContext, *, resend_ms: float) -> None:
         self._node = node
         self._shared = shared
-        self._resend_ms = resend_ms
+        self._resend_interval_ms = resend_ms
         # Sorted by ``required_index``.
         self._requests: deque[_ConfirmationRequest] = deque()
         # The highest index that each member has confirmed.
-        self._confirmed: dict[NodeId, Index] = {}
+        self._confirmed_by_member: dict[NodeId, Index] = {}
         # The highest index in the queries sent so far.
         self._queried_index = Index(0)
         # When to repeat the queries, and when to check for expired requests; inf means never.
@@ -62,7 +62,7 @@ class PendingConfirmations:
         # Each peer's open query, which asks us to report our progress from index ``first`` to ``last``.
         self._peer_queries: dict[NodeId, AppliedIndexRequest] = {}
 
-        self._applied = Index(0)
+        self._applied_index_at_end_turn = Index(0)
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -83,55 +83,57 @@ class PendingConfirmations:
         self._shared.active_trackers[self] = None  # Add to the ordered set.
         self._node.wake_followers()
 
-    def step(self, sender: NodeId, message: AppliedIndexRequest | AppliedIndexReply) -> None:
+    def handle_message(self, sender: NodeId, message: AppliedIndexRequest | AppliedIndexReply) -> None:
         """Handle a query or a reply from a peer."""
         if isinstance(message, AppliedIndexRequest):
             self._peer_queries[sender] = message
             self._shared.active_trackers[self] = None
             self._node.wake_followers()
         elif self._requests:
-            self._confirmed[sender] = max(message.index, self._confirmed.get(sender, Index(0)))
+            self._confirmed_by_member[sender] = max(
+                message.index, self._confirmed_by_member.get(sender, Index(0))
+            )
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
         """Reply to peers, complete confirmed or expired requests, and query lagging members."""
-        self._applied = applied
+        self._applied_index_at_end_turn = applied
         local_index = min(applied, self._node.durable_index)
         self._reply_to_peers(local_index)
         if not self._requests:
             return
-        self._confirmed[self._node.node_id] = local_index
-        confirmed = self._confirmed_indexes()
+        self._confirmed_by_member[self._node.node_id] = local_index
+        confirmed = self._get_confirmed_indexes()
         confirmed_by_all = min(confirmed.values())
         completions = self._shared.completions
         while self._requests and self._requests[0].required_index <= confirmed_by_all:
             completions.append((self._requests.popleft().ticket, []))
         if now_ms >= self._expiry_due_ms:
-            completions += self.expire(now_ms)
+            completions += self.pop_expired(now_ms)
         if self._requests:
-            self._query_members(confirmed, now_ms)
+            self._query_lagging_members_if_due(confirmed, now_ms)
         else:
-            self._confirmed.clear()
+            self._confirmed_by_member.clear()
             self._queried_index = Index(0)
             self._resend_due_ms = inf
             self._expiry_due_ms = inf
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
         """Return whether another turn is needed, to process the entries applied since ``end_turn``."""
-        return applied != self._applied and self.is_active
+        return applied != self._applied_index_at_end_turn and self.is_active
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
         """Complete all requests at shutdown.
 
         They report their unconfirmed members instead of ``error``, because the writes are already applied.
         """
-        self._shared.completions += self.expire()
+        self._shared.completions += self.pop_expired()
 
-    def expire(self, until_ms: float = inf) -> list[Completion]:
+    def pop_expired(self, until_ms: float = inf) -> list[Completion]:
         """Remove the requests whose deadline is at or before ``until_ms``, by default all of them.
 
         Return (ticket, unconfirmed members) for each.
         """
-        confirmed = self._confirmed_indexes()
+        confirmed = self._get_confirmed_indexes()
         expired = [request for request in self._requests if request.deadline_ms <= until_ms]
         self._requests = deque(request for request in self._requests if request.deadline_ms > until_ms)
         self._expiry_due_ms = min((request.deadline_ms for request in self._requests), default=inf)
@@ -143,13 +145,13 @@ class PendingConfirmations:
             for request in expired
         ]
 
-    def _confirmed_indexes(self) -> dict[NodeId, Index]:
+    def _get_confirmed_indexes(self) -> dict[NodeId, Index]:
         """Return the index that each member has confirmed, sorted by member."""
         members = {member for membership in self._node.possible_memberships for member in membership.members}
         members.add(self._node.node_id)
-        return {member: self._confirmed.get(member, Index(0)) for member in sorted(members)}
+        return {member: self._confirmed_by_member.get(member, Index(0)) for member in sorted(members)}
 
-    def _query_members(self, confirmed: dict[NodeId, Index], now_ms: float) -> None:
+    def _query_lagging_members_if_due(self, confirmed: dict[NodeId, Index], now_ms: float) -> None:
         """Query the members that haven't confirmed the newest request.
 
         Queries are sent when the required index grows, and repeated periodically in case a message was lost.
@@ -158,7 +160,7 @@ class PendingConfirmations:
         if last_index <= self._queried_index and now_ms < self._resend_due_ms:
             return
         self._queried_index = last_index
-        self._resend_due_ms = now_ms + self._resend_ms
+        self._resend_due_ms = now_ms + self._resend_interval_ms
         for member, index in confirmed.items():
             if index < last_index and member != self._node.node_id:
                 first_index = max(self._requests[0].required_index, Index(index + 1))

@@ -58,7 +58,7 @@ class _ChangeRequest:
     was_accepted: bool = False
 
     # Whether ``accepted_entry`` is applied, but joint consensus hasn't ended yet.
-    is_joint: bool = False
+    awaits_joint_exit: bool = False
 
     # The index in a DONE reply. The request completes once this index is applied locally.
     done_index: Index | None = None
@@ -69,7 +69,7 @@ class _ChangeRequest:
         return self.accepted_entry is not None or self.done_index is not None
 
     @property
-    def outcome(self) -> Outcome:
+    def failure_outcome(self) -> Outcome:
         """The outcome to report if the request fails now."""
         if self.inflight_contexts or self.was_accepted:
             return Outcome.UNKNOWN
@@ -91,7 +91,7 @@ class PendingMembershipChanges:
         self._node = node
         self._shared = shared
         self._next_context = first_context
-        self._resend_ms = resend_ms
+        self._resend_interval_ms = resend_ms
         self._requests: list[_ChangeRequest] = []
 
     def __len__(self) -> int:
@@ -122,22 +122,22 @@ class PendingMembershipChanges:
         leader_and_term = (self._node.leader, self._node.current_term)
         for request in list(self._requests):
             if now_ms >= request.deadline_ms:
-                self._complete(request, self._timeout_error(request))
+                self._complete(request, self._make_timeout_error(request))
                 continue
             has_leader_changed = request.sent_to is not None and request.sent_to != leader_and_term
             if has_leader_changed:
                 # Start over: the new leader knows whether the change survived the election.
                 request.accepted_entry = None
-                request.is_joint = False
+                request.awaits_joint_exit = False
                 request.done_index = None
                 request.sent_to = None
                 request.resend_due_ms = _IMMEDIATELY
             if now_ms >= request.resend_due_ms:
-                self._send(request, leader_and_term, now_ms)
+                self._send_unless_accepted(request, leader_and_term, now_ms)
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
         for request in list(self._requests):
-            self._complete(request, error(detail, outcome=request.outcome))
+            self._complete(request, error(detail, outcome=request.failure_outcome))
 
     def handle_replies(self, replies: Iterable[MembershipChangeReply]) -> None:
         """Match the leader's replies to pending requests by context."""
@@ -157,8 +157,8 @@ class PendingMembershipChanges:
         for request in list(self._requests):
             is_accepted_entry = (entry.index, entry.term) == request.accepted_entry
             if enters_joint and is_accepted_entry:
-                request.is_joint = True
-            elif not enters_joint and (request.is_joint or is_accepted_entry):
+                request.awaits_joint_exit = True
+            elif not enters_joint and (request.awaits_joint_exit or is_accepted_entry):
                 self._complete(request, entry.index)
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
@@ -169,7 +169,7 @@ class PendingMembershipChanges:
         for request in list(self._requests):
             if request.done_index is not None and request.done_index <= applied:
                 self._complete(request, request.done_index)
-            elif request.accepted_entry is not None and not request.is_joint:
+            elif request.accepted_entry is not None and not request.awaits_joint_exit:
                 accepted_index, _ = request.accepted_entry
                 if accepted_index <= applied:
                     # ``on_config_applied`` missed the entry: it was lost, arrived in a snapshot, or was
@@ -178,7 +178,7 @@ class PendingMembershipChanges:
                     request.resend_due_ms = _IMMEDIATELY
         return self.due_ms <= now_ms
 
-    def _send(
+    def _send_unless_accepted(
         self, request: _ChangeRequest, leader_and_term: tuple[NodeId | None, Term], now_ms: float
     ) -> None:
         """Send ``request`` to the leader, or just stop its resend timer if it is ACCEPTED or DONE."""
@@ -193,7 +193,7 @@ class PendingMembershipChanges:
         # Record the attempt even if there was no leader to send to: ``end_turn`` then detects the leader
         # change, and resends immediately.
         request.sent_to = leader_and_term
-        request.resend_due_ms = now_ms + self._resend_ms
+        request.resend_due_ms = now_ms + self._resend_interval_ms
 
     def _handle_reply(self, request: _ChangeRequest, reply: ChangeMembersReply, term: Term) -> None:
         match reply.status:
@@ -208,9 +208,9 @@ class PendingMembershipChanges:
             case ChangeStatus.REJECTED:
                 self._complete(request, ChangeRefused(reply.reason, leader=self._node.leader))
 
-    def _timeout_error(self, request: _ChangeRequest) -> RaftkvError:
+    def _make_timeout_error(self, request: _ChangeRequest) -> RaftkvError:
         leader = self._node.leader
-        outcome = request.outcome
+        outcome = request.failure_outcome
         if leader is None:
             detail = "Cluster unavailable: no quorum"
             return NoQuorum(detail, outcome=outcome)

@@ -78,18 +78,18 @@ class Waiter:
     deadline_ms: float
 
 
-def queue_full_error() -> RaftkvError:
+def make_queue_full_error() -> RaftkvError:
     return TooManyRequests("Too many pending requests. Retry later, or use another node", retry_after_ms=100)
 
 
-def replica_lag_error(leader: NodeId | None, disk_full_reason: str = "") -> RaftkvError:
+def make_replica_lag_error(leader: NodeId | None, disk_full_reason: str = "") -> RaftkvError:
     """Build the error for a read that a quorum confirmed, but whose index wasn't applied in time."""
     detail = "This node is behind the others, and did not catch up in time"
     detail += f". {disk_full_reason}" if disk_full_reason else ": use another node"
     return TimedOut(detail, outcome=Outcome.NOT_APPLIED, leader=leader, retry_after_ms=1000)
 
 
-def deadline_error(
+def make_deadline_error(
     leader: NodeId | None, outcome: Outcome, disk_full_reason: str, *, is_read: bool
 ) -> RaftkvError:
     """Build the error for a request that missed its deadline.

@@ -30,9 +30,9 @@ from raftkv.replica.pending import (
     LeaderAndTerm,
     ReplicaLimits,
     Waiter,
-    deadline_error,
-    queue_full_error,
-    replica_lag_error,
+    make_deadline_error,
+    make_queue_full_error,
+    make_replica_lag_error,
 )
 from raftkv.replica.tracker import TrackerContext
 
@@ -49,7 +49,7 @@ class ReadGroup:
     round trip exceeds ``resend_ms``.
     """
 
-    first_id: int
+    first_read_id: int
     waiters: list[Waiter]
 
     # Whether the request was sent to the current leader. Reset when a resend is due.
@@ -82,7 +82,7 @@ class PendingReads:
         self._shared = shared
         self._by_lease = by_lease
         self._limits = limits
-        self._next_id = first_id
+        self._next_read_id = first_id
         self._leader_and_term: LeaderAndTerm = (None, 0)
 
         # Lower bound on the earliest deadline of any read.
@@ -92,17 +92,17 @@ class PendingReads:
         self._resend_due_ms = inf
 
         # Reads queued for the next group.
-        self.waiting: list[Waiter] = []
+        self.queued: list[Waiter] = []
 
         # The group awaiting a grant. At most one is in flight.
-        self.group: ReadGroup | None = None
+        self.inflight_group: ReadGroup | None = None
 
         # Granted reads, waiting for their read index to be applied.
         self.granted: list[tuple[Index, list[Waiter]]] = []
 
         # (read index, time of the request) of recent grants. Once the index is applied, ``read_confirmed_ms``
         # advances to that time. If the deque overflows, it merely advances later.
-        self._granted_times: deque[tuple[Index, float]] = deque(maxlen=16)
+        self._unapplied_grants: deque[tuple[Index, float]] = deque(maxlen=16)
 
         # Every write acknowledged before this time is applied locally.
         self.read_confirmed_ms = -inf
@@ -113,21 +113,21 @@ class PendingReads:
     @property
     def _waiter_lists(self) -> list[list[Waiter]]:
         """The lists of queued, granted and in-flight reads. Callers may modify them in place."""
-        lists = [self.waiting, *[waiters for _, waiters in self.granted]]
-        return [*lists, self.group.waiters] if self.group is not None else lists
+        lists = [self.queued, *[waiters for _, waiters in self.granted]]
+        return [*lists, self.inflight_group.waiters] if self.inflight_group is not None else lists
 
     @property
     def is_active(self) -> bool:
-        return bool(self.group or self.waiting or self.granted or self._granted_times)
+        return bool(self.inflight_group or self.queued or self.granted or self._unapplied_grants)
 
     @property
     def due_ms(self) -> float:
         return min(self._expiry_due_ms, self._resend_due_ms)
 
     @property
-    def can_send(self) -> bool:
+    def can_request_read_index(self) -> bool:
         """Whether the next turn would send a request for the queued reads."""
-        return self.group is None and bool(self.waiting) and self._node.leader is not None
+        return self.inflight_group is None and bool(self.queued) and self._node.leader is not None
 
     def add(self, ticket: Any, deadline_ms: float) -> None:
         """Queue a read. Raises ``TooManyRequests`` if the queue is full.
@@ -135,16 +135,16 @@ class PendingReads:
         ``ticket`` is the caller's opaque handle. It is returned with the result: None if the read may
         proceed, or a ``RaftkvError``.
         """
-        if len(self.waiting) >= self._limits.max_waiting_requests:
-            raise queue_full_error()
-        self.waiting.append(Waiter(ticket, deadline_ms))
+        if len(self.queued) >= self._limits.max_waiting_requests:
+            raise make_queue_full_error()
+        self.queued.append(Waiter(ticket, deadline_ms))
         self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
         self._shared.active_trackers[self] = None  # Add to the ordered set.
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
         """Fail the expired reads, form the next group if possible, and send or resend its request."""
         if now_ms >= self._expiry_due_ms:
-            self._expire(now_ms)
+            self._fail_expired(now_ms)
         if now_ms >= self._resend_due_ms:
             self._prepare_resend(now_ms)
         leader = self._node.leader
@@ -152,45 +152,47 @@ class PendingReads:
         if leader_and_term != self._leader_and_term:
             self._leader_and_term = leader_and_term
             if leader is not None:
-                self._requeue()
+                self._requeue_inflight_group()
         if leader is None:
             return
-        if self.group is None and self.waiting:
-            self.group = ReadGroup(self._next_id, self.waiting)
-            self.waiting = []
-        if self.group is not None and not self.group.is_sent:
-            self._request_read_index(self.group, now_ms)
+        if self.inflight_group is None and self.queued:
+            self.inflight_group = ReadGroup(self._next_read_id, self.queued)
+            self.queued = []
+        if self.inflight_group is not None and not self.inflight_group.is_sent:
+            self._request_read_index(self.inflight_group, now_ms)
 
-    def _requeue(self) -> None:
+    def _requeue_inflight_group(self) -> None:
         """Move the in-flight group back to the front of the queue after a leader or term change."""
-        if self.group is not None:
-            self.waiting[:0] = self.group.waiters
-            self.group = None
+        if self.inflight_group is not None:
+            self.queued[:0] = self.inflight_group.waiters
+            self.inflight_group = None
 
     def _request_read_index(self, group: ReadGroup, now_ms: float) -> None:
         self._resend_due_ms = now_ms + self._limits.resend_ms
 
         # Retries fall back to ReadIndex: a silent leader may run an older release without lease reads.
         is_first_attempt = group.first_sent_at_ms == inf
-        if not self._node.request_read_index(self._next_id, by_lease=self._by_lease and is_first_attempt):
+        if not self._node.request_read_index(
+            self._next_read_id, by_lease=self._by_lease and is_first_attempt
+        ):
             return
         group.is_sent = True
         if is_first_attempt:
             group.first_sent_at_ms = now_ms
-        self._next_id += READ_ID_STRIDE
+        self._next_read_id += READ_ID_STRIDE
 
     def _prepare_resend(self, now_ms: float) -> None:
         """Mark the in-flight request for resending, in case the request or its reply was lost.
 
         A leader doesn't resend, because a request to itself can't be lost while it remains leader.
         """
-        group = self.group
+        group = self.inflight_group
         if group is not None and not isinstance(self._node.role, Leader):
             group.is_sent = False
             if not group.waiters:
                 # Every read in the group has timed out, so don't block later reads on its reply.
-                self.group = None
-        self._resend_due_ms = inf if self.group is None else now_ms + self._limits.resend_ms
+                self.inflight_group = None
+        self._resend_due_ms = inf if self.inflight_group is None else now_ms + self._limits.resend_ms
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
         """Accept new grants, and complete the reads whose read index is applied.
@@ -198,36 +200,36 @@ class PendingReads:
         Return whether another turn is needed immediately, to send the next group's request.
         """
         for grant in ready.reads:
-            self._accept_grant(grant)
-        while self._granted_times:
-            read_index, sent_ms = self._granted_times[0]
+            self._handle_grant(grant)
+        while self._unapplied_grants:
+            read_index, sent_ms = self._unapplied_grants[0]
             if read_index > applied:
                 break
-            self._granted_times.popleft()
+            self._unapplied_grants.popleft()
             self.read_confirmed_ms = max(self.read_confirmed_ms, sent_ms)
         if self.granted:
             for waiter in pop_ready_waiters(self.granted, applied):
                 self._shared.completions.append((waiter.ticket, None))
-        return self.can_send
+        return self.can_request_read_index
 
-    def _accept_grant(self, grant: ReadGrant) -> None:
+    def _handle_grant(self, grant: ReadGrant) -> None:
         """Accept ``grant`` if it belongs to the in-flight group."""
-        group = self.group
-        if group is None or grant.read_id < group.first_id:
+        group = self.inflight_group
+        if group is None or grant.read_id < group.first_read_id:
             return
-        is_for_other_tracker = (grant.read_id - group.first_id) % READ_ID_STRIDE != 0
+        is_for_other_tracker = (grant.read_id - group.first_read_id) % READ_ID_STRIDE != 0
         if is_for_other_tracker:
             return
         self.granted.append((grant.index, group.waiters))
-        self._granted_times.append((grant.index, group.first_sent_at_ms))
-        self.group = None
+        self._unapplied_grants.append((grant.index, group.first_sent_at_ms))
+        self.inflight_group = None
         self._resend_due_ms = inf
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
         for waiters in self._waiter_lists:
             self._fail_matching(waiters, lambda _: True, error(detail, outcome=Outcome.NOT_APPLIED))
 
-    def _expire(self, now_ms: float) -> None:
+    def _fail_expired(self, now_ms: float) -> None:
         leader = self._node.leader
         disk_full_reason = self._shared.disk_full_reason
 
@@ -236,9 +238,9 @@ class PendingReads:
 
         # Fail granted reads first, with a more specific error: they were only waiting for this replica.
         for _, waiters in self.granted:
-            self._fail_matching(waiters, is_expired, replica_lag_error(leader, disk_full_reason))
+            self._fail_matching(waiters, is_expired, make_replica_lag_error(leader, disk_full_reason))
         for waiters in self._waiter_lists:
-            error = deadline_error(leader, Outcome.NOT_APPLIED, disk_full_reason, is_read=True)
+            error = make_deadline_error(leader, Outcome.NOT_APPLIED, disk_full_reason, is_read=True)
             self._fail_matching(waiters, is_expired, error)
         deadlines = [waiter.deadline_ms for waiters in self._waiter_lists for waiter in waiters]
         self._expiry_due_ms = min(deadlines, default=inf)

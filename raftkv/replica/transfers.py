@@ -39,7 +39,7 @@ class _TransferRequest:
     original_leader: NodeId | None
 
     # Matches a rejection to this request. Consensus messages call it ``context``.
-    context: int
+    correlation_id: int
 
     # The leader that the request was sent to, and its term; None until sent.
     sent_to: tuple[NodeId, Term] | None = None
@@ -58,7 +58,7 @@ class PendingTransfers:
     def __init__(self, node: ConsensusNode, shared: TrackerContext, last_correlation_id: int) -> None:
         self._node = node
         self._shared = shared
-        self._last_context = last_correlation_id
+        self._last_correlation_id = last_correlation_id
         self._requests: list[_TransferRequest] = []
 
         # The earliest deadline of any request.
@@ -79,34 +79,36 @@ class PendingTransfers:
         members = self._node.membership.members
         if target is not None and target not in members:
             raise BadRequest(f"{target!r} is not a member of this cluster, which has {', '.join(members)}")
-        self._last_context += 1
+        self._last_correlation_id += 1
         self._requests.append(
-            _TransferRequest(ticket, target, deadline_ms, self._node.leader, self._last_context)
+            _TransferRequest(ticket, target, deadline_ms, self._node.leader, self._last_correlation_id)
         )
         self.due_ms = min(self.due_ms, deadline_ms)
         self._shared.active_trackers[self] = None  # Add to the ordered set.
 
     def end_turn(self, applied: Index, now_ms: float) -> None:
         """Send new requests to the leader, and complete the requests that have succeeded or failed."""
-        self._complete_finished([(request, self._advance(request, now_ms)) for request in self._requests])
+        self._deliver_results(
+            [(request, self._send_or_poll_request(request, now_ms)) for request in self._requests]
+        )
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
         """Fail the requests that the leader rejected. Return False, meaning that no extra turn is needed."""
         reasons = {rejection.context: rejection.reason for rejection in ready.transfer_rejections}
         results: list[tuple[_TransferRequest, _TransferResult | None]] = []
         for request in self._requests:
-            reason = reasons.get(request.context)
-            error = None if reason is None else _rejection_error(request, reason)
+            reason = reasons.get(request.correlation_id)
+            error = None if reason is None else _make_rejection_error(request, reason)
             results.append((request, error))
-        self._complete_finished(results)
+        self._deliver_results(results)
         return False
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
-        self._complete_finished(
+        self._deliver_results(
             [(request, error(detail, outcome=Outcome.UNKNOWN)) for request in self._requests]
         )
 
-    def _complete_finished(self, results: list[tuple[_TransferRequest, _TransferResult | None]]) -> None:
+    def _deliver_results(self, results: list[tuple[_TransferRequest, _TransferResult | None]]) -> None:
         """Complete the requests that have a result, and keep the rest. ``results`` lists every request."""
         self._requests = []
         for request, result in results:
@@ -116,28 +118,32 @@ class PendingTransfers:
                 self._shared.completions.append((request.ticket, result))
         self.due_ms = min((request.deadline_ms for request in self._requests), default=inf)
 
-    def _advance(self, request: _TransferRequest, now_ms: float) -> _TransferResult | None:
+    def _send_or_poll_request(self, request: _TransferRequest, now_ms: float) -> _TransferResult | None:
         """Send ``request`` if necessary. Return its result, or None if it is still pending."""
         node = self._node
         leader = node.leader
         term = node.current_term
-        if leader is not None and _has_succeeded(request, leader):
+        if leader is not None and _has_transfer_succeeded(request, leader):
             return leader, term
         if now_ms >= request.deadline_ms:
-            return self._failure_error(request)
+            return self._make_transfer_failed_error(request)
         if leader is None:
             return None
         if request.sent_to is not None:
-            return self._failure_error(request) if self._has_failed(request, request.sent_to) else None
-        if rejection_reason := node.transfer_leadership(request.target, request.context):
-            return _rejection_error(request, rejection_reason)
+            return (
+                self._make_transfer_failed_error(request)
+                if self._has_transfer_failed(request, request.sent_to)
+                else None
+            )
+        if rejection_reason := node.transfer_leadership(request.target, request.correlation_id):
+            return _make_rejection_error(request, rejection_reason)
         request.sent_to = (leader, term)
         request.original_leader = request.original_leader or leader
         timeout_ms = TRANSFER_TIMEOUT_FACTOR * node.timing.election_timeout_max_ms
         request.deadline_ms = min(request.deadline_ms, now_ms + timeout_ms)
         return None
 
-    def _has_failed(self, request: _TransferRequest, sent_to: tuple[NodeId, Term]) -> bool:
+    def _has_transfer_failed(self, request: _TransferRequest, sent_to: tuple[NodeId, Term]) -> bool:
         """Return whether the leader or term changed, or this node is leader and abandoned the transfer."""
         node = self._node
         if (node.leader, node.current_term) != sent_to:
@@ -145,7 +151,7 @@ class PendingTransfers:
         is_superseded = request.target is not None and node.transfer_target != request.target
         return node.leader == node.node_id and (node.transfer_target is None or is_superseded)
 
-    def _failure_error(self, request: _TransferRequest) -> RaftkvError:
+    def _make_transfer_failed_error(self, request: _TransferRequest) -> RaftkvError:
         """Build the error for a transfer that timed out, was abandoned, or elected the wrong node."""
         leader = self._node.leader
         if leader is None and request.sent_to is None:
@@ -163,12 +169,12 @@ class PendingTransfers:
         return TimedOut(detail, outcome=Outcome.UNKNOWN, leader=leader)
 
 
-def _rejection_error(request: _TransferRequest, reason: str) -> RaftkvError:
+def _make_rejection_error(request: _TransferRequest, reason: str) -> RaftkvError:
     advice = "" if request.target is None else ". Choose another member"
     return NoSuccessor(f"Leadership transfer failed: {reason}{advice}")
 
 
-def _has_succeeded(request: _TransferRequest, leader: NodeId) -> bool:
+def _has_transfer_succeeded(request: _TransferRequest, leader: NodeId) -> bool:
     if request.target is not None:
         return leader == request.target
     return request.original_leader is not None and leader != request.original_leader

@@ -30,7 +30,7 @@ class BackgroundTasks:
         self, failures: MutableMapping[str, int], on_fatal: Callable[[InvariantViolation], None]
     ) -> None:
         """Create an empty set. ``failures`` is updated with the failure count for each task name."""
-        self._failures = failures
+        self._failure_counts = failures
         self._on_fatal = on_fatal
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -41,7 +41,7 @@ class BackgroundTasks:
         a snake_case label for logs and metrics.
         """
         # Without an initial zero, Prometheus wouldn't see the first failure as an increase.
-        self._failures[name] = 0
+        self._failure_counts[name] = 0
         self._tasks.append(asyncio.create_task(self._supervise(name, work), name=name))
 
     def stop(self) -> None:
@@ -65,7 +65,7 @@ class BackgroundTasks:
                 # A task that ran for a while before it failed starts over with the minimum backoff.
                 if loop.time() - started_s > _MAX_BACKOFF_S:
                     backoff_s = _MIN_BACKOFF_S
-                self._failures[name] += 1
+                self._failure_counts[name] += 1
                 logger.exception(TASK_FAILED, task=name, backoff_s=backoff_s)
             await asyncio.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)

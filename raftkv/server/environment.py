@@ -52,7 +52,7 @@ class LogWriter(Storage, Protocol):
         ...
 
     def limit_size(self, max_bytes: float) -> None:
-        """Hold back writes whose entries would raise ``DiskStatistics.bytes`` above ``max_bytes``."""
+        """Hold back writes whose entries would raise ``DiskStatistics.appended_bytes`` above ``max_bytes``."""
         ...
 
     def statistics(self) -> DiskStatistics: ...
@@ -128,7 +128,7 @@ class FrontEnd(Protocol):
         """Start accepting connections. Raises ``FatalNodeError``."""
         ...
 
-    async def close(self) -> None:
+    async def stop_accepting(self) -> None:
         """Stop accepting new connections. Idempotent."""
         ...
 
@@ -223,7 +223,7 @@ class NodeContext:
     replica: Replica
     machine: KvMachine
     driver: Driver
-    disk: LogWriter
+    log_writer: LogWriter
     network: PeerTransport
     clock: Callable[[], float]  # in seconds
     metrics: NodeMetrics

@@ -17,7 +17,7 @@ logger = get_logger(__name__)
 _MIB = 1 << 20
 
 # The share of physical memory that a node may use. The rest is left for the OS and its page cache.
-_MACHINE_SHARE = 0.75
+_PHYSICAL_MEMORY_SHARE = 0.75
 
 # Reserved for the interpreter, the libraries and some connections.
 _PROGRAM_BYTES = 96 * _MIB
@@ -72,7 +72,7 @@ def resolve_memory_limit(configured_bytes: int) -> int:
 
 def detect_memory_limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
     """Yield ``(bytes, source)`` for each memory limit of this process. ``root`` is the file system root."""
-    yield int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * _MACHINE_SHARE), "machine"
+    yield int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * _PHYSICAL_MEMORY_SHARE), "machine"
     for name, rlimit, reserved_bytes in _PROCESS_LIMITS:
         soft, _ = resource.getrlimit(rlimit)
         if soft != resource.RLIM_INFINITY:

@@ -16,7 +16,7 @@ from raftkv.base.logs import deduplicate_logs, get_logger
 from raftkv.base.metrics import Histogram
 from raftkv.config import Config
 from raftkv.server.bootstrap import restoring, startup
-from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.discovery import open_http_discovery
 from raftkv.server.os_environment import OsEnvironment, raise_open_file_limit
 from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import NodeSecrets
@@ -67,7 +67,7 @@ def serve(config: Config) -> None:
     # restores a backup, and stays in effect while the interpreter shuts down.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        runner(_serve(config, _reload_on_sighup))
+        runner(_serve(config, _install_sighup_handler))
     finally:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
@@ -123,16 +123,16 @@ async def _run_node(
     """Find the cluster, load the data, and run the node. Return True if it must start over to rejoin."""
     files = OsFileSystem()
     notifier.on_discovery()
-    discovery = http_discovery(config, secrets)
+    discovery = open_http_discovery(config, secrets)
     join_task = asyncio.ensure_future(
-        restoring.restore_or_join(config, files, discovery, notifier.on_waiting)
+        restoring.restore_or_join(config, files, discovery, notifier.on_bootstrap_phase)
     )
-    signals.stop = lambda _: join_task.cancel()
+    signals.on_stop = lambda _: join_task.cancel()
     with suppress(asyncio.CancelledError):
         identity = await join_task
 
     # Check the flag, because a signal may have arrived too late to cancel the task.
-    if signals.received:
+    if signals.has_received_signal:
         return False
 
     notifier.on_loading()
@@ -141,7 +141,7 @@ async def _run_node(
     gc.disable()
     startup_state = startup.load_startup_state(config, files, identity)
     runtime = NodeRuntime(config, startup_state, OsEnvironment(config, secrets, lock))
-    signals.stop = runtime.stop
+    signals.on_stop = runtime.stop
     # The loaded data lives as long as the process, so exclude it from garbage collection.
     gc.collect()
     gc.freeze()
@@ -151,7 +151,7 @@ async def _run_node(
     gc_task = asyncio.create_task(run_periodic_gc(lambda: len(startup_state.machine.store)))
     try:
         with _measure_gc_pauses(runtime.metrics.gc_pause):
-            await runtime.run(lambda: notifier.on_open(runtime.database))
+            await runtime.run(lambda: notifier.on_serving(runtime.database))
     finally:
         gc_task.cancel()
     return runtime.must_rejoin
@@ -178,7 +178,7 @@ async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
             gc.collect()
 
 
-def _reload_on_sighup(secrets: NodeSecrets) -> None:
+def _install_sighup_handler(secrets: NodeSecrets) -> None:
     """Install a SIGHUP handler that reloads the certificates and root tokens.
 
     ``loop.add_signal_handler`` is unsuitable, because closing the loop would restore the default action,
@@ -188,7 +188,7 @@ def _reload_on_sighup(secrets: NodeSecrets) -> None:
 
     def reload() -> None:
         logger.info("Received SIGHUP: reloading certificates and root tokens, if there are any")
-        secrets.reload()
+        secrets.request_reload()
 
     def on_signal(signum: int, frame: object) -> None:
         if not loop.is_closed():
@@ -204,8 +204,8 @@ class StopSignalHandler:
     """
 
     def __init__(self, on_stop: Callable[[str], object]) -> None:
-        self.stop = on_stop
-        self.received = False
+        self.on_stop = on_stop
+        self.has_received_signal = False
         self._loop = asyncio.get_running_loop()
         self._first_signal_at_s = 0.0
         for signum in (signal.SIGTERM, signal.SIGINT):
@@ -213,12 +213,12 @@ class StopSignalHandler:
 
     def _on_signal(self, name: str) -> None:
         now_s = self._loop.time()
-        if self.received and now_s - self._first_signal_at_s < _SIGNAL_DEBOUNCE_S:
+        if self.has_received_signal and now_s - self._first_signal_at_s < _SIGNAL_DEBOUNCE_S:
             return
-        if not self.received:
-            self.received = True
+        if not self.has_received_signal:
+            self.has_received_signal = True
             self._first_signal_at_s = now_s
-        self.stop(name)
+        self.on_stop(name)
 
 
 @contextmanager

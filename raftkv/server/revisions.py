@@ -28,14 +28,14 @@ class RevisionWaiters:
         self._sequence = count()
 
         # A min-heap of (revision, tie-breaker, future).
-        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._waiter_heap: list[tuple[int, int, asyncio.Future[None]]] = []
 
         # The number of heap items whose read has timed out or whose client has disconnected.
         self._abandoned_count = 0
 
     def __len__(self) -> int:
         """Return the number of reads that are still waiting."""
-        return len(self._waiting) - self._abandoned_count
+        return len(self._waiter_heap) - self._abandoned_count
 
     async def wait_for_revision(self, revision: int, deadline: float) -> None:
         """Wait until this node has applied ``revision``, at most until ``deadline`` (event loop time).
@@ -49,7 +49,7 @@ class RevisionWaiters:
                 "too many reads are waiting for a revision on this node", retry_after_ms=100
             )
         waiter: asyncio.Future[None] = self._loop.create_future()
-        heapq.heappush(self._waiting, (revision, next(self._sequence), waiter))
+        heapq.heappush(self._waiter_heap, (revision, next(self._sequence), waiter))
         try:
             async with asyncio.timeout_at(deadline):
                 await waiter
@@ -67,20 +67,20 @@ class RevisionWaiters:
     def _on_waiter_abandoned(self) -> None:
         """Count an abandoned read, and prune the heap once more than half of its items are abandoned."""
         self._abandoned_count += 1
-        if self._abandoned_count * 2 > len(self._waiting):
-            self._waiting = [
+        if self._abandoned_count * 2 > len(self._waiter_heap):
+            self._waiter_heap = [
                 (revision, sequence, waiter)
-                for revision, sequence, waiter in self._waiting
+                for revision, sequence, waiter in self._waiter_heap
                 if not waiter.done()
             ]
-            heapq.heapify(self._waiting)
+            heapq.heapify(self._waiter_heap)
             self._abandoned_count = 0
 
     def after_turn(self) -> None:
         """Wake the reads whose revision has been reached."""
-        current_revision = self._get_revision() if self._waiting else 0
-        while self._waiting and self._waiting[0][0] <= current_revision:
-            _, _, waiter = heapq.heappop(self._waiting)
+        current_revision = self._get_revision() if self._waiter_heap else 0
+        while self._waiter_heap and self._waiter_heap[0][0] <= current_revision:
+            _, _, waiter = heapq.heappop(self._waiter_heap)
             if waiter.done():
                 self._abandoned_count -= 1
             else:
@@ -98,8 +98,8 @@ class RevisionWaiters:
         self._fail_all(lambda: ShuttingDown("this node is stopping; ask another", retry_after_ms=1000))
 
     def _fail_all(self, make_error: Callable[[], RaftkvError]) -> None:
-        for _, _, waiter in self._waiting:
+        for _, _, waiter in self._waiter_heap:
             if not waiter.done():
                 waiter.set_exception(make_error())
-        self._waiting = []
+        self._waiter_heap = []
         self._abandoned_count = 0

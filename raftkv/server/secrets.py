@@ -36,15 +36,15 @@ class NodeSecrets:
 
         # Called after the root token file has been reloaded. ``NodeRuntime`` assigns the callback.
         self.on_new_root_tokens: Callable[[tuple[str, ...]], None] = lambda tokens: None
-        self._root_tokens: _RootTokenFile | None = None
+        self._root_token_file: _RootTokenFile | None = None
         if config.tls_cert and config.tls_key and config.tls_ca:
             files = TlsFiles(config.tls_cert, config.tls_key, config.tls_ca)
             self.certificates = CertificateReloader(files, config.peer_host)
         if config.root_token_file is not None:
-            self._root_tokens = _RootTokenFile(config.root_token_file, self)
+            self._root_token_file = _RootTokenFile(config.root_token_file, self)
         # The configured secrets, each of which reloads its own files.
-        self.files: list[ReloadableSecret[Any]] = [
-            secret for secret in (self.certificates, self._root_tokens) if secret
+        self.reloaders: list[ReloadableSecret[Any]] = [
+            secret for secret in (self.certificates, self._root_token_file) if secret
         ]
 
     @classmethod
@@ -70,17 +70,17 @@ class NodeSecrets:
 
         The node accepts any of the tokens, and uses the first to authenticate to other nodes.
         """
-        return () if self._root_tokens is None else self._root_tokens.current
+        return () if self._root_token_file is None else self._root_token_file.current
 
-    def reload(self) -> None:
+    def request_reload(self) -> None:
         """Request an immediate reload of the files, for example on SIGHUP."""
-        for secret in self.files:
+        for secret in self.reloaders:
             secret.request_reload()
 
     async def watch_files(self) -> None:
         """Reload the files whenever they change, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            for secret in self.files:
+            for secret in self.reloaders:
                 tasks.create_task(secret.watch_files())
 
 

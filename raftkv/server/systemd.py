@@ -53,13 +53,13 @@ class StartupNotifier:
     def on_discovery(self) -> None:
         self._phase = "opening the data directory, or looking for the cluster"
 
-    def on_waiting(self, phase: BootstrapPhase) -> None:
+    def on_bootstrap_phase(self, phase: BootstrapPhase) -> None:
         self._phase = phase
 
     def on_loading(self) -> None:
         self._phase = "loading"
 
-    def on_open(self, database: NodeDatabase) -> None:
+    def on_serving(self, database: NodeDatabase) -> None:
         self._phase = database
         # Loading blocks the event loop, so ``run`` may not have seen that phase.
         self._reset_deadline()

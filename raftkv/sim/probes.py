@@ -195,7 +195,7 @@ def find_missed_probes(probes: Mapping[str, int]) -> list[str]:
     return [name for name in PROBES if not probes.get(name)]
 
 
-def record_logs(world: SimWorld) -> AbstractContextManager[None]:
+def redirect_logs_to_trace(world: SimWorld) -> AbstractContextManager[None]:
     """Return a context manager that redirects log messages to the trace, and counts the logged probes."""
 
     def record_event(_logger: Any, level: str, values: EventDict) -> NoReturn:

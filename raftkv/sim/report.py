@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from multiprocessing import get_context
 
 from raftkv.sim.history.run import HistorySimulation
-from raftkv.sim.probes import record_logs
+from raftkv.sim.probes import redirect_logs_to_trace
 from raftkv.sim.run import Simulation
 from raftkv.sim.sharding.first_sharding import InitialShardingSimulation
 from raftkv.sim.sharding.groups import ShardedSimulation
@@ -46,11 +46,11 @@ class SimulationReport:
     # Hash of the whole trace.
     digest: str
     # The length of the run, in simulator events and in simulated time.
-    events: int
+    event_count: int
     virtual_ms: float
     # The number of client requests, by outcome.
     outcomes: Mapping[str, int]
-    size: int
+    node_count: int
 
     # The injected faults, in order of injection.
     faults: tuple[ScheduledFault, ...] = ()
@@ -113,7 +113,7 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
     try:
         # Runs are short enough to do without the cyclic garbage collector, which would take a tenth of their
         # time.
-        with gc_disabled(), record_logs(sim.world):
+        with gc_disabled(), redirect_logs_to_trace(sim.world):
             try:
                 sim.play()
             finally:
@@ -125,11 +125,11 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
     return SimulationReport(
         seed=sim.seed,
         failure=failure,
-        digest=sim.world.digest,
-        events=sim.world.events,
+        digest=sim.world.trace_digest,
+        event_count=sim.world.executed_event_count,
         virtual_ms=sim.world.now_ms,
         outcomes=sim.clients.outcomes,
-        size=sum(cluster.plan.size for cluster in sim.groups),
+        node_count=sum(cluster.plan.size for cluster in sim.groups),
         faults=tuple(fault for cluster in sim.groups for fault in cluster.faults.injected),
         probes=sim.world.probes,
         trace=sim.world.trace_tail + details,
@@ -143,11 +143,11 @@ def record_story(
     sim = _create_simulation(seed, only, consensus, groups, history)
     world = sim.world
     # Also record all peer messages except heartbeats.
-    world.has_details = True
+    world.is_story_detailed = True
     failure = play_and_report(sim).failure or ""
     # As in a sequence diagram, each participant gets a lane.
-    lanes = sorted({name for step in world.steps for name in (step.node, *step.others) if name})
-    return Story(f"Seed {sim.seed}", lanes, world.steps, failure=failure, end_ms=round(world.now_ms))
+    lanes = sorted({name for step in world.story_steps for name in (step.node, *step.others) if name})
+    return Story(f"Seed {sim.seed}", lanes, world.story_steps, failure=failure, end_ms=round(world.now_ms))
 
 
 def play_seeds(

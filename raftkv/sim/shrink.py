@@ -46,7 +46,7 @@ def minimize_faults(
     runs_left = max_runs
     chunk_size = max(1, len(faults) // 2)
     while faults and chunk_size:
-        for complement in _build_complements(faults, chunk_size)[:runs_left]:
+        for complement in _list_subsets_without_one_chunk(faults, chunk_size)[:runs_left]:
             runs_left -= 1
             if (injected := try_faults(frozenset(complement))) is not None:
                 faults = injected
@@ -57,7 +57,7 @@ def minimize_faults(
     return faults
 
 
-def _build_complements(faults: Sequence[int], chunk_size: int) -> list[list[int]]:
+def _list_subsets_without_one_chunk(faults: Sequence[int], chunk_size: int) -> list[list[int]]:
     """Return one copy of ``faults`` per chunk, with that chunk removed.
 
     The last chunk is removed first, because late faults are the least likely to matter.

@@ -89,10 +89,10 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
             return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashing_file.digest)
     except CorruptSnapshotError as error:
         # One wrong byte in the magic number may be a bit flip; more than one indicates a different format.
-        magic_byte_pairs = zip(hashing_file.head, MAGIC, strict=False)
+        magic_byte_pairs = zip(hashing_file.first_bytes, MAGIC, strict=False)
         wrong_byte_count = sum(actual != expected for actual, expected in magic_byte_pairs)
         if wrong_byte_count > 1:
-            raise NotABackupError(path, hashing_file.head) from error
+            raise NotABackupError(path, hashing_file.first_bytes) from error
         raise CorruptBackupError(path, error.offset, error.problem) from error
 
 
@@ -118,7 +118,7 @@ class _HashingReader:
         self._file = file
         self._hash = hashlib.sha256()
         # The data that the first read returned.
-        self.head = b""
+        self.first_bytes = b""
 
     @property
     def digest(self) -> str:
@@ -127,7 +127,7 @@ class _HashingReader:
     def read(self, size_bytes: int) -> bytes:
         data = self._file.read(size_bytes)
         self._hash.update(data)
-        self.head = self.head or data
+        self.first_bytes = self.first_bytes or data
         return data
 
     def close(self) -> None:

@@ -41,9 +41,9 @@ from raftkv.storage.identity import (
     IDENTITY_NAME,
     ClusterSeedData,
     NodeIdentity,
+    format_member_replacement_advice,
     random_id,
     read_identity,
-    replace_member_advice,
     write_identity,
 )
 from raftkv.storage.manifest import MANIFEST_NAME, try_read_manifest
@@ -54,8 +54,8 @@ from raftkv.storage.segment import (
     EXIT_UNUSABLE,
     CorruptionError,
     FileOwner,
+    checked_segment_paths,
     parse_segment_names,
-    segment_paths,
     translate_disk_errors,
 )
 from raftkv.storage.snapshot_files import SnapshotStore
@@ -124,7 +124,7 @@ def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -
     if manifest is not None and manifest.incarnation > _LOG_CREATION_INCARNATION:
         raise FatalNodeError(
             f"{directory}: a member has used this directory, but its {IDENTITY_NAME} file is missing or an "
-            f"older copy. Nothing was changed. {replace_member_advice(node_id)}",
+            f"older copy. Nothing was changed. {format_member_replacement_advice(node_id)}",
             EXIT_CORRUPT,
         )
     return identity
@@ -138,7 +138,7 @@ def _check_directory_unused(files: FileSystem, directory: Path) -> None:
             f"{directory}: raftkv restore did not finish. Empty the directory and run it again",
             EXIT_CORRUPT,
         )
-    if segment_paths(directory, names) or SnapshotStore(files, directory, owner=None).list_paths():
+    if checked_segment_paths(directory, names) or SnapshotStore(files, directory, owner=None).list_paths():
         raise FatalNodeError(
             f"{directory}: there is a log, but no {IDENTITY_NAME} file. If an older release wrote it, start "
             "that release, take a backup with raftkv backup, and restore it with this release",
@@ -162,7 +162,7 @@ def write_seed_data(
     directory: Path,
     node_id: NodeId,
     *,
-    last: SnapshotMeta,
+    last_entry: SnapshotMeta,
     cluster_ids: tuple[str, ...],
     chunks: Iterable[bytes],
     min_revision: int = 0,
@@ -177,7 +177,7 @@ def write_seed_data(
     seed_directory = directory / SEED_DATA_NAME
     with translate_disk_errors(seed_directory, "creating the directory"):
         files.make_directory(seed_directory)
-    digest = hashlib.sha256(f"{last.index} {last.term} {last.time_ms}\n".encode())
+    digest = hashlib.sha256(f"{last_entry.index} {last_entry.term} {last_entry.time_ms}\n".encode())
 
     def hash_chunks() -> Iterator[bytes]:
         for chunk in chunks:
@@ -185,9 +185,9 @@ def write_seed_data(
             yield chunk
 
     _write_snapshot(
-        SnapshotStore(files, seed_directory, FileOwner(_NO_CLUSTER, node_id)), last, hash_chunks()
+        SnapshotStore(files, seed_directory, FileOwner(_NO_CLUSTER, node_id)), last_entry, hash_chunks()
     )
-    seed_data = ClusterSeedData(digest.hexdigest(), last, cluster_ids, min_revision)
+    seed_data = ClusterSeedData(digest.hexdigest(), last_entry, cluster_ids, min_revision)
     identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
     write_identity(files, directory, identity)
     return identity
@@ -214,12 +214,14 @@ def initialize_log(
         contacts=dict(initial_state.contacts),
         starting_data=None,
     )
-    snapshots = SnapshotStore(files, directory, member_identity.owner)
+    snapshots = SnapshotStore(files, directory, member_identity.file_owner)
 
     # Remove any log that an interrupted attempt or ``reset_identity`` left behind.
     names = _list_directory(files, directory)
     manifest_paths = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
-    _remove_durably(files, [*manifest_paths, *segment_paths(directory, names), *snapshots.list_paths()])
+    _remove_durably(
+        files, [*manifest_paths, *checked_segment_paths(directory, names), *snapshots.list_paths()]
+    )
 
     # Install the seed data as a snapshot. Without initial entries, the peers send all the data instead.
     seed_data = identity.starting_data if initial_state.entries else None
@@ -230,10 +232,10 @@ def initialize_log(
             _write_snapshot(snapshots, snapshot_meta, convert(reader))
 
     # Resuming from an empty recovery result creates a new log.
-    wal = Wal.resume(files, directory, member_identity.owner, WalRecovery(), SEGMENT_BYTES)
+    wal = Wal.resume(files, directory, member_identity.file_owner, WalRecovery(), SEGMENT_BYTES)
     try:
         if initial_state.entries:
-            wal.commit([_build_initial_write(snapshot_meta, initial_state)])
+            wal.append_and_sync([_build_initial_write(snapshot_meta, initial_state)])
     finally:
         wal.close_cleanly()
 
@@ -245,29 +247,32 @@ def initialize_log(
 
 
 def has_empty_log(
-    files: FileSystem, directory: Path, identity: NodeIdentity, *, any_term: bool = False
+    files: FileSystem, directory: Path, identity: NodeIdentity, *, allow_stored_term: bool = False
 ) -> bool:
     """Return whether the node, which must belong to a cluster, has never stored a log entry.
 
     Without ``allow_stored_term``, the node must not have stored a term either. Raises ``FatalNodeError``.
     """
     names = _list_directory(files, directory)
-    if len(parse_segment_names(names)) != 1 or SnapshotStore(files, directory, identity.owner).list_paths():
+    if (
+        len(parse_segment_names(names)) != 1
+        or SnapshotStore(files, directory, identity.file_owner).list_paths()
+    ):
         return False
     try:
-        recovery, _ = recover_complete_log(files, directory, identity.owner)
+        recovery, _ = recover_complete_log(files, directory, identity.file_owner)
     except CorruptionError:
         # Startup will repair or report the corruption.
         return False
     log = recovery.log
     has_stored_entries = log.summary.tail.index > 0
-    has_lost_entries = log.lost_end is not NOTHING_LOST
+    has_lost_entries = log.log_end_before_repair is not NOTHING_LOST
     if has_stored_entries or has_lost_entries:
         return False
-    return any_term or log.hard_state == NO_HARD_STATE
+    return allow_stored_term or log.hard_state == NO_HARD_STATE
 
 
-def leave_cluster(files: FileSystem, directory: Path, identity: NodeIdentity) -> NodeIdentity:
+def reset_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> NodeIdentity:
     """Durably give a directory with an empty log a new identity that has no cluster, and return it.
 
     Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.

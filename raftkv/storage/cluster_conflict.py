@@ -15,7 +15,7 @@ from raftkv.storage.segment import EXIT_CORRUPT, translate_disk_errors
 CONFLICT_NAME = "CLUSTER_CONFLICT"
 
 
-def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> FatalNodeError:
+def write_conflict_marker(files: FileSystem, directory: Path, other_cluster: str) -> FatalNodeError:
     """Write the marker durably, and return the error (exit code 65) with which the node must stop.
 
     ``other_cluster`` is a one-line description. A disk error is appended to the message instead of being
@@ -33,7 +33,7 @@ def record_conflict(files: FileSystem, directory: Path, other_cluster: str) -> F
     return FatalNodeError(message, EXIT_CORRUPT)
 
 
-def check_no_conflict(files: FileSystem, directory: Path) -> None:
+def check_no_conflict_marker(files: FileSystem, directory: Path) -> None:
     """Raise ``FatalNodeError`` if ``directory`` has the marker (exit code 65) or can't be listed (73, 74)."""
     with translate_disk_errors(directory, "listing the directory"):
         if CONFLICT_NAME not in files.list_directory(directory):

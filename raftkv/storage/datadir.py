@@ -20,7 +20,7 @@ _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
 _DISK_SHARE_DIVISOR = 32
 # Maximum total size of the reserve.
-_MAX_BYTES = 32 << 20
+_MAX_RESERVE_BYTES = 32 << 20
 # The reserve is split into up to this many files, so that it can be released in steps.
 _RESERVE_FILES = 8
 _MIN_FILE_BYTES = 8192
@@ -43,7 +43,7 @@ class DiskSpaceReserve:
         """Allocate any missing or incomplete reserve files, unless the disk is low on space."""
         with suppress(OSError):
             usage = self._files.disk_usage(self._directory)
-            reserve_bytes = min(_MAX_BYTES, usage.total_bytes // _DISK_SHARE_DIVISOR)
+            reserve_bytes = min(_MAX_RESERVE_BYTES, usage.total_bytes // _DISK_SHARE_DIVISOR)
             file_bytes = max(_MIN_FILE_BYTES, reserve_bytes // _RESERVE_FILES)
             existing_names = self._list_files()
             # Allocate only if more than the reserve's own size would remain free.
@@ -63,7 +63,7 @@ class DiskSpaceReserve:
                 sizes.append(self._files.size_bytes(self._directory / name))
         return sizes
 
-    def release(self, keep: int = 0) -> bool:
+    def release_one_file(self, keep: int = 0) -> bool:
         """Delete the last reserve file if more than ``keep`` remain, and return whether one was deleted.
 
         Other programs may take the freed space.
@@ -79,7 +79,7 @@ class DiskSpaceReserve:
         """Release a reserve file if there is too little space for the small files written at startup."""
         with suppress(OSError):
             if self._files.disk_usage(self._directory).free_bytes < _STARTUP_BYTES:
-                self.release()
+                self.release_one_file()
 
     def _list_files(self) -> list[str]:
         return [name for name in self._files.list_directory(self._directory) if _RESERVE_NAME.fullmatch(name)]
@@ -130,7 +130,7 @@ def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
 
 
 def _directory_in_use_error(path: Path, error: LockHeldError) -> FatalNodeError:
-    owner = f"process {error.owner}" if error.owner else "another process"
+    owner = f"process {error.owner_pid}" if error.owner_pid else "another process"
     return FatalNodeError(
         f"{path}: this data directory is in use by {owner}; stop it first, or give this node its own "
         f"--data-dir. Deleting {LOCK_NAME} doesn't help: the lock is held until that process exits",

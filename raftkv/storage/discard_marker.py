@@ -55,7 +55,7 @@ class DiscardMarker:
         if self.exists():
             self._remove_durably(DISCARDING_NAME)
 
-    def remove_segments(self) -> None:
+    def remove_all_but_last_segment(self) -> None:
         """Remove all log segment files except the last, which holds the term, the vote and the log's end."""
         with translate_disk_errors(self._directory, "listing the directory"):
             segments = parse_segment_names(self._files.list_directory(self._directory))

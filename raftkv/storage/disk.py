@@ -58,11 +58,11 @@ _Operation = StorageWrite | Index
 class DiskStatistics:
     """Statistics of the writer thread since startup. Durations are in seconds, and cover only fdatasync."""
 
-    writes: int = 0
-    waiting: int = 0
+    completed_writes: int = 0
+    queued_operations: int = 0
     fsyncs: int = 0
     # Total bytes appended to the log by completed writes. Removing segments doesn't reduce it.
-    bytes: int = 0
+    appended_bytes: int = 0
     last_fsync_s: float = 0.0
     # How long the fsync in progress has taken so far, or 0.
     running_fsync_s: float = 0.0
@@ -113,14 +113,14 @@ class WalWriterThread:
         self._release_reserve = release_reserve
         # The highest log index passed to ``finalize_and_remove_through`` or ``discard_through``. When space
         # runs out, the segments up to this index are removed without waiting for the queue.
-        self._removable_index = Index(0)
+        self._removable_through_index = Index(0)
         # Segments up to this index are removed even though no snapshot covers them (``discard_through``).
-        self._discarded_index = Index(0)
+        self._discarded_through_index = Index(0)
         # Set by ``limit_size``.
-        self._max_bytes = float("inf")
+        self._max_appended_bytes = float("inf")
         self._closing = threading.Event()
-        wal.wait_for_space = self._wait_for_space
-        self._post = post
+        wal.wait_for_space = self._free_or_wait_for_space
+        self._post_to_caller = post
         self._on_failure = on_failure
         self._max_group_bytes = max_group_bytes
         self._on_fsync = on_fsync
@@ -152,7 +152,7 @@ class WalWriterThread:
         earlier writes are durable and the segments are gone.
         """
         if not (self._statistics.failed or self._closed):
-            self._removable_index = max(self._removable_index, index)
+            self._removable_through_index = max(self._removable_through_index, index)
             self._queue.put((index, on_done))
 
     def discard_through(self, index: Index) -> None:
@@ -161,9 +161,9 @@ class WalWriterThread:
         This is the last resort on a full disk. Unlike ``finalize_and_remove_through``, it doesn't wait for
         blocked writes. No more entries are written until ``limit_size`` is called.
         """
-        self._max_bytes = 0
-        self._discarded_index = index
-        self._removable_index = max(self._removable_index, index)
+        self._max_appended_bytes = 0
+        self._discarded_through_index = index
+        self._removable_through_index = max(self._removable_through_index, index)
         self._wake_for_removal()
 
     def _wake_for_removal(self) -> None:
@@ -177,7 +177,7 @@ class WalWriterThread:
         however many segments were removed. A vote has no entry data, so it is delayed only by other blocked
         writes.
         """
-        self._max_bytes = max_bytes
+        self._max_appended_bytes = max_bytes
 
     def close(self) -> None:
         """Finish the queued writes and close the log (``Wal.close_cleanly``). Idempotent.
@@ -197,7 +197,7 @@ class WalWriterThread:
         now_s = perf_counter()
         return replace(
             self._statistics,
-            waiting=self._queue.qsize(),
+            queued_operations=self._queue.qsize(),
             running_fsync_s=max(0.0, now_s - self._syncing_since_s),
             since_fsync_s=now_s - self._synced_at_s,
         )
@@ -209,45 +209,47 @@ class WalWriterThread:
             if not callbacks:
                 continue
             try:
-                if not self._wait_until_within_limit(entry_bytes):
+                if not self._wait_until_within_size_limit(entry_bytes):
                     break
                 self._append_and_sync(writes)
                 if removal_index is not None:
                     self._wal.finalize_and_remove_through(removal_index)
-                    if self._discarded_index:
+                    if self._discarded_through_index:
                         # Unlike the call above, this only deletes files. It doesn't mark the entries as
                         # covered by a snapshot.
-                        self._wal.remove_segments_through(self._discarded_index)
+                        self._wal.remove_segments_through(self._discarded_through_index)
             except BaseException as error:
                 # No write may be acknowledged after an error, so the thread exits.
                 self._statistics.failed = True
                 self._post_callback(partial(self._on_failure, error))
                 return
-            self._statistics.writes += len(writes)
+            self._statistics.completed_writes += len(writes)
             self._post_callback(_combine_callbacks(callbacks))
         self._wal.close_cleanly()
 
-    def _wait_until_within_limit(self, size_bytes: int) -> bool:
+    def _wait_until_within_size_limit(self, size_bytes: int) -> bool:
         """Wait until the log may grow by ``size_bytes``, and remove obsolete segments in the meantime.
 
         Return False if ``close`` is called first.
         """
-        while size_bytes and self._statistics.bytes + size_bytes > self._max_bytes:
+        while size_bytes and self._statistics.appended_bytes + size_bytes > self._max_appended_bytes:
             self._statistics.is_full = True
             self._statistics.blocked_batch_bytes = size_bytes
-            self._wal.remove_segments_through(self._removable_index)
+            self._wal.remove_segments_through(self._removable_through_index)
             if self._closing.wait(_FULL_RETRY_S):
                 return False
         self._statistics.blocked_batch_bytes = 0
         return True
 
-    def _wait_for_space(self) -> bool:
+    def _free_or_wait_for_space(self) -> bool:
         """Free space on a full disk, or sleep briefly if there is nothing to free.
 
         Return whether to retry the write: False if nothing was freed and ``close`` has been called.
         """
         self._statistics.is_full = True
-        freed_space = self._release_reserve() or self._wal.remove_segments_through(self._removable_index) > 0
+        freed_space = (
+            self._release_reserve() or self._wal.remove_segments_through(self._removable_through_index) > 0
+        )
         return freed_space or not self._closing.wait(_FULL_RETRY_S)
 
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
@@ -285,7 +287,7 @@ class WalWriterThread:
         statistics = self._statistics
         statistics.consecutive_slow_fsyncs = statistics.consecutive_slow_fsyncs + 1 if is_slow else 0
         statistics.fsyncs += 1
-        statistics.bytes += size_bytes
+        statistics.appended_bytes += size_bytes
         statistics.last_fsync_s = duration_s
         statistics.slowest_fsync_s = max(statistics.slowest_fsync_s, duration_s)
         statistics.total_fsync_s += duration_s
@@ -296,7 +298,7 @@ class WalWriterThread:
     def _post_callback(self, callback: _Callback) -> None:
         # The caller's event loop may already be closed.
         with suppress(RuntimeError):
-            self._post(callback)
+            self._post_to_caller(callback)
 
 
 def _combine_callbacks(callbacks: list[_Callback]) -> _Callback:
@@ -336,12 +338,12 @@ class OsAppendFile:
     """
 
     __slots__ = (
-        "_ahead_bytes",
         "_allocated_end",
-        "_cached_from",
         "_data_end",
+        "_evicted_end",
         "_fd",
         "_min_file_bytes",
+        "_preallocate_bytes",
         "_zeroed_end",
     )
 
@@ -349,24 +351,24 @@ class OsAppendFile:
         flags = os.O_CREAT | os.O_TRUNC if is_new else 0
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
         # How far to preallocate beyond the data; 0 disables preallocation.
-        self._ahead_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
+        self._preallocate_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
         self._data_end = 0
         self._allocated_end = 0
         # The minimum file size, as set by ``resize``; 0 if that was never called.
         self._min_file_bytes = 0
         self._zeroed_end = 0
-        self._cached_from = 0
+        self._evicted_end = 0
 
     def append(self, data: bytes) -> None:
         end = self._data_end + len(data)
-        if self._ahead_bytes and end > self._allocated_end:
-            self._preallocate(end + self._ahead_bytes)
+        if self._preallocate_bytes and end > self._allocated_end:
+            self._preallocate(end + self._preallocate_bytes)
         written = os.write(self._fd, data)
         # A write can be partial if the disk is full, or if it exceeds Linux's limit of 2 GiB per call.
         while written < len(data):
             written += os.write(self._fd, memoryview(data)[written:])
         self._data_end = end
-        if self._ahead_bytes and end > self._zeroed_end and len(data) <= _SMALL_APPEND_BYTES:
+        if self._preallocate_bytes and end > self._zeroed_end and len(data) <= _SMALL_APPEND_BYTES:
             self._zeroed_end = min(end + _ZERO_FILL_BYTES, self._allocated_end)
             try:
                 os.pwrite(self._fd, bytes(self._zeroed_end - end), end)
@@ -387,13 +389,13 @@ class OsAppendFile:
         _fdatasync(self._fd)
         # Round down to keep the end of the data cached, because the next append rewrites its last block.
         evictable_end = self._data_end - self._data_end % _EVICTION_STEP_BYTES
-        if evictable_end > self._cached_from and hasattr(os, "posix_fadvise"):
+        if evictable_end > self._evicted_end and hasattr(os, "posix_fadvise"):
             # This is only advice to the kernel, so errors don't matter.
             with suppress(OSError):
                 os.posix_fadvise(
-                    self._fd, self._cached_from, evictable_end - self._cached_from, os.POSIX_FADV_DONTNEED
+                    self._fd, self._evicted_end, evictable_end - self._evicted_end, os.POSIX_FADV_DONTNEED
                 )
-            self._cached_from = evictable_end
+            self._evicted_end = evictable_end
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -411,7 +413,7 @@ class OsAppendFile:
         except OSError:
             # Either preallocation is unsupported or the disk is nearly full. The write itself will report a
             # full disk.
-            self._ahead_bytes = 0
+            self._preallocate_bytes = 0
             # Free any space that was allocated before the failure.
             with suppress(OSError):
                 os.ftruncate(self._fd, max(self._data_end, self._min_file_bytes))
@@ -432,7 +434,7 @@ class OsFileLock:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._held: dict[Path, _HeldLock] = {}
+        self._held_locks: dict[Path, _HeldLock] = {}
         self._is_released = False
         # ``renew`` and ``release`` run in different threads. Never make a call that may hang while holding
         # this mutex.
@@ -447,8 +449,8 @@ class OsFileLock:
         """Acquire both locks, or reacquire any whose file was deleted or replaced."""
         try:
             # Lock the directory first, so that a process that fails to get the lock creates no file.
-            self._ensure_locked(self._path.parent, _lock_directory)
-            self._ensure_locked(self._path, _lock_file)
+            self._ensure_locked(self._path.parent, _lock_directory_if_supported)
+            self._ensure_locked(self._path, _lock_file_and_write_pid)
         except BlockingIOError:
             raise LockHeldError(self._read_owner_pid()) from None
 
@@ -456,13 +458,13 @@ class OsFileLock:
         # Don't delete the file, or two processes could end up locking different files with the same name.
         with self._mutex:
             self._is_released = True
-            held, self._held = self._held, {}
+            held, self._held_locks = self._held_locks, {}
         for fd, _ in held.values():
             os.close(fd)
 
     def _ensure_locked(self, path: Path, lock: Callable[[int], None]) -> None:
         """Open ``path`` and call ``lock`` on its descriptor, unless this object already holds that lock."""
-        held = self._held.get(path)
+        held = self._held_locks.get(path)
         if self._is_released or (held is not None and held.file_id == _file_id(path)):
             return
         flags = os.O_RDWR | os.O_CREAT if path == self._path else os.O_RDONLY | os.O_DIRECTORY
@@ -483,7 +485,7 @@ class OsFileLock:
                 unused_fd: int | None = fd
             else:
                 unused_fd = None if held is None else held.fd
-                self._held[path] = _HeldLock(fd, file_id)
+                self._held_locks[path] = _HeldLock(fd, file_id)
         if unused_fd is not None:
             os.close(unused_fd)
 
@@ -501,7 +503,7 @@ def _flock(fd: int) -> None:
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def _lock_directory(fd: int) -> None:
+def _lock_directory_if_supported(fd: int) -> None:
     try:
         _flock(fd)
     except BlockingIOError:
@@ -511,7 +513,7 @@ def _lock_directory(fd: int) -> None:
         pass
 
 
-def _lock_file(fd: int) -> None:
+def _lock_file_and_write_pid(fd: int) -> None:
     """Lock the file, and write the pid into it. On a full disk, the lock is held without the pid."""
     _flock(fd)
     try:

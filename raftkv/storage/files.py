@@ -88,7 +88,7 @@ class LockHeldError(Exception):
 
     def __init__(self, owner: str) -> None:
         super().__init__(owner)
-        self.owner = owner
+        self.owner_pid = owner
 
 
 class FileSystem(Protocol):

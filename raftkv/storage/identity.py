@@ -80,7 +80,7 @@ class NodeIdentity:
                 raise ValueError(f"an id must be 16 hexadecimal digits, got {hex_id!r}")
 
     @property
-    def owner(self) -> FileOwner:
+    def file_owner(self) -> FileOwner:
         """The ids in the headers of this node's log and snapshot files. Requires a ``cluster_id``."""
         return FileOwner(self.cluster_id, self.node_id)
 
@@ -96,7 +96,7 @@ def random_id(files: FileSystem) -> str:
 
 
 def record_incarnation(
-    files: FileSystem, directory: Path, identity: NodeIdentity, number: int, registered: int = 0
+    files: FileSystem, directory: Path, identity: NodeIdentity, number: int, registered_number: int = 0
 ) -> NodeIdentity:
     """Record a new incarnation durably, and return the updated identity.
 
@@ -110,16 +110,16 @@ def record_incarnation(
     if number <= last_number:
         raise FatalNodeError(
             f"{directory}: the log is an older copy: it has {number - 1} starts, but {IDENTITY_NAME} has "
-            f"{last_number}. The node must not use it. {replace_member_advice(identity.node_id)}",
+            f"{last_number}. The node must not use it. {format_member_replacement_advice(identity.node_id)}",
             EXIT_CORRUPT,
         )
-    incarnation_ids = prune_incarnations({**identity.runs, number: random_id(files)}, registered)
+    incarnation_ids = prune_incarnations({**identity.runs, number: random_id(files)}, registered_number)
     identity = replace(identity, runs=incarnation_ids)
     write_identity(files, directory, identity)
     return identity
 
 
-def replace_member_advice(node: str) -> str:
+def format_member_replacement_advice(node: str) -> str:
     """Return the operator instructions for a member whose data is lost, corrupt or outdated."""
     return (
         "Replace the member: start a new node with an empty data directory and --join, and run "
@@ -177,7 +177,7 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
     except OSError as error:
         if is_out_of_space(error):
             # The disk may have filled up since startup, so free some reserved space and retry.
-            if DiskSpaceReserve(files, directory).release():
+            if DiskSpaceReserve(files, directory).release_one_file():
                 return write_identity(files, directory, identity)
             raise disk_failure_error(path, "writing", error, "the file is unchanged") from error
         raise FatalNodeError(f"{path}: can't be written: {error.strerror or error}", EXIT_UNUSABLE) from error

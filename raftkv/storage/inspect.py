@@ -80,15 +80,15 @@ def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDu
         manifest, _ = try_read_manifest(files, directory, owner=None)
         for scan in scan_segments(files, directory, owner=None):
             last_scan = scan
-            for batch in scan.batches():
-                for record in (*batch.records, batch.commit):
+            for batch in scan.read_batches():
+                for record in (*batch.records, batch.commit_record):
                     yield _describe_record(scan.path, batch.number, record)
                     if record.type == RecordType.BOOT:
                         incarnation = decode_boot_record(record)
-        _check_live_log_end(files, directory, manifest, last_scan, incarnation)
+        _check_live_log_not_truncated(files, directory, manifest, last_scan, incarnation)
 
 
-def _check_live_log_end(
+def _check_live_log_not_truncated(
     files: FileSystem,
     directory: Path,
     manifest: Manifest | None,
@@ -143,7 +143,7 @@ def _decode_record_fields(
             return decode_lost_log_end(record)._asdict()
         case RecordType.COMMIT:
             commit = decode_commit(record)
-            return {"records": commit.records, "sparse_sectors": commit.sparse_sectors}
+            return {"records": commit.record_count, "sparse_sectors": commit.sparse_sectors}
 
 
 def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[str, Any]:
@@ -172,7 +172,9 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
             for scan in scan_segments(files, directory, owner=None):
                 owner = scan.header.owner
                 recovery.replay_segment(scan)
-            _check_live_log_end(files, directory, manifest, recovery.last_scan, recovery.incarnation)
+            _check_live_log_not_truncated(
+                files, directory, manifest, recovery.last_scan, recovery.incarnation
+            )
             chosen_snapshot = choose_snapshot(SnapshotStore(files, directory, owner), recovery).snapshot
             if owner is not None:
                 # Called only for its checks, which raise if the identity file is lost or corrupt.
@@ -194,14 +196,14 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
         "incarnation": recovery.incarnation,
         # Only segments with an intact header are counted.
         "segments": len(recovery.segments),
-        "batches": recovery.batches,
-        "records": recovery.records,
+        "batches": recovery.batch_count,
+        "records": recovery.record_count,
         "total_bytes": recovery.total_bytes,
         "log": _describe_log(recovery.log),
         "snapshots": [_describe_snapshot(snapshots, path, chosen_snapshot) for path in paths],
         # The incomplete batch at the end of a truncated log is data loss, not a harmless torn tail.
         "torn_tail_bytes": 0 if is_truncated else recovery.torn_tail_bytes,
-        "torn_tail": None if is_truncated else recovery.torn_tail or None,
+        "torn_tail": None if is_truncated else recovery.torn_tail_description or None,
         "manifest_damage": manifest_problem if manifest_problem and recovery.segments else None,
         "damage": problem,
         "repairable": repairable_problem,

@@ -41,7 +41,7 @@ MANIFEST_NAME = "MANIFEST"
 
 _MAGIC = b"raftkvMF"
 # Layout: magic, version, cluster id, the fields of ``Manifest`` in order, node id length, node id.
-_FIELDS = struct.Struct("<8sI8sQQQQ?QQQB64s")
+_LAYOUT = struct.Struct("<8sI8sQQQQ?QQQB64s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +51,9 @@ class Manifest:
     # The node's incarnation (a counter of its starts) when it wrote the manifest.
     incarnation: int
     # The number of the last segment.
-    segment: int
+    segment_number: int
     # The Raft log index at which the last segment begins.
-    first_index: int
+    segment_first_index: int
     # Lower bound: the last segment has complete batches up to at least this offset.
     durable_bytes: int
     # False after a graceful shutdown, in which case all bounds are exact.
@@ -61,11 +61,11 @@ class Manifest:
     # Upper bound: the node has not voted in any later term.
     max_term: Term
     # Upper bound: the node has not acknowledged any entry after this (term, index).
-    max_end: LogEnd
+    max_log_end: LogEnd
 
     @property
     def segment_name(self) -> str:
-        return segment_name(self.segment, self.first_index)
+        return segment_name(self.segment_number, self.segment_first_index)
 
 
 class TruncatedLogError(CorruptionError):
@@ -87,7 +87,7 @@ def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -
     with translate_disk_errors(path, "reading"):
         if MANIFEST_NAME not in files.list_directory(directory):
             raise corruption_error(path, 0, "the file is missing")
-        actual_owner, fields = decode_file_header(_FIELDS, _MAGIC, files.read(path), path, corruption_error)
+        actual_owner, fields = decode_file_header(_LAYOUT, _MAGIC, files.read(path), path, corruption_error)
     check_owner(path, actual_owner, owner or actual_owner)
     incarnation, segment, first_index, durable_bytes, is_open, max_term, end_term, end_index = fields
     max_end = LogEnd(Term(end_term), Index(end_index))
@@ -111,14 +111,14 @@ def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifes
     """Write the manifest durably. Raises ``OSError``."""
     fields = (
         manifest.incarnation,
-        manifest.segment,
-        manifest.first_index,
+        manifest.segment_number,
+        manifest.segment_first_index,
         manifest.durable_bytes,
         manifest.is_open,
         manifest.max_term,
-        *manifest.max_end,
+        *manifest.max_log_end,
     )
-    data = encode_file_header(_FIELDS, _MAGIC, owner, fields)
+    data = encode_file_header(_LAYOUT, _MAGIC, owner, fields)
     path = directory / MANIFEST_NAME
     if MANIFEST_NAME in files.list_directory(directory):
         with closing(files.rewrite(path, data)) as file:
@@ -147,9 +147,9 @@ def check_log_not_truncated(
         if last_scan is not None and last_scan.torn_write_error and last_scan.lacks_trailing_zeros:
             raise TruncatedLogError(last_scan.path, len(last_scan.data), "the file was shortened")
         return
-    if last_scan is None or last_scan.header.number < manifest.segment:
+    if last_scan is None or last_scan.header.number < manifest.segment_number:
         raise TruncatedLogError(directory / manifest.segment_name, 0, "the newest segment is missing")
-    if last_scan.header.number > manifest.segment or incarnation > manifest.incarnation:
+    if last_scan.header.number > manifest.segment_number or incarnation > manifest.incarnation:
         # The log is ahead of the manifest. The node crashed before updating the manifest, and therefore
         # before it sent any further votes or acknowledgements.
         return

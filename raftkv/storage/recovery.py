@@ -49,10 +49,10 @@ from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     FileOwner,
     check_owner,
+    checked_segment_paths,
     corruption_error,
-    decode_header,
+    decode_segment_header,
     newer_format_error,
-    segment_paths,
     translate_disk_errors,
 )
 
@@ -80,11 +80,11 @@ class LogSummary:
     entries 12-14, which leaves the runs (10, 2) and (12, 6).
     """
 
-    __slots__ = ("_term_runs", "floor", "tail")
+    __slots__ = ("_term_runs", "finalized_index", "tail")
 
     def __init__(self, boundary: SnapshotMeta = NO_SNAPSHOT) -> None:
         # Entries up to this index are *final*: a snapshot covers them, so they can never be replaced.
-        self.floor = Index(0)
+        self.finalized_index = Index(0)
         # The last entry, or the boundary if the log is empty.
         self.tail: Entry | SnapshotMeta = boundary
         self._term_runs = [_TermRun(boundary.index, boundary.term)]
@@ -102,12 +102,12 @@ class LogSummary:
             return None
         return self._term_runs[run_offset].term
 
-    def append_or_replace(self, entry: Entry) -> bool:
+    def try_append_or_replace(self, entry: Entry) -> bool:
         """Append ``entry``, first discarding any entries at or after its index.
 
         Return False, and change nothing, if the entry would leave a gap or replace a final entry.
         """
-        if not self.floor < entry.index <= self.tail.index + 1:
+        if not self.finalized_index < entry.index <= self.tail.index + 1:
             return False
         runs = self._term_runs
         while runs and runs[-1].first_index >= entry.index:
@@ -117,15 +117,15 @@ class LogSummary:
         self.tail = entry
         return True
 
-    def set_boundary(self, boundary: SnapshotMeta) -> bool:
+    def try_set_boundary(self, boundary: SnapshotMeta) -> bool:
         """Make the log begin after ``boundary``, the last entry covered by a snapshot.
 
         Later entries are kept only if the log contains the boundary entry. Return False, and change nothing,
         if final entries would be lost.
         """
         has_boundary_entry = self.term_at(boundary.index) == boundary.term
-        precedes_final_entry = boundary.index < self.floor
-        contradicts_final_entry = boundary.index == self.floor and not has_boundary_entry
+        precedes_final_entry = boundary.index < self.finalized_index
+        contradicts_final_entry = boundary.index == self.finalized_index and not has_boundary_entry
         # Entries are numbered from 1.
         if boundary.index < 1 or precedes_final_entry or contradicts_final_entry:
             return False
@@ -136,13 +136,13 @@ class LogSummary:
         is_log_empty = not has_boundary_entry or boundary.index == self.tail.index
         if is_log_empty:
             self.tail = boundary
-        self.floor = boundary.index
+        self.finalized_index = boundary.index
         return True
 
     def finalize_through(self, index: Index) -> None:
         """Mark the entries up to ``index`` as final, because a snapshot covers them."""
-        self.floor = max(self.floor, min(index, self.tail.index))
-        self._drop_terms_before(self.floor)
+        self.finalized_index = max(self.finalized_index, min(index, self.tail.index))
+        self._drop_terms_before(self.finalized_index)
 
     def _find_term_run(self, index: Index) -> int | None:
         """Return the offset in ``_term_runs`` of the last run that starts at or before ``index``, if any."""
@@ -168,21 +168,21 @@ class RecoveredLog:
     # Kept in step with ``boundary`` and ``entries``.
     summary: LogSummary = field(default_factory=LogSummary, compare=False)
     # Where the log ended before it lost entries to corruption (``repair.py``). It may have caught up since.
-    lost_end: LogEnd = NOTHING_LOST
+    log_end_before_repair: LogEnd = NOTHING_LOST
 
     @property
     def is_repairing(self) -> bool:
         """Whether entries were lost to corruption, and the log hasn't yet caught up with its former end."""
-        return LogEnd.from_entry(self.summary.tail) < self.lost_end
+        return LogEnd.from_entry(self.summary.tail) < self.log_end_before_repair
 
     def set_start_position(self, position: SnapshotMeta) -> None:
         """Make the log begin after ``position``, because the earlier segments were removed."""
         self.boundary = position
         self.summary = LogSummary(position)
 
-    def append_or_replace(self, entry: Entry) -> bool:
+    def try_append_or_replace(self, entry: Entry) -> bool:
         """Append ``entry``, replacing the log from its index on. Return False if ``summary`` rejects it."""
-        if not self.summary.append_or_replace(entry):
+        if not self.summary.try_append_or_replace(entry):
             return False
         offset = entry.index - self.boundary.index - 1
         if offset < 0:
@@ -196,10 +196,10 @@ class RecoveredLog:
         self.entries.append(entry)
         return True
 
-    def set_boundary(self, boundary: SnapshotMeta) -> bool:
+    def try_set_boundary(self, boundary: SnapshotMeta) -> bool:
         """Make the log begin after ``boundary``. Return False if ``summary`` rejects it."""
         has_boundary_entry = self.summary.term_at(boundary.index) == boundary.term
-        if not self.summary.set_boundary(boundary):
+        if not self.summary.try_set_boundary(boundary):
             return False
         if has_boundary_entry:
             del self.entries[: boundary.index - self.boundary.index]
@@ -216,7 +216,7 @@ class SegmentInfo:
     path: Path
     # The last log entry before this segment. If it is unknown (None), recovery can't start from this segment,
     # so the previous segment must be kept.
-    position: SnapshotMeta | None
+    preceding_position: SnapshotMeta | None
 
 
 @dataclass(slots=True)
@@ -230,17 +230,17 @@ class WalRecovery:
     segments: list[SegmentInfo] = field(default_factory=list)
     # The scan of the last segment.
     last_scan: SegmentScan | None = None
-    batches: int = 0
+    batch_count: int = 0
     # The number of records, excluding COMMIT records.
-    records: int = 0
+    record_count: int = 0
     # The total size of all segments, excluding any torn tail.
     total_bytes: int = 0
     # True during the first batch of a log whose oldest segments were removed. That batch's POSITION record
     # says where the remaining log starts.
-    is_at_compacted_start: bool = False
+    awaits_start_position: bool = False
 
     @property
-    def torn_tail(self) -> str:
+    def torn_tail_description(self) -> str:
         """A description of the incomplete batch at the end of the log (location and defect), or ""."""
         if self.last_scan and self.last_scan.torn_write_error:
             return f"{self.last_scan.path}: {self.last_scan.torn_write_error}"
@@ -255,23 +255,23 @@ class WalRecovery:
         """Replay the batches of the next segment. After compaction, the first may start at any log index."""
         header = scan.header
         is_first_after_compaction = not self.segments and header.number > 1
-        self.is_at_compacted_start = is_first_after_compaction
+        self.awaits_start_position = is_first_after_compaction
         # Without a start position, this check has to wait until after the first batch.
-        if not self.is_at_compacted_start:
+        if not self.awaits_start_position:
             self._check_first_index(scan)
         preceding_position = NO_SNAPSHOT if header.first_index == 1 else None
         self.segments.append(SegmentInfo(scan.path, preceding_position))
         self.last_scan = scan
         apply = self.apply_record
         try:
-            for batch in scan.batches():
+            for batch in scan.read_batches():
                 for record in batch.records:
                     apply(scan.path, record)
-                self.batches += 1
-                self.records += len(batch.records)
-                if self.is_at_compacted_start:
+                self.batch_count += 1
+                self.record_count += len(batch.records)
+                if self.awaits_start_position:
                     self._check_first_index(scan)
-                    self.is_at_compacted_start = False
+                    self.awaits_start_position = False
         finally:
             self.total_bytes += scan.valid_bytes
 
@@ -291,9 +291,9 @@ class WalRecovery:
             elif record.type == RecordType.HARD_STATE:
                 self.log.hard_state = decode_hard_state(record)
                 # If a repair is still in progress, a LOST record follows and sets this again.
-                self.log.lost_end = NOTHING_LOST
+                self.log.log_end_before_repair = NOTHING_LOST
             elif record.type == RecordType.LOST:
-                self.log.lost_end = decode_lost_log_end(record)
+                self.log.log_end_before_repair = decode_lost_log_end(record)
             elif record.type == RecordType.BOOT:
                 self._apply_boot(path, record, decode_boot_record(record))
             elif record.type == RecordType.POSITION:
@@ -315,8 +315,8 @@ class WalRecovery:
         self.incarnation = incarnation
 
     def _apply_boundary(self, path: Path, record: WalRecord, boundary: SnapshotMeta) -> None:
-        finalized_index = self.log.summary.floor
-        if not self.log.set_boundary(boundary):
+        finalized_index = self.log.summary.finalized_index
+        if not self.log.try_set_boundary(boundary):
             problem = (
                 f"a boundary at {boundary.index}@{boundary.term} "
                 f"follows a conflicting boundary at {finalized_index}"
@@ -325,7 +325,7 @@ class WalRecovery:
 
     def _apply_entry(self, path: Path, record: WalRecord, entry: Entry) -> None:
         previous_tail = self.log.summary.tail
-        if not self.log.append_or_replace(entry):
+        if not self.log.try_append_or_replace(entry):
             problem = f"entry {entry.index} comes after entry {previous_tail.index}"
             raise corruption_error(path, record.offset, problem)
         entries = self.log.entries
@@ -337,7 +337,7 @@ class WalRecovery:
     def _apply_position(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:
         """Replay a POSITION record, which says where the log ended before the current segment."""
         last_position = self.log.summary.last_position
-        if self.is_at_compacted_start:
+        if self.awaits_start_position:
             self.log.set_start_position(position)
         elif last_position != position:
             problem = (
@@ -345,7 +345,7 @@ class WalRecovery:
                 f"{last_position.index}@{last_position.term}"
             )
             raise corruption_error(path, record.offset, problem)
-        self.segments[-1].position = position
+        self.segments[-1].preceding_position = position
 
 
 def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScan]:
@@ -354,21 +354,19 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
     All segments must have the cluster and node ids in ``owner`` or, if that is None, those of the first
     segment.
     """
-    paths = segment_paths(directory, files.list_directory(directory))
+    paths = checked_segment_paths(directory, files.list_directory(directory))
     next_batch: int | None = None
     for path in paths:
         data = files.read(path)
-        header = decode_header(data, path)
+        header = decode_segment_header(data, path)
         owner = owner or header.owner
         check_owner(path, header.owner, owner)
-        if next_batch is not None and header.first_batch != next_batch:
-            problem = (
-                f"begins with batch {header.first_batch}, but the previous segment ends at {next_batch - 1}"
-            )
+        if next_batch is not None and header.first_batch_number != next_batch:
+            problem = f"begins with batch {header.first_batch_number}, but the previous segment ends at {next_batch - 1}"
             raise corruption_error(path, 0, problem)
         scan = SegmentScan(path, data, header, is_last=path == paths[-1])
         yield scan
-        next_batch = scan.next_batch
+        next_batch = scan.next_batch_number
 
 
 def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecovery:

@@ -60,7 +60,7 @@ from raftkv.storage.segment import (
 )
 from raftkv.storage.snapshot import CorruptSnapshotError
 from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX, SnapshotStore
-from raftkv.storage.wal import SEGMENT_BYTES, Wal, max_batch_bytes
+from raftkv.storage.wal import SEGMENT_BYTES, Wal, batch_size_upper_bound
 
 # The new log is written in batches of about this much entry data.
 _BATCH_BYTES = 1 << 20
@@ -83,16 +83,16 @@ class RepairPlan:
     # The entries after the snapshot.
     entries: Sequence[Entry]
     # The position of the old log's last entry, or an upper bound on it.
-    lost_end: LogEnd
+    log_end_before_repair: LogEnd
 
     @property
     def retained_log_end(self) -> LogEnd:
         return LogEnd.from_entry(self.entries[-1] if self.entries else self.snapshot)
 
     @property
-    def needs_peers(self) -> bool:
+    def needs_entries_from_peers(self) -> bool:
         """Whether entries must be fetched from other nodes. If not, the corruption was harmless."""
-        return self.retained_log_end < self.lost_end
+        return self.retained_log_end < self.log_end_before_repair
 
 
 class _OldLogBounds(NamedTuple):
@@ -109,14 +109,14 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
     another node's files.
     """
     with translate_disk_errors(directory, "reading the log"):
-        fragments = read_log_fragments(files, directory, identity.owner)
-    manifest, _ = try_read_manifest(files, directory, identity.owner)
-    bounds = _max_promised_term_and_entry(directory, identity, manifest, fragments[-1])
-    snapshots = SnapshotStore(files, directory, identity.owner)
+        fragments = read_log_fragments(files, directory, identity.file_owner)
+    manifest, _ = try_read_manifest(files, directory, identity.file_owner)
+    bounds = _find_old_log_bounds(directory, identity, manifest, fragments[-1])
+    snapshots = SnapshotStore(files, directory, identity.file_owner)
     snapshot, encoded_membership = _find_newest_intact_snapshot(snapshots)
     incarnations = [manifest.incarnation if manifest else 0]
     incarnations += [fragment.incarnation or 0 for fragment in fragments]
-    continuations = [entries for fragment in fragments if (entries := fragment.entries_after(snapshot))]
+    continuations = [entries for fragment in fragments if (entries := fragment.entries_continuing(snapshot))]
     # ``LogEnd`` compares by term and then by index, so the maximum is the most up-to-date continuation.
     newest_entries = max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=())
     plan = RepairPlan(
@@ -124,14 +124,16 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
         term=Term(max(bounds.max_term, snapshot.term) + 1),
         snapshot=snapshot,
         entries=newest_entries,
-        lost_end=bounds.max_log_end,
+        log_end_before_repair=bounds.max_log_end,
     )
-    if plan.needs_peers and not _has_other_voters(identity, fragments, snapshot, encoded_membership):
+    if plan.needs_entries_from_peers and not _has_other_voters(
+        identity, fragments, snapshot, encoded_membership
+    ):
         raise NotRepairable("there is no other voter from which this node could get the lost entries")
     return plan
 
 
-def _max_promised_term_and_entry(
+def _find_old_log_bounds(
     directory: Path, identity: NodeIdentity, manifest: Manifest | None, last_fragment: LogFragment
 ) -> _OldLogBounds:
     """Return upper bounds on the node's votes and acknowledgements, or raise ``NotRepairable``.
@@ -143,7 +145,7 @@ def _max_promised_term_and_entry(
     term = Term(0) if hard_state is None else hard_state.current_term
     fragment_end = LogEnd.from_entry(last_fragment.tail or NO_SNAPSHOT)
     # An earlier repair may still be unfinished.
-    log_end = max(fragment_end, last_fragment.lost_end)
+    log_end = max(fragment_end, last_fragment.log_end_before_repair)
     if hard_state is not None and not _is_log_truncated(directory, manifest, last_fragment):
         # The end of the log survived, and includes the term and vote (the hard state).
         if last_fragment.incarnation is not None and last_fragment.incarnation < identity.incarnation.number:
@@ -157,12 +159,12 @@ def _max_promised_term_and_entry(
         raise NotRepairable("no intact record after the corruption shows in which terms this node has voted")
     if manifest.incarnation < identity.incarnation.number:
         raise NotRepairable("the manifest is an older copy")
-    return _OldLogBounds(max(term, manifest.max_term), max(log_end, manifest.max_end))
+    return _OldLogBounds(max(term, manifest.max_term), max(log_end, manifest.max_log_end))
 
 
 def _is_log_truncated(directory: Path, manifest: Manifest | None, last_fragment: LogFragment) -> bool:
     try:
-        check_log_not_truncated(directory, manifest, last_fragment.scan, last_fragment.incarnation or 0)
+        check_log_not_truncated(directory, manifest, last_fragment.last_scan, last_fragment.incarnation or 0)
     except TruncatedLogError:
         return True
     return False
@@ -216,15 +218,15 @@ def execute_repair(
     """
     writes = [StorageWrite(hard_state=None, entries=entries) for entries in _split_into_batches(plan.entries)]
     # A partial snapshot left by a crash may have filled the disk.
-    SnapshotStore(files, directory, owner).remove_temporary()
+    SnapshotStore(files, directory, owner).remove_temporary_files()
     with translate_disk_errors(directory, "repairing the log"):
-        _check_space(files, directory, max_batch_bytes(writes) + _SPARE_BYTES)
+        _check_space(files, directory, batch_size_upper_bound(writes) + _SPARE_BYTES)
         old_segments = parse_segment_names(files.list_directory(directory))
         recovery = _build_empty_log_state(plan)
         manifest, _ = try_read_manifest(files, directory, owner)
         old_numbers = [number for number, _ in old_segments]
         if manifest is not None:
-            old_numbers.append(manifest.segment)
+            old_numbers.append(manifest.segment_number)
         last_old_segment = max(old_numbers, default=0)
         # Skip one segment number, so that the log counts as corrupt for as long as an old segment remains.
         skipped_segment = last_old_segment + 1
@@ -239,10 +241,10 @@ def execute_repair(
             first_segment=first_segment,
         )
         # If the disk fills up, don't wait: delete one of the placeholder files that reserve space, and retry.
-        wal.wait_for_space = DiskSpaceReserve(files, directory).release
+        wal.wait_for_space = DiskSpaceReserve(files, directory).release_one_file
         try:
             for write in writes:
-                wal.commit([write])
+                wal.append_and_sync([write])
         finally:
             wal.close()
         # If a crash undoes any of these renames, the next startup detects the gap in the segment numbers and
@@ -258,7 +260,7 @@ def _build_empty_log_state(plan: RepairPlan) -> WalRecovery:
     recovery = WalRecovery(incarnation=plan.incarnation - 1)
     log = recovery.log
     log.hard_state = HardState(plan.term, voted_for=None)
-    log.lost_end = plan.lost_end
+    log.log_end_before_repair = plan.log_end_before_repair
     log.set_start_position(plan.snapshot)
     return recovery
 
@@ -288,7 +290,7 @@ def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner)
     """
     snapshots = SnapshotStore(files, directory, owner)
     snapshots.remove_all()
-    snapshots.discard_marker.remove_segments()
+    snapshots.discard_marker.remove_all_but_last_segment()
 
 
 def _split_into_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
@@ -303,7 +305,7 @@ def _split_into_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
     return batches
 
 
-def remove_replaced_segments(files: FileSystem, directory: Path) -> None:
+def remove_quarantined_segments(files: FileSystem, directory: Path) -> None:
     """Delete the quarantined segments after a completed repair.
 
     Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.

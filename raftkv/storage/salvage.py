@@ -32,11 +32,17 @@ from raftkv.storage.record import (
     decode_hard_state,
     decode_lost_log_end,
     decode_position,
-    find_commits,
+    find_commit_records,
     read_record,
 )
 from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import CorruptionError, FileOwner, check_owner, decode_header, parse_segment_names
+from raftkv.storage.segment import (
+    CorruptionError,
+    FileOwner,
+    check_owner,
+    decode_segment_header,
+    parse_segment_names,
+)
 
 
 class NotRepairable(Exception):
@@ -52,20 +58,20 @@ class LogFragment:
     # The node's term and vote.
     hard_state: HardState | None = None
     # Where the log ended before an earlier repair. Meaningful whenever ``hard_state`` is known.
-    lost_end: LogEnd = NOTHING_LOST
+    log_end_before_repair: LogEnd = NOTHING_LOST
     # The position of the entry before ``entries``.
     boundary: SnapshotMeta | None = None
     # Consecutive entries, up to the end of the log as of the fragment's last record.
     entries: list[Entry] = field(default_factory=list)
     # The scan of the segment in which the log ends.
-    scan: SegmentScan | None = None
+    last_scan: SegmentScan | None = None
 
     @property
     def tail(self) -> Entry | SnapshotMeta | None:
         """The last entry or, without entries, the position at which the log ends. None if that is unknown."""
         return self.entries[-1] if self.entries else self.boundary
 
-    def entries_after(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
+    def entries_continuing(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
         """Return the entries that are known to continue ``snapshot``."""
         if not self.entries:
             return ()
@@ -93,9 +99,9 @@ class LogFragment:
             case RecordType.HARD_STATE:
                 self.hard_state = decode_hard_state(record)
                 # If entries are still missing after an earlier repair, a LOST record follows.
-                self.lost_end = NOTHING_LOST
+                self.log_end_before_repair = NOTHING_LOST
             case RecordType.LOST:
-                self.lost_end = decode_lost_log_end(record)
+                self.log_end_before_repair = decode_lost_log_end(record)
             case RecordType.BOOT:
                 self.incarnation = decode_boot_record(record)
             case RecordType.BOUNDARY:
@@ -148,20 +154,20 @@ def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) 
         path = directory / name
         data = files.read(path)
         try:
-            header = decode_header(data, path)
+            header = decode_segment_header(data, path)
         except CorruptionError:
             fragments.append(LogFragment())
             continue
         check_owner(path, header.owner, owner)
-        if number != expected_segment_number or header.first_batch != expected_batch_number:
+        if number != expected_segment_number or header.first_batch_number != expected_batch_number:
             # The new fragment's starting position is known only if it is the very beginning of the log.
             fragments.append(LogFragment(boundary=NO_SNAPSHOT if header.first_index == 1 else None))
         _, last_name = segments[-1]
         scan = SegmentScan(path, data, header, is_last=name == last_name)
         _salvage_segment(scan, fragments)
-        fragments[-1].scan = scan
+        fragments[-1].last_scan = scan
         expected_segment_number = number + 1
-        expected_batch_number = scan.next_batch
+        expected_batch_number = scan.next_batch_number
     return fragments
 
 
@@ -169,7 +175,7 @@ def _salvage_segment(scan: SegmentScan, fragments: list[LogFragment]) -> None:
     """Replay a segment's intact records into the last fragment, and add a fragment at each corruption."""
     while True:
         try:
-            for batch in scan.batches():
+            for batch in scan.read_batches():
                 for record in batch.records:
                     fragments[-1].apply_record(record)
             return
@@ -184,12 +190,12 @@ def _try_resume_after_corruption(scan: SegmentScan, fragment: LogFragment) -> bo
 
     Return False if no usable COMMIT record follows, in which case the rest of the segment is lost.
     """
-    for commit_record, commit in find_commits(scan.data, scan.valid_bytes, scan.header.salt):
-        if commit.batch >= scan.next_batch:
+    for commit_record, commit in find_commit_records(scan.data, scan.valid_bytes, scan.header.salt):
+        if commit.batch_number >= scan.next_batch_number:
             for record in _records_after_corruption(scan, commit_record.offset):
                 fragment.apply_record(record)
             scan.valid_bytes = commit_record.end
-            scan.next_batch = commit.batch + 1
+            scan.next_batch_number = commit.batch_number + 1
             return True
     return False
 
@@ -207,7 +213,7 @@ def _records_after_corruption(scan: SegmentScan, commit_offset: int) -> Sequence
             record = read_record(scan.data, offset, scan.header.salt)
         except BadRecordError as error:
             # A record can be skipped only if its header, which holds its length, is intact.
-            if error.problem is not RecordDefect.PAYLOAD_CORRUPT:
+            if error.defect is not RecordDefect.PAYLOAD_CORRUPT:
                 return ()
             is_past_corruption = True
             records = []

@@ -46,7 +46,7 @@ from raftkv.storage.record import (
     WalRecord,
     count_zero_sectors,
     decode_commit,
-    find_commits,
+    find_commit_records,
     read_record,
 )
 from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, corruption_error, newer_format_error
@@ -60,7 +60,7 @@ class RecordBatch(NamedTuple):
 
     number: int
     records: list[WalRecord]
-    commit: WalRecord
+    commit_record: WalRecord
 
 
 class SegmentScan:
@@ -75,7 +75,7 @@ class SegmentScan:
         # The end offset of the last complete batch read so far.
         self.valid_bytes = HEADER_BYTES
         # The number that the next batch must have. Batches are numbered consecutively.
-        self.next_batch = header.first_batch
+        self.next_batch_number = header.first_batch_number
         # The defect in the torn batch after ``valid_bytes``, or None if there is no torn batch.
         self.torn_write_error: BadRecordError | None = None
 
@@ -91,17 +91,17 @@ class SegmentScan:
     def lacks_trailing_zeros(self) -> bool:
         """Whether the file ends within a batch or right after one, instead of with unused space."""
         if self.torn_write_error:
-            return self.torn_write_error.problem in _TRUNCATIONS
+            return self.torn_write_error.defect in _TRUNCATIONS
         # Records are aligned, so less than one alignment unit doesn't count as unused space.
         return len(self.data) - self.valid_bytes < ALIGNMENT_BYTES
 
-    def batches(self) -> Iterator[RecordBatch]:
+    def read_batches(self) -> Iterator[RecordBatch]:
         """Yield the complete batches in order, up to any torn batch. Raises ``FatalNodeError`` if corrupt."""
         data = self.data
         salt = self.header.salt
         size = len(self.data)
         # Every segment has a first batch, so try to read it even if the file ends after the header.
-        while self.valid_bytes < size or self.next_batch == self.header.first_batch:
+        while self.valid_bytes < size or self.next_batch_number == self.header.first_batch_number:
             records: list[WalRecord] = []
             offset = self.valid_bytes
             try:
@@ -112,30 +112,30 @@ class SegmentScan:
                 if self._is_clean_end(error):
                     return
                 if not self._is_torn_write(error):
-                    raise corruption_error(self.path, error.offset, error.problem.value) from None
+                    raise corruption_error(self.path, error.offset, error.defect.value) from None
                 self.torn_write_error = error
                 return
             self._check_commit(record, len(records))
-            yield RecordBatch(self.next_batch, records, record)
+            yield RecordBatch(self.next_batch_number, records, record)
             self.valid_bytes = record.end
-            self.next_batch += 1
+            self.next_batch_number += 1
 
     def _check_commit(self, record: WalRecord, record_count: int) -> None:
         try:
             commit = decode_commit(record)
         except UnknownFormatError as error:
             raise newer_format_error(self.path, record.offset, str(error)) from None
-        if commit.batch != self.next_batch:
-            problem = f"batch {self.next_batch} expected, found {commit.batch}"
+        if commit.batch_number != self.next_batch_number:
+            problem = f"batch {self.next_batch_number} expected, found {commit.batch_number}"
             raise corruption_error(self.path, record.offset, problem)
-        if commit.records != record_count:
-            problem = f"a batch has {record_count} records, but its commit record says {commit.records}"
+        if commit.record_count != record_count:
+            problem = f"a batch has {record_count} records, but its commit record says {commit.record_count}"
             raise corruption_error(self.path, record.offset, problem)
 
     def _is_clean_end(self, error: BadRecordError) -> bool:
         """Return whether only zeros follow the last complete batch."""
         is_at_batch_start = error.offset == self.valid_bytes
-        has_complete_batch = self.next_batch != self.header.first_batch
+        has_complete_batch = self.next_batch_number != self.header.first_batch_number
         if not (is_at_batch_start and has_complete_batch):
             return False
         remaining_bytes = len(self.data) - error.offset
@@ -147,27 +147,27 @@ class SegmentScan:
         Raises ``FatalNodeError`` if a later batch proves corruption (rule 1).
         """
         batch_start = self.valid_bytes
-        batch_number = self.next_batch
+        batch_number = self.next_batch_number
         # A segment's first batch can't be torn, because it is synced before the file gets its final name.
-        if not self.is_last or batch_number == self.header.first_batch:
+        if not self.is_last or batch_number == self.header.first_batch_number:
             return False
         # This batch's COMMIT record and its decoded payload, if that record is intact.
         batch_commit: tuple[WalRecord, CommitPayload] | None = None
         # Rule 1: a later batch was committed.
-        for record, commit in find_commits(self.data, error.offset, self.header.salt):
-            if commit.batch > batch_number:
-                evidence = f"batch {commit.batch} was committed later, at byte {record.offset}"
-                raise corruption_error(self.path, error.offset, f"{error.problem.value}, but {evidence}")
-            if commit.batch == batch_number:
+        for record, commit in find_commit_records(self.data, error.offset, self.header.salt):
+            if commit.batch_number > batch_number:
+                evidence = f"batch {commit.batch_number} was committed later, at byte {record.offset}"
+                raise corruption_error(self.path, error.offset, f"{error.defect.value}, but {evidence}")
+            if commit.batch_number == batch_number:
                 batch_commit = record, commit
             # Ignore the COMMIT record of an earlier batch: it is part of a client value that contains a copy
             # of this segment.
 
         # Rule 2: the file ends early.
-        if error.problem in _TRUNCATIONS:
+        if error.defect in _TRUNCATIONS:
             return True
         # Rule 3: invalid header.
-        if error.problem is RecordDefect.HEADER_CORRUPT:
+        if error.defect is RecordDefect.HEADER_CORRUPT:
             return self._is_sector_zeroed(error.offset, batch_start)
         # Rule 4: invalid payload. Take an offset in each of the record's sectors. Stepping from the record's
         # start can miss its last sector, so add its last byte.

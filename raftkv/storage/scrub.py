@@ -25,7 +25,7 @@ from raftkv.storage.segment import (
     HEADER_BYTES,
     CorruptionError,
     corruption_error,
-    decode_header,
+    decode_segment_header,
     parse_segment_names,
     translate_disk_errors,
 )
@@ -107,19 +107,19 @@ def _check_manifest(files: FileSystem, directory: Path) -> Iterator[int]:
 def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Iterator[int]:
     """Verify a sealed segment, and check that no batch is missing between it and the next segment."""
     data = files.read(path)
-    scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
+    scan = SegmentScan(path, data, decode_segment_header(data, path), is_last=False)
     yield from _scan_incrementally(scan)
     try:
         file = files.open(next_path)
         try:
-            next_batch = decode_header(file.read(HEADER_BYTES), next_path).first_batch
+            next_batch = decode_segment_header(file.read(HEADER_BYTES), next_path).first_batch_number
         finally:
             file.close()
     except (OSError, FatalNodeError):
         # This error will be reported when the next segment is checked.
         return
-    if next_batch != scan.next_batch:
-        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
+    if next_batch != scan.next_batch_number:
+        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
 
 
 def _check_active_segment(files: FileSystem, path: Path, durable_bytes: int) -> Iterator[int]:
@@ -133,18 +133,18 @@ def _check_active_segment(files: FileSystem, path: Path, durable_bytes: int) -> 
         data = file.read(durable_bytes)
     # All of this data was synced, so no defect may be excused as an interrupted (torn) write. With
     # ``is_last=False``, the scan reports every defect as corruption.
-    scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
+    scan = SegmentScan(path, data, decode_segment_header(data, path), is_last=False)
     yield from _scan_incrementally(scan)
     if scan.valid_bytes != durable_bytes:
-        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
+        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
 
 
 def _scan_incrementally(scan: SegmentScan) -> Iterator[int]:
     checked_bytes = 0
-    for batch in scan.batches():
-        if batch.commit.end - checked_bytes >= STEP_BYTES:
-            yield batch.commit.end - checked_bytes
-            checked_bytes = batch.commit.end
+    for batch in scan.read_batches():
+        if batch.commit_record.end - checked_bytes >= STEP_BYTES:
+            yield batch.commit_record.end - checked_bytes
+            checked_bytes = batch.commit_record.end
     yield scan.valid_bytes - checked_bytes
 
 

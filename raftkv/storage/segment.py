@@ -40,7 +40,7 @@ _MAGIC = b"raftkvWL"
 # The format version of segments and snapshots.
 FORMAT_VERSION = 3
 # Layout: magic, version, cluster id, segment number, first index, first batch, salt, node id length, node id.
-_FIELDS = struct.Struct("<8sI8sQQQIB64s")
+_HEADER_LAYOUT = struct.Struct("<8sI8sQQQIB64s")
 _MAX_NODE_ID_BYTES = 64
 # The version follows the 8-byte magic.
 _VERSION_OFFSET = 8
@@ -71,12 +71,12 @@ class SegmentHeader:
     # The index of the next entry when the segment was created.
     first_index: int
     # The number of the segment's first batch.
-    first_batch: int
+    first_batch_number: int
     # A secret u32 that seeds the checksums of record headers (``record.py``).
     salt: int
 
     @property
-    def name(self) -> str:
+    def file_name(self) -> str:
         return segment_name(self.number, self.first_index)
 
 
@@ -84,17 +84,19 @@ def segment_name(number: int, first_index: int) -> str:
     return f"wal-{number:010}-{first_index:020}.log"
 
 
-def encode_header(header: SegmentHeader) -> bytes:
-    numbers = header.number, header.first_index, header.first_batch, header.salt
-    return encode_file_header(_FIELDS, _MAGIC, header.owner, numbers)
+def encode_segment_header(header: SegmentHeader) -> bytes:
+    numbers = header.number, header.first_index, header.first_batch_number, header.salt
+    return encode_file_header(_HEADER_LAYOUT, _MAGIC, header.owner, numbers)
 
 
-def decode_header(data: bytes, path: Path) -> SegmentHeader:
+def decode_segment_header(data: bytes, path: Path) -> SegmentHeader:
     """Decode the segment header at the start of ``data``, read from ``path``. Raises ``FatalNodeError``."""
-    owner, numbers = decode_file_header(_FIELDS, _MAGIC, data, path, corruption_error)
+    owner, numbers = decode_file_header(_HEADER_LAYOUT, _MAGIC, data, path, corruption_error)
     header = SegmentHeader(owner, *numbers)
-    if header.name != path.name:
-        raise corruption_error(path, 0, f"according to its header, the name of the file is {header.name}")
+    if header.file_name != path.name:
+        raise corruption_error(
+            path, 0, f"according to its header, the name of the file is {header.file_name}"
+        )
     return header
 
 
@@ -174,7 +176,7 @@ def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
     return sorted((int(match[1]), name) for name in names if (match := _NAME.fullmatch(name)))
 
 
-def segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
+def checked_segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
     """Return the paths of the segments among ``names``, in order.
 
     Raises ``FatalNodeError`` if a segment number is missing or duplicated.

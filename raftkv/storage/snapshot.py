@@ -55,9 +55,9 @@ from raftkv.storage.segment import (
 MAX_CHUNK_BYTES = 64 << 20
 MAGIC = b"raftkvSN"
 # Layout: magic, version, cluster id, index, term, time_ms, node id length, node id.
-_FIELDS = struct.Struct("<8sI8sQQQB64s")
+_HEADER_LAYOUT = struct.Struct("<8sI8sQQQB64s")
 # The END record's payload: the number of chunks, and the number of bytes before the record.
-_END = struct.Struct("<QQ")
+_END_PAYLOAD = struct.Struct("<QQ")
 _U32 = struct.Struct("<I")
 
 # Sync whenever this many bytes have been written, so that the final sync is fast.
@@ -95,7 +95,7 @@ class SnapshotEncoder:
     def encode_header(self, extra: bytes) -> bytes:
         """Encode the header and the EXTRA record. Raises ValueError if ``extra`` is too large."""
         meta = self._meta
-        header = encode_file_header(_FIELDS, MAGIC, self._owner, (meta.index, meta.term, meta.time_ms))
+        header = encode_file_header(_HEADER_LAYOUT, MAGIC, self._owner, (meta.index, meta.term, meta.time_ms))
         self._running_crc = _U32.unpack_from(header, CRC_OFFSET)[0]
         self.size_bytes = len(header)
         return header + self._encode_record(SnapshotRecordType.EXTRA, extra)
@@ -107,7 +107,9 @@ class SnapshotEncoder:
         return record
 
     def encode_trailer(self) -> bytes:
-        return self._encode_record(SnapshotRecordType.END, _END.pack(self._chunk_count, self.size_bytes))
+        return self._encode_record(
+            SnapshotRecordType.END, _END_PAYLOAD.pack(self._chunk_count, self.size_bytes)
+        )
 
     def _encode_record(self, record_type: SnapshotRecordType, payload: bytes) -> bytes:
         if len(payload) > MAX_CHUNK_BYTES:
@@ -141,8 +143,8 @@ class SnapshotWriter:
         ``meta`` is the last log entry that the snapshot covers, and ``extra`` is the EXTRA record's payload.
         """
         self._files = files
-        self._reserve = DiskSpaceReserve(files, temp_path.parent)
-        self._path = temp_path.with_name(snapshot_name(meta))
+        self._space_reserve = DiskSpaceReserve(files, temp_path.parent)
+        self._final_path = temp_path.with_name(snapshot_name(meta))
         self._temp_path = temp_path
         self._encoder = SnapshotEncoder(owner, meta)
         self._synced_bytes = 0
@@ -150,7 +152,7 @@ class SnapshotWriter:
         self._file: AppendFile | None = None
         try:
             header = self._encoder.encode_header(extra)
-            with self._translate_disk_errors():
+            with self._close_on_disk_error():
                 self._file = files.create(temp_path)
                 self._write_encoded(header)
         except Exception:
@@ -165,7 +167,7 @@ class SnapshotWriter:
     def append(self, chunk: bytes) -> None:
         """Append a chunk. This blocks on a sync every ``SYNC_BYTES``."""
         file = self._require_open_file()
-        with self._translate_disk_errors():
+        with self._close_on_disk_error():
             self._write_encoded(self._encoder.encode_chunk(chunk))
             if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
                 file.sync()
@@ -174,13 +176,13 @@ class SnapshotWriter:
     def finish(self) -> Path:
         """Make the snapshot durable under its final name, and return its path."""
         file = self._require_open_file()
-        with self._translate_disk_errors():
+        with self._close_on_disk_error():
             self._write_encoded(self._encoder.encode_trailer())
             file.sync()
             self._close()
-            self._files.rename(self._temp_path, self._path)
-            self._files.sync_directory(self._path.parent)
-        return self._path
+            self._files.rename(self._temp_path, self._final_path)
+            self._files.sync_directory(self._final_path.parent)
+        return self._final_path
 
     def abort(self) -> None:
         """Remove the temporary file if possible. Idempotent, and a no-op after ``finish``."""
@@ -201,7 +203,7 @@ class SnapshotWriter:
             try:
                 return file.append(data)
             except OSError as error:
-                if not (is_out_of_space(error) and self._reserve.release(keep=1)):
+                if not (is_out_of_space(error) and self._space_reserve.release_one_file(keep=1)):
                     raise
                 # Undo the partial write. ``size_bytes`` already includes ``data``.
                 file.rewind(self.size_bytes - len(data))
@@ -212,7 +214,7 @@ class SnapshotWriter:
         return self._file
 
     @contextmanager
-    def _translate_disk_errors(self) -> Iterator[None]:
+    def _close_on_disk_error(self) -> Iterator[None]:
         """Convert an ``OSError`` in the block to a ``FatalNodeError``, and close the file if one occurs."""
         try:
             yield
@@ -252,7 +254,9 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         self._is_done = False
         try:
             header = self._read(HEADER_BYTES)
-            self.owner, position = decode_file_header(_FIELDS, MAGIC, header, path, CorruptSnapshotError)
+            self.owner, position = decode_file_header(
+                _HEADER_LAYOUT, MAGIC, header, path, CorruptSnapshotError
+            )
             index, term, time_ms = position
             self.meta = SnapshotMeta(Index(index), Term(term), time_ms)
             if checks_name and (name := snapshot_name(self.meta)) != path.name:
@@ -282,7 +286,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
             return payload
         if record_type != SnapshotRecordType.END:
             raise CorruptSnapshotError(self.path, start, f"unexpected record of type {record_type}")
-        if payload != _END.pack(self._chunk_count, start):
+        if payload != _END_PAYLOAD.pack(self._chunk_count, start):
             raise CorruptSnapshotError(
                 self.path, start, f"{self._chunk_count} chunks don't match the end record"
             )

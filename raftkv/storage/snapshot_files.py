@@ -37,7 +37,7 @@ class SnapshotStore:
         self._directory = directory
         self._owner = owner
         # Temporary files are numbered, so that two snapshots of the same position don't share a file.
-        self._numbers = count(1)
+        self._temp_file_numbers = count(1)
 
     def disk_usage(self) -> DiskUsage:
         """Return the free and total space of the disk that holds the snapshots."""
@@ -61,7 +61,7 @@ class SnapshotStore:
         """
         if self._owner is None:
             raise ValueError("a snapshot needs an owner")
-        temp_name = f"{snapshot_name(meta)}.{next(self._numbers)}{TEMPORARY_SUFFIX}"
+        temp_name = f"{snapshot_name(meta)}.{next(self._temp_file_numbers)}{TEMPORARY_SUFFIX}"
         return SnapshotWriter(self._files, self._owner, self._directory / temp_name, meta, extra)
 
     def list_paths(self) -> list[Path]:
@@ -118,21 +118,21 @@ class SnapshotStore:
     def remove_all(self) -> int:
         """Remove all complete snapshots and all quarantined files, and return how many were removed."""
         return self._remove_files(
-            [name for name in self._list_directory() if _is_snapshot_or_quarantined(name)]
+            [name for name in self._list_directory() if _is_snapshot_or_quarantined_file(name)]
         )
 
-    def replaceable_bytes(self) -> int:
+    def discardable_bytes(self) -> int:
         """Return the space that the node could free by discarding its data in favor of a new snapshot.
 
         This counts the files that ``remove_all`` removes, plus all WAL segments (log files) but the last.
         """
         names = self._list_directory()
         segments = [name for _, name in parse_segment_names(names)]
-        discardable = [*filter(_is_snapshot_or_quarantined, names), *segments[:-1]]
+        discardable = [*filter(_is_snapshot_or_quarantined_file, names), *segments[:-1]]
         with translate_disk_errors(self._directory, "reading the size of a file"):
             return sum(self._files.size_bytes(self._directory / name) for name in discardable)
 
-    def remove_temporary(self) -> int:
+    def remove_temporary_files(self) -> int:
         """Remove the temporary files left by a crash, and return how many were removed.
 
         This must not be called while a snapshot is being written.
@@ -165,7 +165,7 @@ class SnapshotStore:
         return len(names)
 
 
-def _is_snapshot_or_quarantined(name: str) -> bool:
+def _is_snapshot_or_quarantined_file(name: str) -> bool:
     """Return whether ``name`` is a snapshot or any quarantined file, including a WAL segment."""
     return _is_snapshot(name) or name.endswith(QUARANTINE_SUFFIX)
 

@@ -1,7 +1,7 @@
 """Crash-safe replacement of a data directory's contents with restored data that is staged inside it.
 
 Data from a backup is staged in the subdirectory ``restoring/``. The old data is untouched until the staged
-data belongs to a new cluster, and even then it is only moved, never deleted. ``maybe_install_staged``
+data belongs to a new cluster, and even then it is only moved, never deleted. ``maybe_install_staged_data``
 performs steps 2 to 4, and resumes them after a crash:
 
 1. The identity file in ``restoring/`` gets the new cluster's id. From this point on, the old data is never
@@ -37,7 +37,7 @@ _NODE_FILE = re.compile(
 )
 
 
-def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
+def maybe_install_staged_data(files: FileSystem, directory: Path) -> bool:
     """Install the staged data if it belongs to a cluster, and return whether it was installed.
 
     The caller must hold the lock on ``directory``. Raises ``FatalNodeError``.
@@ -62,7 +62,7 @@ def maybe_install_staged(files: FileSystem, directory: Path) -> bool:
     return True
 
 
-def discard_staged(directory: Path) -> None:
+def discard_staged_data(directory: Path) -> None:
     """Remove the staged data of ``directory``, if there is any. Raises ``FatalNodeError``."""
     staging = directory / STAGING_NAME
     with translate_disk_errors(staging, "removing the directory"):
@@ -83,7 +83,7 @@ def replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
     return cluster_ids
 
 
-def recent_cluster_ids(files: FileSystem, directory: Path, limit: int) -> tuple[str, ...]:
+def read_cluster_id_history(files: FileSystem, directory: Path, limit: int) -> tuple[str, ...]:
     """Return the id of the cluster in ``directory``, then the id of the cluster that it replaced, and so on.
 
     The chain ends after ``limit`` ids, or at the first directory that is missing or unreadable.

@@ -41,7 +41,7 @@ class SnapshotChoice:
     # None if no snapshot is used, in which case the log goes back to the first entry.
     snapshot: SnapshotMeta | None
     # The errors of newer snapshots that are corrupt but not needed.
-    corrupt: tuple[CorruptSnapshotError, ...]
+    corruption_errors: tuple[CorruptSnapshotError, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,9 +58,9 @@ class OpenedStorage:
     # The snapshot to restore the state machine from, or None to start empty.
     snapshot: SnapshotMeta | None
     # The file, offset and problem of each corrupt snapshot that was skipped and quarantined.
-    quarantined: tuple[str, ...]
+    quarantine_reasons: tuple[str, ...]
     # Why the manifest was unusable (corrupt or missing), or "" if it was fine. It has since been rewritten.
-    manifest_corruption: str
+    manifest_problem: str
 
 
 def open_storage(
@@ -86,7 +86,7 @@ def open_storage(
     snapshots = SnapshotStore(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)
     # Do this before writing anything, because temporary files may have filled the disk.
-    snapshots.remove_temporary()
+    snapshots.remove_temporary_files()
     # If the disk is full, retry for as long as more space can be freed.
     while True:
         try:
@@ -97,12 +97,12 @@ def open_storage(
                 raise
     if choice.snapshot is not None:
         _align_log_with_snapshot(wal, recovery, choice.snapshot)
-    for corruption in choice.corrupt:
+    for corruption in choice.corruption_errors:
         snapshots.quarantine(corruption.path)
     # The marker means that the log may have been discarded on a full disk, but the log has no gap now.
     snapshots.discard_marker.remove()
     quarantine_reasons = tuple(
-        f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corrupt
+        f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corruption_errors
     )
     return OpenedStorage(wal, recovery, snapshots, choice.snapshot, quarantine_reasons, manifest_problem)
 
@@ -125,10 +125,10 @@ def _reclaim_space(
     files: FileSystem, directory: Path, snapshots: SnapshotStore, choice: SnapshotChoice
 ) -> bool:
     """Free disk space by removing files that startup doesn't need, and return whether any were removed."""
-    if DiskSpaceReserve(files, directory).release():
+    if DiskSpaceReserve(files, directory).release_one_file():
         return True
     # Older snapshots can be removed only if the newest snapshot has just been verified.
-    if choice.snapshot is None or choice.corrupt:
+    if choice.snapshot is None or choice.corruption_errors:
         return False
     removed_count = snapshots.retain_newest(1)
     return removed_count > 0
@@ -166,7 +166,7 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> Snapshot
 def _log_continues_snapshot(recovery: WalRecovery, snapshot: SnapshotMeta) -> bool:
     log = recovery.log
     # Nonzero only if the log was restarted after installing a snapshot.
-    installed_snapshot_index = log.summary.floor
+    installed_snapshot_index = log.summary.finalized_index
     if snapshot.index <= installed_snapshot_index:
         # Only the installed snapshot itself matches, because ``term_at`` is None for earlier indexes.
         return log.summary.term_at(snapshot.index) == snapshot.term
@@ -201,7 +201,7 @@ def _align_log_with_snapshot(wal: Wal, recovery: WalRecovery, snapshot: Snapshot
     has_snapshot_entry = log.summary.term_at(snapshot.index) == snapshot.term
     new_boundary = None if has_snapshot_entry else snapshot
     if new_hard_state is not None or new_boundary is not None:
-        wal.commit([StorageWrite(new_hard_state, entries=(), boundary=new_boundary)])
+        wal.append_and_sync([StorageWrite(new_hard_state, entries=(), boundary=new_boundary)])
     if new_boundary is not None:
         log.boundary = new_boundary
         log.entries = []

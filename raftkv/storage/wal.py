@@ -46,7 +46,7 @@ from pathlib import Path
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, StorageWrite, Term
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import AppendFile, FileSystem, is_out_of_space
-from raftkv.storage.identity import replace_member_advice
+from raftkv.storage.identity import format_member_replacement_advice
 from raftkv.storage.manifest import MANIFEST_NAME, Manifest, write_manifest
 from raftkv.storage.record import (
     ALIGNMENT_BYTES,
@@ -55,7 +55,7 @@ from raftkv.storage.record import (
     encode_boot_record,
     encode_boundary,
     encode_commit,
-    encode_entry,
+    encode_entry_parts,
     encode_hard_state,
     encode_lost_log_end,
     encode_position,
@@ -70,7 +70,7 @@ from raftkv.storage.segment import (
     FileOwner,
     SegmentHeader,
     disk_failure_error,
-    encode_header,
+    encode_segment_header,
     temporary_segment_names,
 )
 
@@ -94,7 +94,7 @@ _WRITE_OVERHEAD_BYTES = 256
 
 # The manifest holds a *term limit*: an upper bound on the terms in the log, which a repair relies on. It is
 # set this far above the current term, so that most elections don't have to rewrite the manifest.
-TERMS_AHEAD = 100
+MANIFEST_TERM_HEADROOM = 100
 
 
 class Wal:
@@ -119,17 +119,17 @@ class Wal:
         # The log's last entry (``tail``) and the term of every entry, for validating new writes.
         self._summary = recovery.log.summary
         # Where the log ended before a repair dropped entries (``repair.py``), or ``NOTHING_LOST``.
-        self._lost_end = recovery.log.lost_end
+        self._log_end_before_repair = recovery.log.log_end_before_repair
         self._repeats_state = False
         # The manifest's term limit. It must be raised before a higher term is written to the log.
-        self._max_term = Term(0)
+        self._manifest_max_term = Term(0)
         # The active segment's file size, including the unused space at its end.
         self._file_bytes = 0
         # All segments before the active segment, oldest first.
         self._sealed_segments = recovery.segments.copy()
         self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
         # Batches are numbered consecutively across segments.
-        self._next_batch = recovery.last_scan.next_batch if recovery.last_scan else 1
+        self._next_batch_number = recovery.last_scan.next_batch_number if recovery.last_scan else 1
         # The active segment's path and header. Both are placeholders until ``resume`` sets them.
         self._path = directory
         self._header: SegmentHeader | None = None
@@ -138,12 +138,12 @@ class Wal:
         # The number of bytes written to the active segment, and thus the offset of the next batch.
         self._written_bytes = 0
         # One tuple, so that any thread can read both values consistently.
-        self._open_file_identity = directory, self._directory_id
-        self._is_dirty = False
+        self._active_path_and_file_id = directory, self._directory_id
+        self._has_unsynced_batch = False
         # A segment that must receive no more appends (``request_rotation``).
-        self._retired_path: Path | None = None
+        self._path_to_rotate: Path | None = None
         # The end of the active segment's durable data. Safe to read from any thread.
-        self.durable_position = directory, 0
+        self.synced_path_and_offset = directory, 0
         # Hook that is called when the disk is full. It may block, and returns whether to retry the write.
         self.wait_for_space: Callable[[], bool] = lambda: False
 
@@ -182,7 +182,7 @@ class Wal:
         else:
             wal._rewrite_last_segment(recovery.last_scan)
             wal._write_manifest()
-        wal.durable_position = wal._path, wal._written_bytes
+        wal.synced_path_and_offset = wal._path, wal._written_bytes
         return wal
 
     @property
@@ -190,12 +190,12 @@ class Wal:
         """The path of the active segment."""
         return self._path
 
-    def retire_segment(self, path: Path) -> None:
+    def request_rotation(self, path: Path) -> None:
         """Stop appending to ``path``, if it is the active segment. Safe to call from any thread.
 
         The next ``append`` starts a new segment, even if it has nothing to write.
         """
-        self._retired_path = path
+        self._path_to_rotate = path
 
     def check_files_not_replaced(self) -> None:
         """Check that neither the data directory nor the active segment was deleted, moved or replaced.
@@ -203,25 +203,25 @@ class Wal:
         Safe to call from any thread. Raises ``FatalNodeError`` (exit code 65) if either is gone, or
         ``OSError`` if the check itself fails.
         """
-        path_and_file_id = self._open_file_identity
+        path_and_file_id = self._active_path_and_file_id
         path, file_id = path_and_file_id
         if self._files.file_id(self._directory) != self._directory_id:
             raise self._file_lost_error(self._directory, "the data directory")
         # Ignore a mismatch if the active segment changed during the check: the writer thread may have started
         # a new segment and removed the old one.
-        if self._files.file_id(path) != file_id and self._open_file_identity is path_and_file_id:
+        if self._files.file_id(path) != file_id and self._active_path_and_file_id is path_and_file_id:
             raise self._file_lost_error(path, "the current log file")
 
     def _file_lost_error(self, path: Path, description: str) -> FatalNodeError:
         return FatalNodeError(
             f"{path}: {description} was deleted, moved or replaced while the node ran. The node stops, and "
             "may have lost writes that it has acknowledged. If it was moved, move it back. If not, it is "
-            f"lost. {replace_member_advice(self._owner.node_id)}. If this is the only member, restore a "
+            f"lost. {format_member_replacement_advice(self._owner.node_id)}. If this is the only member, restore a "
             "backup instead",
             EXIT_CORRUPT,
         )
 
-    def commit(self, writes: Sequence[StorageWrite]) -> None:
+    def append_and_sync(self, writes: Sequence[StorageWrite]) -> None:
         """Append ``writes`` in order as one batch, and sync it. See ``append`` and ``sync`` for errors."""
         if self.append(writes):
             self.sync()
@@ -240,15 +240,15 @@ class Wal:
         """
         self._require_open_file()
         try:
-            if self._is_dirty:
+            if self._has_unsynced_batch:
                 # Allow only one unsynced batch. Otherwise a crash could leave a torn batch followed by a
                 # complete batch, which recovery treats as corruption (``scan.py``, rule 1).
                 self.sync()
-            needed_bytes = max_batch_bytes(writes)
+            needed_bytes = batch_size_upper_bound(writes)
             if self._needs_new_segment(needed_bytes):
                 self._rotate_segment(needed_bytes)
-            batch = self._encode_writes(self._validate_and_track_writes(writes))
-            if self._hard_state.current_term > self._max_term:
+            batch = self._build_batch_from_writes(self._validate_and_track_writes(writes))
+            if self._hard_state.current_term > self._manifest_max_term:
                 # Raise the manifest's term limit before the new term reaches the log.
                 self._write_manifest()
         except BaseException:
@@ -266,8 +266,8 @@ class Wal:
         except OSError as error:
             self.close()
             raise disk_failure_error(self._path, "fdatasync", error) from error
-        self._is_dirty = False
-        self.durable_position = self._path, self._written_bytes
+        self._has_unsynced_batch = False
+        self.synced_path_and_offset = self._path, self._written_bytes
 
     def finalize_and_remove_through(self, index: Index) -> int:
         """Make the entries through ``index`` final, and remove the oldest segments that hold no later entry.
@@ -281,7 +281,7 @@ class Wal:
         Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
         """
         self._require_open_file()
-        if self._is_dirty:
+        if self._has_unsynced_batch:
             # The unsynced batch may replace entries in a segment that is about to be removed. Sync first, so
             # that a crash can't lose the replacements.
             self.sync()
@@ -314,7 +314,7 @@ class Wal:
         """Return whether the oldest segment is known to end at or before ``index``."""
         next_segment = self._sealed_segments[1] if len(self._sealed_segments) > 1 else self._active_segment
         assert next_segment is not None
-        oldest_segment_end = next_segment.position
+        oldest_segment_end = next_segment.preceding_position
         return oldest_segment_end is not None and oldest_segment_end.index <= index
 
     def close_cleanly(self) -> bool:
@@ -324,7 +324,7 @@ class Wal:
         then treats the shutdown as a crash.
         """
         try:
-            if self._is_dirty:
+            if self._has_unsynced_batch:
                 self.sync()
             file = self._require_open_file()
             # Don't write a manifest into a directory that was replaced (it isn't this node's) or emptied (it
@@ -369,13 +369,13 @@ class Wal:
             has_boundary_entry = False
             if boundary is not None:
                 has_boundary_entry = summary.term_at(boundary.index) == boundary.term
-                if not summary.set_boundary(boundary):
+                if not summary.try_set_boundary(boundary):
                     raise self._invariant_error(f"a boundary at {boundary.index}@{boundary.term}")
             for entry in write.entries:
                 # Fast path: nearly every entry extends the log within the same term.
                 if entry.index == summary.tail.index + 1 and entry.term == summary.tail.term:
                     summary.tail = entry
-                elif not summary.append_or_replace(entry):
+                elif not summary.try_append_or_replace(entry):
                     raise self._invariant_error(f"entry {entry.index}")
             validated.append(replace(write, boundary=None) if has_boundary_entry else write)
         return validated
@@ -387,7 +387,7 @@ class Wal:
             EXIT_INVARIANT,
         )
 
-    def _encode_writes(self, writes: Sequence[StorageWrite]) -> bytes:
+    def _build_batch_from_writes(self, writes: Sequence[StorageWrite]) -> bytes:
         """Encode ``writes`` as one batch, and update the cached hard state. The result may be empty."""
         salt = self._salt
         records: list[bytes | tuple[bytes, ...]] = []
@@ -397,10 +397,10 @@ class Wal:
                 records += self._encode_hard_state_records()
             if write.boundary is not None:
                 records.append(encode_boundary(salt, write.boundary))
-            records += [encode_entry(salt, entry) for entry in write.entries]
+            records += [encode_entry_parts(salt, entry) for entry in write.entries]
         if not records:
             return b""
-        return self._encode_batch([*records, *self._encode_repeated_state()], self._written_bytes)
+        return self._build_next_batch([*records, *self._encode_hard_state_copy()], self._written_bytes)
 
     def _encode_hard_state_records(self) -> list[bytes]:
         """Encode the hard state (term and vote), followed by a LOST record if a repair is in progress.
@@ -409,15 +409,15 @@ class Wal:
         record is therefore repeated until the log reaches ``_log_end_before_repair``, which is then cleared.
         """
         records = [encode_hard_state(self._salt, self._hard_state)]
-        if self._lost_end is not NOTHING_LOST:
-            is_still_repairing = LogEnd.from_entry(self._summary.tail) < self._lost_end
+        if self._log_end_before_repair is not NOTHING_LOST:
+            is_still_repairing = LogEnd.from_entry(self._summary.tail) < self._log_end_before_repair
             if is_still_repairing:
-                records.append(encode_lost_log_end(self._salt, self._lost_end))
+                records.append(encode_lost_log_end(self._salt, self._log_end_before_repair))
             else:
-                self._lost_end = NOTHING_LOST
+                self._log_end_before_repair = NOTHING_LOST
         return records
 
-    def _encode_repeated_state(self) -> list[bytes]:
+    def _encode_hard_state_copy(self) -> list[bytes]:
         """Encode the copy of the hard state that ends each batch if ``repeats_state`` is set."""
         if self._repeats_state and self._hard_state is not NO_HARD_STATE:
             return self._encode_hard_state_records()
@@ -429,7 +429,7 @@ class Wal:
         assert self._header is not None
         return self._header.salt
 
-    def _encode_batch(self, records: Sequence[bytes | tuple[bytes, ...]], offset: int) -> bytes:
+    def _build_next_batch(self, records: Sequence[bytes | tuple[bytes, ...]], offset: int) -> bytes:
         """Join ``records`` and a COMMIT record into a batch, consuming the next batch number.
 
         Each record is either bytes or a tuple of parts (``encode_entry_parts``). ``offset`` is the file
@@ -438,8 +438,8 @@ class Wal:
         parts: list[bytes] = []
         for record in records:
             parts += (record,) if isinstance(record, bytes) else record
-        commit = CommitPayload(self._next_batch, len(records), sparse_sectors=0)
-        self._next_batch += 1
+        commit = CommitPayload(self._next_batch_number, len(records), sparse_sectors=0)
+        self._next_batch_number += 1
         batch = b"".join([*parts, encode_commit(self._salt, commit)])
         # Rarely, a batch has *sparse* sectors, which are almost entirely zeros. Recovery needs their count to
         # tell them from unwritten sectors (``scan.py``, rule 4). Re-encoding the COMMIT record can't change
@@ -461,7 +461,7 @@ class Wal:
                     raise disk_failure_error(self._path, "writing", error) from error
                 file.rewind(self._written_bytes)
         self._written_bytes += len(batch)
-        self._is_dirty = True
+        self._has_unsynced_batch = True
 
     def _wait_if_disk_full(self, error: OSError) -> bool:
         """Wait for space if ``error`` means that the disk is full, and return whether to retry."""
@@ -477,10 +477,10 @@ class Wal:
         max_term = self._hard_state.current_term
         assert header is not None
         if is_open:
-            max_term = Term(min(max_term + TERMS_AHEAD, MAX_NUMBER))
+            max_term = Term(min(max_term + MANIFEST_TERM_HEADROOM, MAX_NUMBER))
             max_end = LogEnd(max_term, Index(MAX_NUMBER))
         else:
-            max_end = max(LogEnd.from_entry(self._summary.tail), self._lost_end)
+            max_end = max(LogEnd.from_entry(self._summary.tail), self._log_end_before_repair)
         manifest = Manifest(
             self.incarnation,
             header.number,
@@ -499,13 +499,13 @@ class Wal:
                 if not self._wait_if_disk_full(error):
                     self.close()
                     raise disk_failure_error(self._directory / MANIFEST_NAME, "writing", error) from error
-        self._max_term = max_term
+        self._manifest_max_term = max_term
 
     def _needs_new_segment(self, needed_bytes: int) -> bool:
         """Return whether a batch of up to ``needed_bytes`` must go to a new segment."""
         if self._written_bytes + needed_bytes > self._file_bytes:
             return True
-        return self._written_bytes >= self._segment_limit_bytes or self._retired_path == self._path
+        return self._written_bytes >= self._segment_limit_bytes or self._path_to_rotate == self._path
 
     def _rotate_segment(self, needed_bytes: int) -> None:
         """Seal the active segment, and start a new segment with space for a batch of ``needed_bytes``."""
@@ -523,7 +523,7 @@ class Wal:
             self._require_open_file().resize(self._written_bytes + ALIGNMENT_BYTES)
         self.close()
         self._create_segment(self._header.number + 1, needed_bytes)
-        self.durable_position = self._path, self._written_bytes
+        self.synced_path_and_offset = self._path, self._written_bytes
 
     def _create_segment(self, number: int, needed_bytes: int = 0) -> None:
         """Create a segment durably, and make it the active segment.
@@ -533,14 +533,16 @@ class Wal:
         """
         last_position = self._summary.last_position
         salt = int.from_bytes(self._files.random_bytes(_SALT_BYTES), "little")
-        self._header = SegmentHeader(self._owner, number, last_position.index + 1, self._next_batch, salt)
-        self._path = self._directory / self._header.name
+        self._header = SegmentHeader(
+            self._owner, number, last_position.index + 1, self._next_batch_number, salt
+        )
+        self._path = self._directory / self._header.file_name
         records = [encode_boot_record(salt, self.incarnation)]
         if self._hard_state is not NO_HARD_STATE:
             records += self._encode_hard_state_records()
         if last_position.index:
             records.append(encode_position(salt, last_position))
-        content = encode_header(self._header) + self._encode_batch(records, offset=HEADER_BYTES)
+        content = encode_segment_header(self._header) + self._build_next_batch(records, offset=HEADER_BYTES)
         self._write_segment_atomically(content, needed_bytes)
         self._write_manifest()
         # Seal the previous segment last: it must not become removable before the new segment exists.
@@ -553,8 +555,8 @@ class Wal:
         self._header = scan.header
         self._path = scan.path
         valid_data = scan.data[: scan.valid_bytes]
-        boot_records = [encode_boot_record(self._salt, self.incarnation), *self._encode_repeated_state()]
-        boot_batch = self._encode_batch(boot_records, offset=len(valid_data))
+        boot_records = [encode_boot_record(self._salt, self.incarnation), *self._encode_hard_state_copy()]
+        boot_batch = self._build_next_batch(boot_records, offset=len(valid_data))
         try:
             self._write_segment_atomically(valid_data + boot_batch)
         except FatalNodeError as error:
@@ -581,7 +583,7 @@ class Wal:
             self._file.sync()
             # The previous process may have exited before this segment's directory entry was durable.
             self._files.sync_directory(self._directory)
-            self._open_file_identity = self._path, self._files.file_id(self._path)
+            self._active_path_and_file_id = self._path, self._files.file_id(self._path)
         except OSError as error:
             self.close()
             raise disk_failure_error(self._path, "rewriting the last segment", error) from error
@@ -608,7 +610,7 @@ class Wal:
         try:
             self._require_open_file().sync()
             self._files.rename(temp_path, self._path)
-            self._open_file_identity = self._path, self._files.file_id(self._path)
+            self._active_path_and_file_id = self._path, self._files.file_id(self._path)
             self._files.sync_directory(self._directory)
         except OSError as error:
             self.close()
@@ -625,7 +627,7 @@ class Wal:
         return self._path.with_name(self._path.name + TEMPORARY_SUFFIX)
 
 
-def max_batch_bytes(writes: Sequence[StorageWrite]) -> int:
+def batch_size_upper_bound(writes: Sequence[StorageWrite]) -> int:
     """Return an upper bound on the size of a batch of ``writes``, including its trailing zeros."""
     sizes = [len(entry.data) for write in writes for entry in write.entries]
     return sum(sizes) + _ENTRY_OVERHEAD_BYTES * len(sizes) + _WRITE_OVERHEAD_BYTES * (len(writes) + 1)

@@ -75,7 +75,7 @@ class LocalCluster:
         """
         atexit.register(self._kill_nodes)
         # Let clients reach these nodes even if the pytest plugin restricts them to test clusters.
-        isolation.add_cluster(self.endpoints)
+        isolation.allow_test_cluster(self.endpoints)
         for node in self.nodes:
             node.start()
         self.wait_ready()
@@ -158,7 +158,7 @@ class LocalCluster:
         """Kill all nodes, and delete the directory if it is temporary. Safe to call repeatedly."""
         self._kill_nodes()
         atexit.unregister(self._kill_nodes)
-        isolation.remove_cluster(self.endpoints)
+        isolation.disallow_test_cluster(self.endpoints)
         if self._is_temporary:
             shutil.rmtree(self.directory, ignore_errors=True)
 

@@ -71,12 +71,12 @@ def suspend_isolation() -> Iterator[None]:
             _allow_only_test_endpoints()
 
 
-def add_cluster(endpoints: str) -> None:
+def allow_test_cluster(endpoints: str) -> None:
     _test_endpoints.add(endpoints)
     _refresh_allowed_endpoints()
 
 
-def remove_cluster(endpoints: str) -> None:
+def disallow_test_cluster(endpoints: str) -> None:
     _test_endpoints.discard(endpoints)
     _refresh_allowed_endpoints()
 

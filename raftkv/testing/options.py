@@ -19,7 +19,7 @@ class ReplaySpec(NamedTuple):
 
     seed: int
     # The numbers of the faults to inject, or None for all faults.
-    faults: frozenset[int] | None = None
+    fault_numbers: frozenset[int] | None = None
 
     @classmethod
     def parse(cls, text: str) -> ReplaySpec:
@@ -43,10 +43,10 @@ class ReplaySpec(NamedTuple):
         return cls(int(seed), frozenset(map(int, re.findall("[0-9]+", faults))))
 
     def __str__(self) -> str:
-        if self.faults is None:
+        if self.fault_numbers is None:
             faults = ""
         else:
-            numbers = ",".join(map(str, sorted(self.faults)))
+            numbers = ",".join(map(str, sorted(self.fault_numbers)))
             faults = f":{numbers or 'none'}"
         return f"{self.seed}{faults}@python{PYTHON_VERSION}"
 
@@ -56,12 +56,12 @@ class SimulationOptions:
     """The ``--raftkv-*`` options of pytest, which take precedence over the arguments of ``simulate``."""
 
     # The number of seeds to run per test.
-    seeds: int | None = None
+    seed_count: int | None = None
     replay: ReplaySpec | None = None
     # The directory to which a run's trace and history are written.
-    record: str | None = None
+    record_dir: str | None = None
     # The pytest argument (``path::name``) that selects the running test. Empty unless that test is simulated.
-    test: str = ""
+    test_selector: str = ""
 
 
 current = SimulationOptions()

@@ -29,7 +29,7 @@ _NOT_ISOLATED_MARKER = "raftkv_not_isolated"
 _INHERITED_ENV = pytest.StashKey[dict[str, str]]()
 # The cluster that new clients default to: the latest value of the ``raftkv_cluster`` fixture, or else
 # ``_SESSION_CLUSTER``.
-_CLUSTER = pytest.StashKey["LocalCluster"]()
+_DEFAULT_CLUSTER = pytest.StashKey["LocalCluster"]()
 # The cluster that is started before test collection. Only set if ``raftkv_isolation`` is "session".
 _SESSION_CLUSTER = pytest.StashKey["LocalCluster"]()
 # An exit stack that closes when the running test ends. None if that test is exempt from isolation.
@@ -59,11 +59,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None]:
     """Start session isolation before a conftest or another plugin imports the program under test."""
-    _begin_session(early_config)
+    _initialize_session_once(early_config)
     yield
 
 
-def _begin_session(config: pytest.Config) -> None:
+def _initialize_session_once(config: pytest.Config) -> None:
     """Save the inherited environment, and isolate the session if configured. Later calls do nothing."""
     if _INHERITED_ENV in config.stash:
         return
@@ -76,7 +76,7 @@ def _begin_session(config: pytest.Config) -> None:
         _enter_isolation(config, session_stack)
         cluster = session_stack.enter_context(_new_cluster(config))
         config.stash[_SESSION_CLUSTER] = cluster
-        config.stash[_CLUSTER] = cluster
+        config.stash[_DEFAULT_CLUSTER] = cluster
         _enter_isolation(config, session_stack)
 
 
@@ -84,7 +84,7 @@ def _enter_isolation(config: pytest.Config, stack: ExitStack) -> None:
     """Isolate all clients until ``stack`` closes. New clients default to the fixture cluster, if any."""
     from raftkv.testing.isolation import isolate_clients  # noqa: PLC0415 - slow
 
-    endpoints = getattr(config.stash.get(_CLUSTER, None), "endpoints", None)
+    endpoints = getattr(config.stash.get(_DEFAULT_CLUSTER, None), "endpoints", None)
     stack.enter_context(isolate_clients(endpoints, config.stash[_INHERITED_ENV]))
 
 
@@ -104,7 +104,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
     # ``pytest_load_initial_conftests`` isn't called if this plugin is loaded by a conftest.
-    _begin_session(config)
+    _initialize_session_once(config)
     seeds, replay, record = (config.getoption(f"--raftkv-{name}") for name in ("seeds", "replay", "record"))
     if seeds is not None and seeds < 1:
         raise pytest.UsageError(f"--raftkv-seeds must be at least 1, got {seeds}")
@@ -146,7 +146,7 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any,
     outcome = yield
     if request.fixturename in ("raftkv_cluster", "raftkv_endpoints") and outcome.excinfo is None:
         if request.fixturename == "raftkv_cluster":
-            request.config.stash[_CLUSTER] = outcome.get_result()
+            request.config.stash[_DEFAULT_CLUSTER] = outcome.get_result()
         if (test_stack := request.config.stash.get(_TEST_EXIT_STACK, None)) is not None:
             _enter_isolation(request.config, test_stack)
 
@@ -158,10 +158,10 @@ def _is_simulated(item: pytest.Item) -> bool:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Record how to select a simulated test, for the replay command in its failure report."""
-    options.current.test = ""
+    options.current.test_selector = ""
     if _is_simulated(item):
         path = os.path.relpath(item.path, item.config.invocation_params.dir)
-        options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
+        options.current.test_selector = f"{path}::{item.nodeid.partition('::')[2]}"
 
 
 @pytest.hookimpl(hookwrapper=True)

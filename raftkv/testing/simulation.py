@@ -131,10 +131,10 @@ def simulate(
             cli_options = options.current
             runner = _SeedRunner(lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms)
             # The selector is pytest's ``path::name`` of the running test, or "" outside of pytest.
-            title = cli_options.test.rpartition("/")[2] or function.__name__
+            title = cli_options.test_selector.rpartition("/")[2] or function.__name__
             # A replay takes precedence over a seed count, and the command line over the decorator.
-            count_or_replay = cli_options.replay or replay_spec or cli_options.seeds or seeds
-            failure = runner.run_seeds(count_or_replay, cli_options.record or record, title)
+            count_or_replay = cli_options.replay or replay_spec or cli_options.seed_count or seeds
+            failure = runner.run_seeds(count_or_replay, cli_options.record_dir or record, title)
             if failure is not None:
                 raise failure
 
@@ -170,7 +170,7 @@ class _SeedRunner:
         with sandbox(), observe_client_calls():
             if isinstance(count_or_replay, ReplaySpec):
                 original_run = run = self._run_seed(
-                    count_or_replay.seed, count_or_replay.faults, show_variables=True
+                    count_or_replay.seed, count_or_replay.fault_numbers, show_variables=True
                 )
             else:
                 original_run = self._find_first_failure(count_or_replay)
@@ -188,7 +188,7 @@ class _SeedRunner:
         # These are pytest's control-flow exceptions, not test failures.
         if cause is not None and type(cause).__name__ in ("Skipped", "XFailed", "Exit"):
             raise cause
-        error = _build_failure_report(run, is_repeatable=is_repeatable)
+        error = _build_failure_error(run, is_repeatable=is_repeatable)
         error.__cause__ = cause
         return error
 
@@ -225,12 +225,12 @@ class _SeedRunner:
             run = self._run_seed(failed_run.seed, faults)
             if _get_failure_kind(run) != _get_failure_kind(failed_run):
                 return None
-            return _get_fault_numbers(run)
+            return _get_injected_fault_numbers(run)
 
         # A "busy" run exceeded the step limit. Don't shrink it, because every attempt would be slow.
         if _get_failure_kind(failed_run) == "busy":
             return failed_run
-        minimal_faults = frozenset(minimize_faults(_get_fault_numbers(failed_run), try_faults))
+        minimal_faults = frozenset(minimize_faults(_get_injected_fault_numbers(failed_run), try_faults))
         return self._run_seed(failed_run.seed, minimal_faults, show_variables=True)
 
 
@@ -238,19 +238,19 @@ def _get_failure_kind(run: ProgramRun) -> str | None:
     return None if run.failure is None else run.failure.kind
 
 
-def _get_fault_numbers(run: ProgramRun) -> list[int]:
+def _get_injected_fault_numbers(run: ProgramRun) -> list[int]:
     return [fault.number for fault in run.faults.injected]
 
 
-def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
+def _build_failure_error(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
     assert run.failure is not None
-    fault_count = len(_get_fault_numbers(run))
-    replay = ReplaySpec(run.seed, frozenset(_get_fault_numbers(run)))
+    fault_count = len(_get_injected_fault_numbers(run))
+    replay = ReplaySpec(run.seed, frozenset(_get_injected_fault_numbers(run)))
     faults_text = {0: "without any fault", 1: "with 1 fault"}.get(fault_count, f"with {fault_count} faults")
     console = Console(width=_REPORT_WIDTH, color_system=None, force_jupyter=False, highlight=False)
     parts = [
         f"Seed {run.seed} fails {faults_text}:\n  {run.failure}",
-        render_story(_abridge_story(run), console),
+        render_story(_build_abridged_story(run), console),
     ]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
@@ -264,7 +264,7 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
             "simulation. Create all state within the test function: global variables and fixtures keep what "
             "earlier seeds did to them."
         )
-    elif test := options.current.test:
+    elif test := options.current.test_selector:
         parts.append(
             f"Replay it with Python {PYTHON_VERSION}:\n  pytest {shlex.quote(test)} --raftkv-replay {replay}"
         )
@@ -273,7 +273,7 @@ def _build_failure_report(run: ProgramRun, *, is_repeatable: bool) -> Simulation
     return SimulationFailed("\n\n".join(parts), str(replay))
 
 
-def _abridge_story(run: ProgramRun) -> Story:
+def _build_abridged_story(run: ProgramRun) -> Story:
     """Return a run's story, reduced if long to its end, early state changes and the steps around faults."""
     story = replace(run.build_story(title=""), failure="The test fails.")
     steps = story.steps
@@ -311,9 +311,11 @@ def _save_run(run: ProgramRun, directory: Path, title: str) -> None:
 
 def _collect_warnings(run: ProgramRun, count_or_replay: int | ReplaySpec) -> list[str]:
     """Return the reasons why a passing run may prove nothing."""
-    messages = [process.warning for process in run.processes.values() if process.warning]
+    messages = [
+        process.no_progress_warning for process in run.processes.values() if process.no_progress_warning
+    ]
     if isinstance(count_or_replay, ReplaySpec):
-        missed = sorted((count_or_replay.faults or set()) - set(_get_fault_numbers(run)))
+        missed = sorted((count_or_replay.fault_numbers or set()) - set(_get_injected_fault_numbers(run)))
         if missed:
             messages.append(
                 f"the faults {missed} weren't injected. If the program has changed, run all seeds instead"

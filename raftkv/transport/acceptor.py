@@ -50,10 +50,10 @@ class TcpAcceptor:
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
         # Runs the TLS handshake before it calls ``protocol_factory``.
-        self._tls_listener = None if tls is None else TlsListener(protocol_factory, tls)
-        self._protocol_factory: ProtocolFactory = self._tls_listener or protocol_factory
+        self._tls_protocol_factory = None if tls is None else TlsListener(protocol_factory, tls)
+        self._protocol_factory: ProtocolFactory = self._tls_protocol_factory or protocol_factory
         self._on_exhaustion = on_exhaustion
-        self._sockets: list[socket.socket] = []
+        self._listening_sockets: list[socket.socket] = []
         self._retry_timers: dict[socket.socket, asyncio.TimerHandle] = {}
         # The tasks that attach protocols to new connections. The event loop only references them weakly.
         self._setup_tasks: set[asyncio.Task[None]] = set()
@@ -62,7 +62,7 @@ class TcpAcceptor:
     @property
     def port(self) -> int:
         """The bound port, which the kernel has chosen if ``open`` was called with port 0."""
-        port: int = self._sockets[0].getsockname()[1]
+        port: int = self._listening_sockets[0].getsockname()[1]
         return port
 
     async def open(self, host: str, port: int) -> None:
@@ -75,24 +75,26 @@ class TcpAcceptor:
         try:
             # ``dict.fromkeys`` removes duplicates, and preserves the order.
             for family, _, _, _, address in dict.fromkeys(addresses):
-                self._sockets.append(_create_listening_socket(family, address))
+                self._listening_sockets.append(_create_listening_socket(family, address))
             ips = {address[0] for *_, address in addresses}
             if ips == {"::"}:
                 # Serve IPv4 with a separate socket. A dual-stack socket would report clients as
                 # ::ffff:a.b.c.d, which --trusted-proxy wouldn't match.
-                self._sockets.append(_create_listening_socket(socket.AF_INET, ("0.0.0.0", self.port)))  # noqa: S104
+                self._listening_sockets.append(
+                    _create_listening_socket(socket.AF_INET, ("0.0.0.0", self.port))
+                )  # noqa: S104
         except OSError:
-            for listener in self._sockets:
+            for listener in self._listening_sockets:
                 listener.close()
-            self._sockets = []
+            self._listening_sockets = []
             raise
-        for listener in self._sockets:
+        for listener in self._listening_sockets:
             loop.add_reader(listener, self._accept_connections, listener)
 
     async def close(self) -> None:
         """Accept the connections in the backlog, and stop listening. Idempotent."""
         loop = asyncio.get_running_loop()
-        listeners, self._sockets = self._sockets, []
+        listeners, self._listening_sockets = self._listening_sockets, []
         for listener in listeners:
             loop.remove_reader(listener)
             if listener in self._retry_timers:
@@ -105,12 +107,15 @@ class TcpAcceptor:
             listener.close()
         if self._setup_tasks:
             await asyncio.wait(self._setup_tasks)
-        if self._tls_listener is not None:
-            await self._tls_listener.drain_handshakes()
+        if self._tls_protocol_factory is not None:
+            await self._tls_protocol_factory.drain_handshakes()
 
     def _accept_connections(self, listener: socket.socket) -> None:
         for _ in range(_ACCEPT_BATCH_SIZE):
-            if self._tls_listener is not None and not self._tls_listener.try_ensure_capacity():
+            if (
+                self._tls_protocol_factory is not None
+                and not self._tls_protocol_factory.try_ensure_capacity()
+            ):
                 self._pause_accepting(listener, _HANDSHAKE_LIMIT_DELAY_S)
                 return
             try:

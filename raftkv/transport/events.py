@@ -80,5 +80,5 @@ class PeerCallbacks:
     on_bulk_link_up: Callable[[NodeId], None] = lambda peer: None
     on_link_change: Callable[[NodeId, str, bool], None] = lambda node, direction, up: None
     on_foreign_hello: Callable[[Hello], None] = lambda hello: None
-    acknowledged_index: Callable[[NodeId], int] = lambda node: 0
-    last_index: Callable[[], int] = lambda: 0
+    get_acknowledged_index: Callable[[NodeId], int] = lambda node: 0
+    get_last_index: Callable[[], int] = lambda: 0

@@ -67,18 +67,18 @@ class KnownPeer:
     # The sender's latest incarnation in the log, or None if it has never started as a member.
     registered_incarnation: Incarnation | None = None
     # The sender's incarnation that most recently connected to this process.
-    last_incarnation: Incarnation | None = None
+    last_connected_incarnation: Incarnation | None = None
     # The highest committed log index that the sender has acknowledged to this process.
     acknowledged_index: int = 0
     # A later incarnation that connected while the registered incarnation was still alive, and so must have
     # been started from a copy of the data directory.
     cloned_incarnation: Incarnation | None = None
 
-    def last_incarnation_number(self, directory_id: str) -> int:
+    def highest_incarnation_number(self, directory_id: str) -> int:
         """Return the highest known incarnation number for the data directory with this id, or 0 if none."""
         numbers = [
             incarnation.number
-            for incarnation in (self.registered_incarnation, self.last_incarnation)
+            for incarnation in (self.registered_incarnation, self.last_connected_incarnation)
             if incarnation is not None and incarnation.directory == directory_id
         ]
         return max(numbers, default=0)
@@ -92,7 +92,7 @@ class CloseReason:
     reason: str
 
     @property
-    def message(self) -> bytes:
+    def encoded_reason(self) -> bytes:
         """``reason`` as UTF-8, truncated at a character boundary to fit in a close frame."""
         truncated = self.reason.encode("utf-8", "replace")[:_MAX_REASON_BYTES]
         return truncated.decode("utf-8", "ignore").encode()
@@ -110,7 +110,7 @@ class LinkRejected(Exception):
         self.by_peer = by_peer
 
 
-def check_hello(
+def find_hello_rejection(
     hello: Hello,
     local_hello: Hello,
     allowed_nodes: Container[NodeId],
@@ -161,29 +161,29 @@ def check_hello(
         return CloseReason(CloseCode.WRONG_NODE, f"this is {local_id}, not {hello.receiver}")
     if sender not in allowed_nodes:
         return CloseReason(CloseCode.UNKNOWN_NODE, f"{local_id} doesn't accept {sender}")
-    newest_number_before = known_before.last_incarnation_number(hello.directory)
-    newest_number_now = known_now.last_incarnation_number(hello.directory)
+    newest_number_before = known_before.highest_incarnation_number(hello.directory)
+    newest_number_now = known_now.highest_incarnation_number(hello.directory)
     if newest_number_before <= hello.incarnation < newest_number_now:
         # A newer incarnation appeared during the handshake, so the sender has probably exited. Use a code
         # that permits a retry: if the sender is still running, its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
-    if reason := _find_data_conflict(hello, known_now, known_before):
-        return CloseReason(CloseCode.WRONG_DATA, format_wrong_data_prefix(local_id, sender) + reason)
+    if reason := _find_data_dir_conflict(hello, known_now, known_before):
+        return CloseReason(CloseCode.WRONG_DATA, format_data_dir_rejection_prefix(local_id, sender) + reason)
     return None
 
 
-def format_wrong_data_prefix(node: NodeId, peer: NodeId) -> str:
+def format_data_dir_rejection_prefix(node: NodeId, peer: NodeId) -> str:
     """Return the prefix of the close reason with which ``node`` rejects the data directory of ``peer``."""
     return f"{node} rejects {peer}: "
 
 
-def _find_data_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownPeer) -> str:
+def _find_data_dir_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownPeer) -> str:
     """Check whether the sender's data directory may lack votes or entries of the member with its id.
 
     Return a description of the conflict, or "" if there is none.
     """
     registered = known_now.registered_incarnation
-    last_connected = known_now.last_incarnation
+    last_connected = known_now.last_connected_incarnation
     clone = known_now.cloned_incarnation
     # The random ids of the sender's recent incarnations, by incarnation number.
     incarnation_ids = dict(hello.runs)

@@ -38,7 +38,7 @@ logger = get_logger(__name__)
 BOOTSTRAP_PATH = "/raft/v1/bootstrap"
 ARCHIVE_PATH = "/raft/v1/archive"
 MAX_REQUEST_BYTES = 256 << 10
-MAX_UNIDENTIFIED = 64
+MAX_UNIDENTIFIED_CONNECTIONS = 64
 _KEEPALIVE_S = 5.0
 _ARCHIVE_REQUEST_TIMEOUT_S = 60
 _ARCHIVE_CONNECT_TIMEOUT_S = 2
@@ -50,7 +50,7 @@ _BodyHandler = Callable[[bytes], Awaitable[bytes | None]]
 
 
 @web.middleware
-async def _log_failures(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _log_handler_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Log exceptions raised by handlers, except those that a client can cause."""
     try:
         return await handler(request)
@@ -118,15 +118,15 @@ class PeerHttpServer:
 
         self._certificates = certificates
         self._app = web.Application(
-            middlewares=[_log_failures, _require_node_certificate, _reject_browsers_and_clients],
+            middlewares=[_log_handler_errors, _require_node_certificate, _reject_browsers_and_clients],
             client_max_size=MAX_REQUEST_BYTES,
         )
         self.router = self._app.router
-        self.add_request_handler(BOOTSTRAP_PATH, on_bootstrap, "application/json")
+        self.add_post_handler(BOOTSTRAP_PATH, on_bootstrap, "application/json")
         self._runner: web.AppRunner | None = None
         self._acceptor: TcpAcceptor | None = None
         # An ordered set, oldest connection first.
-        self._unidentified: dict[asyncio.Transport, None] = {}
+        self._unidentified_connections: dict[asyncio.Transport, None] = {}
 
     async def open(self, host: str, port: int, *, shutdown_timeout_s: float) -> int:
         """Start serving, and return the bound port, which the kernel chooses if ``port`` is 0.
@@ -160,20 +160,22 @@ class PeerHttpServer:
 
     def _admit_connection(self, transport: asyncio.Transport) -> None:
         """Track a new connection. At the limit, first prune closed connections, then evict the oldest."""
-        if len(self._unidentified) >= MAX_UNIDENTIFIED:
-            self._unidentified = {
-                connection: None for connection in self._unidentified if not connection.is_closing()
+        if len(self._unidentified_connections) >= MAX_UNIDENTIFIED_CONNECTIONS:
+            self._unidentified_connections = {
+                connection: None
+                for connection in self._unidentified_connections
+                if not connection.is_closing()
             }
-        if len(self._unidentified) >= MAX_UNIDENTIFIED:
-            oldest = next(iter(self._unidentified))
-            del self._unidentified[oldest]
+        if len(self._unidentified_connections) >= MAX_UNIDENTIFIED_CONNECTIONS:
+            oldest = next(iter(self._unidentified_connections))
+            del self._unidentified_connections[oldest]
             oldest.abort()
-        self._unidentified[transport] = None
+        self._unidentified_connections[transport] = None
 
-    def mark_identified(self, request: web.Request) -> None:
+    def mark_peer_identified(self, request: web.Request) -> None:
         """Mark the connection of ``request`` as coming from a peer, which exempts it from eviction."""
         if request.transport is not None:
-            self._unidentified.pop(request.transport, None)
+            self._unidentified_connections.pop(request.transport, None)
 
     async def stop_accepting(self) -> None:
         if self._acceptor is not None:
@@ -185,7 +187,7 @@ class PeerHttpServer:
             await self._runner.cleanup()
             self._runner = None
 
-    def add_request_handler(
+    def add_post_handler(
         self, path: str, handler: _BodyHandler, content_type: str = "application/msgpack"
     ) -> None:
         """Serve POST requests to ``path`` with ``handler``, which maps a request body to a response body.

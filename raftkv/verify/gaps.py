@@ -33,8 +33,8 @@ class ObservedPut:
 
     key: bytes
     item: Item
-    source: Operation
-    deadline_s: float
+    observed_by: Operation
+    call_deadline_s: float
 
 
 @dataclass(slots=True)
@@ -49,23 +49,25 @@ class RevisionGaps:
         first_delete_call_s: Per key, the earliest call of an unknown delete.
     """
 
-    puts: dict[int, ObservedPut]
-    missing: list[int] = field(default_factory=list)
-    deadlines: list[float] = field(default_factory=list)
-    first_write: dict[bytes, float] = field(default_factory=dict)
-    first_delete: dict[bytes, float] = field(default_factory=dict)
+    observed_puts: dict[int, ObservedPut]
+    unobserved_revisions: list[int] = field(default_factory=list)
+    call_deadlines_s: list[float] = field(default_factory=list)
+    first_write_call_s: dict[bytes, float] = field(default_factory=dict)
+    first_delete_call_s: dict[bytes, float] = field(default_factory=dict)
 
-    def may_hide_write(
+    def may_contain_write(
         self, key: bytes, after_revision: int, last_revision: int, *, only_deletes: bool = False
     ) -> bool:
         """Return whether an unknown write may have changed ``key`` in ``(after_revision, last_revision]``."""
-        first_calls_s = self.first_delete if only_deletes else self.first_write
+        first_calls_s = self.first_delete_call_s if only_deletes else self.first_write_call_s
         first_call_s = first_calls_s.get(key)
         # Checking the last unobserved revision in the range is enough, because it has the latest deadline.
-        index = bisect_right(self.missing, last_revision) - 1
+        index = bisect_right(self.unobserved_revisions, last_revision) - 1
         if first_call_s is None or index < 0:
             return False
-        return self.missing[index] > after_revision and first_call_s <= self.deadlines[index]
+        return (
+            self.unobserved_revisions[index] > after_revision and first_call_s <= self.call_deadlines_s[index]
+        )
 
 
 def match_missing_revisions(
@@ -92,12 +94,12 @@ def match_missing_revisions(
 
     # Step 1: collect the observed puts, and match each to an unknown write.
     gaps = RevisionGaps(_collect_observed_puts(writes, completed, external_revisions, find_deadline_s))
-    unmatched = _match_puts(gaps.puts, unknown_writes)
+    unmatched = _exclude_observed_puts(gaps.observed_puts, unknown_writes)
 
     # Step 2: check that enough unknown writes are left for the other missing revisions.
     highest = revisions[-1] if revisions else 0
     external_count = sum(1 for revision in external_revisions if 1 <= revision <= highest)
-    gap_count = highest - len(writes) - len(gaps.puts) - external_count
+    gap_count = highest - len(writes) - len(gaps.observed_puts) - external_count
     if gap_count > len(unmatched):
         raise LinearizabilityViolation(
             f"there were responses with revisions up to {highest}, but {gap_count} of them belong to no write"
@@ -105,22 +107,26 @@ def match_missing_revisions(
             *completed[-1:],
         )
     if gap_count:
-        explained = {*writes, *gaps.puts, *external_revisions}
-        gaps.missing = [revision for revision in range(1, highest + 1) if revision not in explained]
-    gaps.deadlines = [find_deadline_s(revision) for revision in gaps.missing]
+        explained = {*writes, *gaps.observed_puts, *external_revisions}
+        gaps.unobserved_revisions = [
+            revision for revision in range(1, highest + 1) if revision not in explained
+        ]
+    gaps.call_deadlines_s = [find_deadline_s(revision) for revision in gaps.unobserved_revisions]
     # Step 3: check that those writes were called in time. Each missing revision needs its own write, so pair
     # the earliest calls with the earliest deadlines.
     call_times_s = sorted(op.call for op in unmatched)
-    for revision, deadline_s, call_s in zip(gaps.missing, gaps.deadlines, call_times_s, strict=False):
+    for revision, deadline_s, call_s in zip(
+        gaps.unobserved_revisions, gaps.call_deadlines_s, call_times_s, strict=False
+    ):
         if call_s > deadline_s:
             culprit = completed[bisect_left(revisions, revision)]
             reason = f"revision {revision} was returned before any write that could produce it was called"
             raise LinearizabilityViolation(reason, culprit)
     # Step 4: record which keys those writes may have changed, and from when on.
     for operation in sorted(unmatched, key=lambda op: op.call):
-        gaps.first_write.setdefault(operation.key or b"", operation.call)
+        gaps.first_write_call_s.setdefault(operation.key or b"", operation.call)
         if isinstance(operation.action, Delete):
-            gaps.first_delete.setdefault(operation.key or b"", operation.call)
+            gaps.first_delete_call_s.setdefault(operation.key or b"", operation.call)
     return gaps
 
 
@@ -148,10 +154,10 @@ def _collect_observed_puts(
         previous = puts.get(mod_revision)
         if previous is not None and previous.key != key:
             raise LinearizabilityViolation(
-                f"revision {mod_revision} changed two keys", previous.source, operation
+                f"revision {mod_revision} changed two keys", previous.observed_by, operation
             )
         merged_item = item if previous is None else previous.item.fill_missing_from(item)
-        first_observer = operation if previous is None else previous.source
+        first_observer = operation if previous is None else previous.observed_by
         puts[mod_revision] = ObservedPut(key, merged_item, first_observer, find_deadline_s(mod_revision))
     return puts
 
@@ -168,7 +174,7 @@ def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, It
                 yield from ((key, item, operation) for key, item in items)
 
 
-def _match_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -> list[Operation]:
+def _exclude_observed_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -> list[Operation]:
     """Match each observed put to an unknown put, and return the unmatched unknown writes.
 
     Each observed put takes the latest call that meets its deadline, because the earlier calls can explain
@@ -188,7 +194,7 @@ def _match_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -
         matching_indexes = [
             index
             for index, op in enumerate(candidates)
-            if op.call <= observed.deadline_s
+            if op.call <= observed.call_deadline_s
             and observed.item.value in (None, getattr(op.action, "value", None))
         ]
         if not matching_indexes:
@@ -196,7 +202,7 @@ def _match_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -
             reason = (
                 f"key {observed.key!r} was put at revision {revision}{detail}, but no client requested that"
             )
-            raise LinearizabilityViolation(reason, observed.source)
+            raise LinearizabilityViolation(reason, observed.observed_by)
         latest_match = candidates.pop(matching_indexes[-1])
         matched_ids.add(id(latest_match))
     return [op for op in unknown_writes if id(op) not in matched_ids]

@@ -49,7 +49,7 @@ from raftkv.verify.verdict import LINEARIZABLE, CheckResult, Verdict
 
 MAX_CACHE_BYTES = 256 * 2**20
 # The measured size of a cache entry, including its state but not its bit sets.
-_ENTRY_BYTES = 400
+_CACHE_ENTRY_BYTES = 400
 _STEPS_PER_LIMIT_CHECK = 1024
 # Iterative deepening: how many consecutive unknown writes each successive search allows. The last limit is
 # effectively infinite, so that search is exact, but legal histories rarely need it. Without the bounded
@@ -165,14 +165,18 @@ def _affects_linearizability(operation: Operation) -> bool:
 
 def _check_key(key: bytes, search: _LinearizationSearch) -> Verdict:
     try:
-        streak_limits = _CONSECUTIVE_UNKNOWN_LIMITS if search.unknown else (0,)
-        is_linearizable = search.run_greedily() or any(search.run(limit) for limit in streak_limits)
+        streak_limits = _CONSECUTIVE_UNKNOWN_LIMITS if search.unknown_writes else (0,)
+        is_linearizable = search.try_greedy_search() or any(
+            search.try_backtracking_search(limit) for limit in streak_limits
+        )
     except _SearchLimitReached as error:
-        return Verdict(CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck, search.longest_order)
+        return Verdict(
+            CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck_operations, search.longest_order
+        )
     if is_linearizable:
         return LINEARIZABLE
     reason = f"key {key!r}: no order of its operations explains all results"
-    return Verdict(CheckResult.NOT_LINEARIZABLE, reason, search.stuck, search.longest_order)
+    return Verdict(CheckResult.NOT_LINEARIZABLE, reason, search.stuck_operations, search.longest_order)
 
 
 class _LinearizedSet(NamedTuple):
@@ -228,21 +232,21 @@ class _LinearizationSearch:
         self.completed = sorted(
             (op for op in operations if op.outcome is RecordedOutcome.OK), key=lambda op: (op.end, op.call)
         )
-        self.unknown = sorted(
+        self.unknown_writes = sorted(
             (op for op in operations if op.outcome is not RecordedOutcome.OK), key=lambda op: op.call
         )
         self.longest_order: tuple[Operation, ...] = ()
-        self.stuck: tuple[Operation, ...] = ()
+        self.stuck_operations: tuple[Operation, ...] = ()
         self._model = model
         self._deadline_s = deadline_s
         # Each cache entry also needs one bit per unknown write.
-        self._max_cached = max(1, cache_bytes // (_ENTRY_BYTES + len(self.unknown) // 8))
+        self._max_cache_entries = max(1, cache_bytes // (_CACHE_ENTRY_BYTES + len(self.unknown_writes) // 8))
         # Element i is the earliest call time in ``completed[i:]``. A scan for eligible operations can stop at
         # i if even that call is too late.
-        self._earliest_call = list(accumulate((op.call for op in reversed(self.completed)), min))
-        self._earliest_call.reverse()
+        self._earliest_calls_s = list(accumulate((op.call for op in reversed(self.completed)), min))
+        self._earliest_calls_s.reverse()
         chain_indexes = self._sort_indexes_by_revision() if model.by_revision else []
-        self._chain = [self.completed[index] for index in chain_indexes]
+        self._revision_chain = [self.completed[index] for index in chain_indexes]
         # Each completed operation's position in the chain, or None if it isn't in the chain.
         self._chain_positions: list[int | None] = [None] * len(self.completed)
         for position, index in enumerate(chain_indexes):
@@ -271,11 +275,11 @@ class _LinearizationSearch:
         items = [op.result.item for op in self.completed if isinstance(op.result, ReadResult)]
         observed_values = {item.value for item in items if item is not None}
         observed_values |= {
-            op.action.expected for op in (*self.completed, *self.unknown) if isinstance(op.action, Cas)
+            op.action.expected for op in (*self.completed, *self.unknown_writes) if isinstance(op.action, Cas)
         }
         last_mask_by_effect: dict[tuple[Action, bool], int] = {}
         previous_masks = []
-        for index, operation in enumerate(self.unknown):
+        for index, operation in enumerate(self.unknown_writes):
             action = operation.action
             has_unobserved_value = False
             if isinstance(action, Put | Cas) and action.value not in observed_values:
@@ -300,7 +304,7 @@ class _LinearizationSearch:
         self._next[self._previous[index]] = index
         self._previous[self._next[index]] = index
 
-    def run_greedily(self) -> bool:
+    def try_greedy_search(self) -> bool:
         """Try to linearize a register without backtracking, and return whether that succeeded.
 
         Among the puts that can come next, choose one whose reads can all follow it immediately. If all values
@@ -319,7 +323,7 @@ class _LinearizationSearch:
         state: Hashable = self._model.initial
         for _ in self.completed:
             for index, next_state in self._iter_candidates(state, _NOTHING_LINEARIZED, try_unknown=False):
-                if self._can_reads_follow(index, reads_by_state[next_state]):
+                if self._can_reads_directly_follow_write(index, reads_by_state[next_state]):
                     break
             else:
                 return False
@@ -327,7 +331,7 @@ class _LinearizationSearch:
             self._unlink(index)
         return True
 
-    def _can_reads_follow(self, index: int, reads: list[int]) -> bool:
+    def _can_reads_directly_follow_write(self, index: int, reads: list[int]) -> bool:
         """Return whether no other operation must come between the one at ``index`` and its ``reads``."""
         if not self.completed[index].has_changed_store:
             return True
@@ -340,7 +344,7 @@ class _LinearizationSearch:
             self.completed[read].call <= self.completed[other].end for read in reads
         )
 
-    def run(self, max_unknown_streak: int) -> bool:
+    def try_backtracking_search(self, max_unknown_streak: int) -> bool:
         """Return whether an order exists with at most ``max_unknown_streak`` consecutive unknown writes."""
         completed_count = remaining = len(self.completed)
         self._reset_linked_list()
@@ -367,7 +371,7 @@ class _LinearizationSearch:
                     remaining += 1
                 continue
             index, next_state = candidate
-            next_linearized = self._mark_linearized(linearized, index)
+            next_linearized = self._add_to_linearized_set(linearized, index)
             if (next_linearized, next_state) in cache:
                 continue
             cache.add((next_linearized, next_state))
@@ -381,7 +385,7 @@ class _LinearizationSearch:
             candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
         return True
 
-    def _mark_linearized(self, linearized: _LinearizedSet, index: int) -> _LinearizedSet:
+    def _add_to_linearized_set(self, linearized: _LinearizedSet, index: int) -> _LinearizedSet:
         """Return ``linearized`` with ``index`` added. Call this before unlinking ``index``."""
         first_remaining, completed_bits, unknown_bits, chain_position = linearized
         if index >= len(self.completed):
@@ -428,9 +432,11 @@ class _LinearizationSearch:
     ) -> Iterator[tuple[int, Hashable]]:
         """Yield ``(index, resulting state)`` for each unknown write that can take effect next."""
         chain_position = linearized.chain_position
-        next_in_chain = self._chain[chain_position] if chain_position < len(self._chain) else None
+        next_in_chain = (
+            self._revision_chain[chain_position] if chain_position < len(self._revision_chain) else None
+        )
         earliest_return = self._get_earliest_remaining_return_s()
-        for position, write in enumerate(self.unknown):
+        for position, write in enumerate(self.unknown_writes):
             if write.call > earliest_return:
                 return
             is_linearized = linearized.unknown_bits & (1 << position)
@@ -454,25 +460,25 @@ class _LinearizationSearch:
         sentinel = len(self.completed)
         index = self._next[sentinel]
         earliest_return = self._get_earliest_remaining_return_s()
-        while index < sentinel and self._earliest_call[index] <= earliest_return:
+        while index < sentinel and self._earliest_calls_s[index] <= earliest_return:
             if self.completed[index].call <= earliest_return:
                 yield index
             index = self._next[index]
 
     def _record_longest_order(self, stack: list[_Frame], linearized: _LinearizedSet) -> None:
         """If the current order is the longest yet, save it and the stuck operations for the report."""
-        if self.stuck and len(stack) <= len(self.longest_order):
+        if self.stuck_operations and len(stack) <= len(self.longest_order):
             return
-        operations = [*self.completed, *self.unknown]
+        operations = [*self.completed, *self.unknown_writes]
         self.longest_order = tuple(operations[frame.operation_index] for frame in stack)
         stuck = [self.completed[index] for index in self._iter_eligible_operations()]
         # Include the next operation of the chain, which may have been called too late to be eligible.
-        if linearized.chain_position < len(self._chain):
-            stuck.append(self._chain[linearized.chain_position])
-        self.stuck = tuple(dict.fromkeys(stuck))
+        if linearized.chain_position < len(self._revision_chain):
+            stuck.append(self._revision_chain[linearized.chain_position])
+        self.stuck_operations = tuple(dict.fromkeys(stuck))
 
     def _check_limits(self, cache_size: int) -> None:
         if time.monotonic() >= self._deadline_s:
             raise _SearchLimitReached("the time limit was reached before the search ended")
-        if cache_size > self._max_cached:
+        if cache_size > self._max_cache_entries:
             raise _SearchLimitReached(f"the memory limit was reached at {cache_size:,} states")

@@ -139,10 +139,10 @@ class KeyValue:
     initial = _INITIAL_STATE
 
     def __init__(self, used_revisions: Collection[int] = ()) -> None:
-        self._last_revision = max(used_revisions, default=0)
+        self._last_used_revision = max(used_revisions, default=0)
         used_revisions = frozenset(used_revisions)
         self._free_revisions = [
-            revision for revision in range(1, self._last_revision) if revision not in used_revisions
+            revision for revision in range(1, self._last_used_revision) if revision not in used_revisions
         ]
 
     def _next_free_revision(self, after_revision: int) -> int:
@@ -150,7 +150,7 @@ class KeyValue:
         index = bisect_right(self._free_revisions, after_revision)
         if index < len(self._free_revisions):
             return self._free_revisions[index]
-        return max(after_revision, self._last_revision) + 1
+        return max(after_revision, self._last_used_revision) + 1
 
     def step(self, state: KeyState, operation: Operation) -> KeyState | None:
         action = operation.action

@@ -128,14 +128,14 @@ class _TimelineLayout:
         ends = {op.end for op in operations if math.isfinite(op.end) and op.outcome is RecordedOutcome.OK}
         times = sorted({op.call for op in operations} | ends)
         step = (_BAR_COLUMNS - 1) / max(1, len(times) - 1)
-        self._column = {time_s: round(index * step) for index, time_s in enumerate(times)}
+        self._column_by_time = {time_s: round(index * step) for index, time_s in enumerate(times)}
 
     def column_range(self, operation: Operation) -> tuple[int, int]:
         """Return the first and last column of the operation's bar, inclusive."""
-        left = self._column[operation.call]
+        left = self._column_by_time[operation.call]
         if operation.outcome is not RecordedOutcome.OK:
             return left, _BAR_COLUMNS - 1
-        return left, self._column[operation.end]
+        return left, self._column_by_time[operation.end]
 
     def render_bar(self, operation: Operation) -> str:
         left, right = self.column_range(operation)

@@ -83,15 +83,15 @@ def _replay_and_check_responses(
     """Check rule 3: replay the writes, and check each read after the last write that it should see."""
     replayer = _HistoryReplayer(gaps)
     reads = deque(sorted((op for op in completed if not op.has_changed_store), key=_get_revision))
-    for revision in sorted({*writes, *gaps.puts}):
+    for revision in sorted({*writes, *gaps.observed_puts}):
         while reads and _get_revision(reads[0]) < revision:
-            replayer.check_read(reads.popleft())
+            replayer.check_non_mutating_operation(reads.popleft())
         if revision in writes:
             replayer.apply_completed_write(revision, writes[revision])
         else:
             replayer.apply_observed_put(revision)
     for operation in reads:
-        replayer.check_read(operation)
+        replayer.check_non_mutating_operation(operation)
 
 
 def _index_writes_by_revision(completed: list[Operation]) -> dict[int, Operation]:
@@ -137,8 +137,8 @@ class _KnownKeyState:
     """A key's last known ``item`` (None if absent), and the operation whose response showed it."""
 
     item: Item | None
-    since: int
-    source: Operation | None
+    known_at_revision: int
+    observed_by: Operation | None
 
 
 class _HistoryReplayer:
@@ -146,15 +146,15 @@ class _HistoryReplayer:
 
     def __init__(self, gaps: RevisionGaps) -> None:
         self._gaps = gaps
-        self._keys: dict[bytes, _KnownKeyState] = {}
+        self._key_states: dict[bytes, _KnownKeyState] = {}
         # Sorted in ascending order.
         self._existing_keys: list[bytes] = []
 
     def apply_observed_put(self, revision: int) -> None:
         """Check and apply the unknown put at ``revision``, whose effect another response revealed."""
-        put = self._gaps.puts[revision]
-        item = self._check_and_complete_item(put.key, put.item, revision, put.source)
-        self._set_key_state(put.key, item, revision, put.source)
+        put = self._gaps.observed_puts[revision]
+        item = self._check_version_and_infer_metadata(put.key, put.item, revision, put.observed_by)
+        self._set_key_state(put.key, item, revision, put.observed_by)
 
     def apply_completed_write(self, revision: int, operation: Operation) -> None:
         """Check and apply a put or delete whose own response reported ``revision``."""
@@ -163,7 +163,7 @@ class _HistoryReplayer:
         if not isinstance(action, Put | Delete):
             raise ValueError(f"not an operation of a key-value store: {action}")
         state = self._get_key_state(action.key)
-        may_have_changed = self._gaps.may_hide_write(action.key, state.since, revision - 1)
+        may_have_changed = self._gaps.may_contain_write(action.key, state.known_at_revision, revision - 1)
         if not may_have_changed and not _condition_holds(action.condition, state.item):
             raise self._make_violation(operation, state, "a write was applied, but its condition didn't hold")
         if isinstance(action, Delete):
@@ -172,16 +172,18 @@ class _HistoryReplayer:
             self._set_key_state(action.key, None, revision, operation)
         elif isinstance(result, WriteResult):
             item = Item(action.value, create_revision=None, mod_revision=revision, version=result.version)
-            item = self._check_and_complete_item(action.key, item, revision, operation)
+            item = self._check_version_and_infer_metadata(action.key, item, revision, operation)
             self._set_key_state(action.key, item, revision, operation)
 
-    def _check_and_complete_item(self, key: bytes, item: Item, revision: int, operation: Operation) -> Item:
+    def _check_version_and_infer_metadata(
+        self, key: bytes, item: Item, revision: int, operation: Operation
+    ) -> Item:
         """Check the version of a newly put ``item``, and infer its missing fields from the prior state."""
         state = self._get_key_state(key)
         previous = state.item
         version = item.version
         create_revision = item.create_revision
-        if not self._gaps.may_hide_write(key, state.since, revision - 1):
+        if not self._gaps.may_contain_write(key, state.known_at_revision, revision - 1):
             expected_version: int | None = None
             if previous is None:
                 expected_version = 1
@@ -198,21 +200,21 @@ class _HistoryReplayer:
             create_revision = revision
         return Item(item.value, create_revision, revision, version)
 
-    def check_read(self, operation: Operation) -> None:
+    def check_non_mutating_operation(self, operation: Operation) -> None:
         """Check an operation that changed nothing: a read, a failed condition or a no-op delete."""
         action = operation.action
         result = operation.result
         revision = _get_revision(operation)
         match result:
             case ReadResult(item):
-                self._observe_key(operation.key or b"", item, revision, operation)
+                self._check_and_record_key(operation.key or b"", item, revision, operation)
             case DeleteResult():
-                self._observe_key(operation.key or b"", None, revision, operation)
+                self._check_and_record_key(operation.key or b"", None, revision, operation)
             case ConditionNotMet(mod_revision):
                 self._check_failed_condition(mod_revision, revision, operation)
             case ListResult():
                 assert isinstance(action, List)
-                self._observe_page(action, result, revision, operation)
+                self._check_and_record_page(action, result, revision, operation)
 
     def _check_failed_condition(self, mod_revision: int | None, revision: int, operation: Operation) -> None:
         """Check that a write was rightly rejected.
@@ -222,21 +224,23 @@ class _HistoryReplayer:
         key = operation.key or b""
         if mod_revision is not None:
             item = None if mod_revision == 0 else Item(mod_revision=mod_revision)
-            self._observe_key(key, item, revision, operation)
+            self._check_and_record_key(key, item, revision, operation)
         state = self._get_key_state(key)
         condition = getattr(operation.action, "condition", None)
-        may_have_changed = self._gaps.may_hide_write(key, state.since, revision)
+        may_have_changed = self._gaps.may_contain_write(key, state.known_at_revision, revision)
         if not may_have_changed and _condition_holds(condition, state.item, if_unknown=False):
             raise self._make_violation(operation, state, "rejected, although its condition held")
 
-    def _observe_key(self, key: bytes, item: Item | None, revision: int, operation: Operation) -> None:
+    def _check_and_record_key(
+        self, key: bytes, item: Item | None, revision: int, operation: Operation
+    ) -> None:
         """Check that ``key`` can be ``item`` (None: absent) at ``revision``, and record the observation."""
         state = self._get_key_state(key)
         # Only a response without a mod revision can reveal a hidden write, because a put whose revision was
         # observed has already been replayed.
         lacks_mod_revision = item is None or item.mod_revision is None
-        if lacks_mod_revision and self._gaps.may_hide_write(
-            key, state.since, revision, only_deletes=item is None
+        if lacks_mod_revision and self._gaps.may_contain_write(
+            key, state.known_at_revision, revision, only_deletes=item is None
         ):
             self._set_key_state(key, item, revision, operation)
             return
@@ -252,7 +256,9 @@ class _HistoryReplayer:
             )
         self._set_key_state(key, merged, revision, operation)
 
-    def _observe_page(self, page: List, result: ListResult, revision: int, operation: Operation) -> None:
+    def _check_and_record_page(
+        self, page: List, result: ListResult, revision: int, operation: Operation
+    ) -> None:
         """Check a list page: its order and range, the keys that it includes and omits, and ``more``."""
         keys = [key for key, _ in result.items]
         if keys != sorted(set(keys), reverse=page.reverse):
@@ -260,29 +266,31 @@ class _HistoryReplayer:
         if len(keys) > page.limit or any(not _is_in_page_range(page, key) for key in keys):
             raise LinearizabilityViolation("a page has keys outside its range, or too many", operation)
         for key, item in result.items:
-            self._observe_key(key, item, revision, operation)
+            self._check_and_record_key(key, item, revision, operation)
         listed_keys = set(keys)
         covered_keys, keys_beyond_page = split_keys_at_page_end(page, result, self._existing_keys)
         for key in covered_keys:
             if key not in listed_keys:
-                self._observe_key(key, None, revision, operation)
+                self._check_and_record_key(key, None, revision, operation)
         # If any revision is unaccounted for, a hidden write may have created a further key.
-        if result.more and not keys_beyond_page and not self._gaps.missing:
+        if result.more and not keys_beyond_page and not self._gaps.unobserved_revisions:
             raise LinearizabilityViolation(
                 "a page says that there are more keys, but there are none", operation
             )
         if result.more is False and keys_beyond_page:
             state = self._get_key_state(keys_beyond_page[0])
-            if not self._gaps.may_hide_write(keys_beyond_page[0], state.since, revision, only_deletes=True):
+            if not self._gaps.may_contain_write(
+                keys_beyond_page[0], state.known_at_revision, revision, only_deletes=True
+            ):
                 reason = f"a page says that there are no more keys, but {keys_beyond_page[0]!r} follows"
                 raise self._make_violation(operation, state, reason)
 
     def _get_key_state(self, key: bytes) -> _KnownKeyState:
-        return self._keys.get(key) or _KnownKeyState(item=None, since=0, source=None)
+        return self._key_states.get(key) or _KnownKeyState(item=None, known_at_revision=0, observed_by=None)
 
     def _set_key_state(self, key: bytes, item: Item | None, revision: int, source: Operation | None) -> None:
         existed = self._get_key_state(key).item is not None
-        self._keys[key] = _KnownKeyState(item, revision, source)
+        self._key_states[key] = _KnownKeyState(item, revision, source)
         if item is not None and not existed:
             insort(self._existing_keys, key)
         elif item is None and existed:
@@ -292,7 +300,7 @@ class _HistoryReplayer:
         self, operation: Operation, state: _KnownKeyState, reason: str
     ) -> LinearizabilityViolation:
         """Build a violation that blames ``operation``, and the operation that established ``state``."""
-        sources = [] if state.source is None or state.source is operation else [state.source]
+        sources = [] if state.observed_by is None or state.observed_by is operation else [state.observed_by]
         return LinearizabilityViolation(reason, *sources, operation)
 
 

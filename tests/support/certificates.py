@@ -85,7 +85,7 @@ class Minimal:
             builder = builder.add_extension(each, critical=False)
         self.pem = builder.sign(issuer._key, hashes.SHA256()).public_bytes(Encoding.PEM)
         self.key = self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        self.expires_s = int(expires.timestamp())
+        self.expires_at_s = int(expires.timestamp())
 
 
 def install(directory: Path, chain: list[Minimal], cas: list[Minimal]) -> TlsFiles:

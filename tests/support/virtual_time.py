@@ -41,7 +41,7 @@ _MAX_EVENTS = 5_000_000
 
 class _Loopback(SocketNetwork):
     def draw_delay_ms(self, one: str, other: str) -> float:
-        return ITERATION_MS + self.slow_ms.get(one, 0.0) + self.slow_ms.get(other, 0.0)
+        return ITERATION_MS + self.host_delays_ms.get(one, 0.0) + self.host_delays_ms.get(other, 0.0)
 
 
 class MemoryLoop(VirtualLoop):
@@ -70,13 +70,13 @@ class MemoryLoop(VirtualLoop):
         """Run until ``condition`` holds. Raises ``TimeoutError`` if it can't, or takes over ``within_s``."""
         assert not self.is_running(), "An async test must use await, and can't block"
         deadline_ms, hooks = self.world.now_ms + 1000 * within_s, sys.get_asyncgen_hooks()
-        last_event = self.world.events + _MAX_EVENTS
+        last_event = self.world.executed_event_count + _MAX_EVENTS
         sys.set_asyncgen_hooks(self._generators.add, self._close_generator)
         try:
             while not condition():
-                if not self.world.step():
+                if not self.world.run_next_event():
                     raise TimeoutError("This would hang: all tasks wait, and no timer is set")
-                if self.world.events > last_event:
+                if self.world.executed_event_count > last_event:
                     raise TimeoutError(f"This seems to hang: it still waits after {_MAX_EVENTS:,} events")
                 if self.world.now_ms > deadline_ms:
                     raise TimeoutError(f"Gave up after {within_s:g} s of virtual time")

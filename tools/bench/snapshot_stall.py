@@ -77,7 +77,9 @@ def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) ->
         )
         files = OsFileSystem()
         files.make_directory(config.data_dir)
-        write_seed_data(files, config.data_dir, config.node_id, last=last, cluster_ids=(), chunks=chunks)
+        write_seed_data(
+            files, config.data_dir, config.node_id, last_entry=last, cluster_ids=(), chunks=chunks
+        )
     say(f"Wrote {len(nodes)} snapshots, {sum(map(len, chunks)) / 1e6:.0f} MB each")
 
 

@@ -11,7 +11,11 @@ from raftkv.api.http.admission import AdmissionController
 from raftkv.api.http.call_socket import SocketCallExchange, WebSocketSession
 from raftkv.base.socket_messages import CallRequest
 from raftkv.client.http.websocket import loop_websockets
-from raftkv.client.http.websocket.dispatcher import IDEMPOTENCY_KEY_HEADER, TICK_S, RestFallbackRequired
+from raftkv.client.http.websocket.dispatcher import (
+    IDEMPOTENCY_KEY_HEADER,
+    WAIT_RESOLUTION_S,
+    RestFallbackRequired,
+)
 from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
 from raftkv.client.requests import Request
 from raftkv.database.authorized import UserDatabase
@@ -61,11 +65,11 @@ def _credentials_checked_once() -> Patch:
     original = AdmissionController.admit
 
     async def admit(self: Any, credentials: Any, connection: Any, *rest: Any, **options: Any) -> Any:
-        if connection.is_websocket and hasattr(connection, "check_admission"):
-            return connection.check_admission
+        if connection.is_websocket and hasattr(connection, "record_and_check_identity"):
+            return connection.record_and_check_identity
         found = await original(self, credentials, connection, *rest, **options)
         if isinstance(found, UserDatabase):
-            connection.check_admission = UserDatabase(
+            connection.record_and_check_identity = UserDatabase(
                 self._database, replace(found.session, _validate=lambda: True)
             )
         return found
@@ -98,12 +102,12 @@ def _no_overflow_to_rest() -> Patch:
             if waiting.result is None:
                 is_full = self.transport is not None and self._inflight_count >= self._websocket.max_calls
                 if not is_full:
-                    waiting.wake_waiter(RestFallbackRequired())
-                self.loop.call_later(TICK_S, check)
+                    waiting.set_result_and_wake(RestFallbackRequired())
+                self.loop.call_later(WAIT_RESOLUTION_S, check)
 
         if (sent := original(self, request, target, headers)) is not None:
             return sent
-        self.loop.call_later(TICK_S, check)
+        self.loop.call_later(WAIT_RESOLUTION_S, check)
         return waiting
 
     return loop_websockets._AsyncWebSocket, "enqueue_call", add

@@ -147,7 +147,7 @@ ALL = (
     ),
     Mutant(
         "a removed node serves stale reads",
-        ((Replica, "_refresh_membership", _always_a_member),),
+        ((Replica, "_update_is_member", _always_a_member),),
         scenario=member_is_removed_and_added_again,
     ),
 )

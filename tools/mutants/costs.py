@@ -41,17 +41,17 @@ def _done_in_part() -> Patch:
 
 
 def _own_limit() -> Patch:
-    original = KvMachine._advance_time
+    original = KvMachine._advance_time_and_expire_leases
 
     def pass_time(self: KvMachine, time_ms: int) -> Sliced[None]:
-        self._batch_work_limit = self.work_limit
+        self._command_work_limit = self.work_limit
         return original(self, time_ms)
 
-    return KvMachine, "_advance_time", pass_time
+    return KvMachine, "_advance_time_and_expire_leases", pass_time
 
 
 def _never_postponed(self: KvMachine, command: Any) -> Sliced[Result]:
-    return self._dispatch(command, WorkBudget(self._batch_work_limit))
+    return self._dispatch(command, WorkBudget(self._command_work_limit))
 
 
 def _not_put_back(self: CommandQueue, commands: Sequence[Any]) -> None:
@@ -59,17 +59,17 @@ def _not_put_back(self: CommandQueue, commands: Sequence[Any]) -> None:
 
 
 def _late_copies_taken() -> Patch:
-    original = NumberedKeyTable.look_up
+    original = NumberedKeyTable.admit_write
 
     def look_up(
         self: NumberedKeyTable, key: NumberedKey, time_ms: int
     ) -> StoredResult | RejectionReason | None:
-        known = self._clients.get(key.client)
+        known = self._sessions.get(key.client)
         if known is not None and key.seq < known.low_watermark:
             return None
         return original(self, key, time_ms)
 
-    return NumberedKeyTable, "look_up", look_up
+    return NumberedKeyTable, "admit_write", look_up
 
 
 def _no_rows(self: NumberedKeyTable) -> list[ClientRow]:
@@ -87,8 +87,8 @@ ALL: dict[str, Patch] = {
     "a snapshot begins between two slices": (Driver, "wait_for_entry_boundary", _at_any_time),
     "what costs too much is done in part": _done_in_part(),
     "each node goes by its own work limit": _own_limit(),
-    "an entry may cost any amount": (KvMachine, "_execute_budgeted", _never_postponed),
-    "postponed commands are forgotten": (CommandQueue, "requeue", _not_put_back),
+    "an entry may cost any amount": (KvMachine, "_execute_or_postpone", _never_postponed),
+    "postponed commands are forgotten": (CommandQueue, "requeue_postponed", _not_put_back),
     "late copies of settled writes are applied": _late_copies_taken(),
     "clients' own keys left out of snapshots": (NumberedKeyTable, "export_rows", _no_rows),
 }

@@ -168,7 +168,7 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     """A member loses the entries by which another was replaced. The replaced one never heard of that, and
     together they are a majority of the membership that both know.
     """
-    leader, new = cluster.leader, cluster.servers[cluster.plan.names[-1]]
+    leader, new = cluster.leader, cluster.servers[cluster.plan.server_names[-1]]
     damaged, replaced = (each for each in cluster.nodes if not each.is_leader)
     write(cluster, range(2))
     stop(cluster, replaced)
@@ -278,7 +278,7 @@ def directory_replaced_while_running(cluster: ScriptedCluster) -> None:
     server.files.move_to_new_directory()
     expect_stop(cluster, server)
     assert server.disk is not None
-    assert not server.disk.is_stopped, "the node has written its manifest into another directory"
+    assert not server.disk.was_closed_cleanly, "the node has written its manifest into another directory"
     expect_all_data(cluster, cluster.nodes, 2)
 
 
@@ -334,7 +334,7 @@ def _lost_end_in_memory_only() -> Patch:
     original = wal.Wal._rewrite_last_segment
 
     def rewrite(self: wal.Wal, last: SegmentScan) -> None:
-        self._lost_end = NOTHING_LOST
+        self._log_end_before_repair = NOTHING_LOST
         original(self, last)
 
     return wal.Wal, "_rewrite_last_segment", rewrite
@@ -356,7 +356,7 @@ def _term_limit_never_raised() -> Patch:
 
     def write_manifest(self: wal.Wal, *, is_open: bool = True) -> None:
         original(self, is_open=is_open)
-        self._max_term = Term(MAX_NUMBER)
+        self._manifest_max_term = Term(MAX_NUMBER)
 
     return wal.Wal, "_write_manifest", write_manifest
 
@@ -365,7 +365,7 @@ def _new_segments_not_recorded() -> Patch:
     original = wal.Wal._write_manifest
 
     def write_manifest(self: wal.Wal, *, is_open: bool = True) -> None:
-        if not (self._max_term and is_open):
+        if not (self._manifest_max_term and is_open):
             original(self, is_open=is_open)
 
     return wal.Wal, "_write_manifest", write_manifest
@@ -375,7 +375,7 @@ def _next_segment_unchecked() -> Patch:
     original = wal.Wal._rotate_segment
 
     def next_segment(self: wal.Wal, room_bytes: int) -> None:
-        self._open_file_identity = self._path, self._files.file_id(self._path)
+        self._active_path_and_file_id = self._path, self._files.file_id(self._path)
         original(self, room_bytes)
 
     return wal.Wal, "_rotate_segment", next_segment
@@ -388,7 +388,7 @@ async def _nothing(self: CorruptionMonitor) -> None:
 ALL = (
     Mutant(
         "a node runs on without its log file",
-        ((DataDirMonitor, "_check_wal_and_lock", lambda self: None),),
+        ((DataDirMonitor, "_check_wal_and_renew_lock", lambda self: None),),
         scenario=log_deleted_while_running,
     ),
     Mutant(
@@ -413,7 +413,7 @@ ALL = (
     ),
     Mutant(
         "a shortened log answers only for what is left",
-        (_with_manifest(lambda written: replace(written, max_end=NOTHING_LOST)),),
+        (_with_manifest(lambda written: replace(written, max_log_end=NOTHING_LOST)),),
         scenario=shortened_after_a_crash,
     ),
     Mutant(
@@ -425,7 +425,7 @@ ALL = (
     Mutant("segments grow with their batches", ((wal.Wal, "_extend_file", _not_extended),)),
     Mutant(
         "a damaged node votes by what is left of its log",
-        ((RaftElection, "_may_lack_lost_entries", lambda self, request: False),),
+        ((RaftElection, "_is_candidate_behind_lost_log", lambda self, request: False),),
         scenario=lost_membership_change,
     ),
     Mutant(

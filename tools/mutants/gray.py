@@ -37,13 +37,13 @@ def _one_connection() -> Patch:
 
 def _small_ones_overtake() -> Patch:
     """Only what is too much at the moment goes in bulk, not what follows it."""
-    original = Progress.record_sent
+    original = Progress.route_and_record_append
 
     def sent(self: Progress, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         self.last_bulk_index = Index(0)
         return original(self, entries, max_urgent_bytes)
 
-    return Progress, "record_sent", sent
+    return Progress, "route_and_record_append", sent
 
 
 def _at_once(self: Progress, entries: object, max_urgent_bytes: int) -> bool:
@@ -54,7 +54,7 @@ def _at_once(self: Progress, entries: object, max_urgent_bytes: int) -> bool:
 
 def _forget_all(self: Progress, boundary: Index) -> None:
     """Each copy of what a follower asked for is appended, though the first is on its way."""
-    self.proposed_indexes.clear()
+    self.forwarded_indexes.clear()
 
 
 def _own_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: object) -> float:
@@ -67,9 +67,9 @@ ALL: dict[str, Patch] = {
     "a leader resigns though no other can lead": (StepDownPolicy, "_has_healthy_quorum", _always),
     "heartbeats wait behind large entries": _one_connection(),
     "small entries overtake large ones": _small_ones_overtake(),
-    "large entries overtake small ones": (Progress, "must_wait_for_ordering", _at_once),
-    "a leader appends copies of what it has": (Progress, "prune_proposed_indexes", _forget_all),
+    "large entries overtake small ones": (Progress, "hold_back_if_could_overtake", _at_once),
+    "a leader appends copies of what it has": (Progress, "prune_forwarded_indexes", _forget_all),
     "a leader stays though its disk is nearly full": (LocalDiskSpace, "is_low", property(_never)),
     "a full disk is a full cluster": (disk_space, "majority_free_bytes", _own_free_bytes),
-    "no room is kept for a full disk": (DiskSpaceReserve, "release", _never),
+    "no room is kept for a full disk": (DiskSpaceReserve, "release_one_file", _never),
 }

@@ -62,7 +62,7 @@ def _unpinned_after_a_return(
     self: reading.HistoryReader, moment: PointInTime, wall_ms: int, now_ms: int
 ) -> HistoryPosition:
     has_returned = not (
-        self._machine.timeline.is_complete or self._sharding.identity.incarnation in moment.pins
+        self._machine.timeline.covers_all_times or self._shard_locator.identity.incarnation in moment.pins
     )
     return _PIN_OF_TIME(self, replace(moment, pins={}) if has_returned else moment, wall_ms, now_ms)
 
@@ -75,7 +75,7 @@ ALL = (
     ),
     Mutant(
         "a time before a setback is guessed",
-        ((reading, "_reject_ambiguous_time", _nothing),),
+        ((reading, "_require_unambiguous_time", _nothing),),
         scenario=scenarios.clock_corrected,
     ),
     Mutant(
@@ -98,7 +98,7 @@ ALL = (
     ),
     Mutant(
         "an earlier deletion counts as the last",
-        ((merging, "_drop_uncertain_deletions", _nothing),),
+        ((merging, "_drop_possibly_superseded_deletions", _nothing),),
         scenario=scenarios.deleted_again_in_a_removed_group,
     ),
     Mutant(
@@ -143,7 +143,7 @@ ALL = (
     ),
     Mutant(
         "gaps in the history aren't filled",
-        ((Archive, "find_last_gap", _no_gap),),
+        ((Archive, "find_last_gap_revision", _no_gap),),
         scenario=scenarios.tight_disk,
     ),
     Mutant(

@@ -85,12 +85,12 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "acknowledgements of members are forgotten": (
         (RejectionMonitor, "acknowledged_index", lambda self, node: 0),
     ),
-    "one peer's rejection ends a node": ((rejection_module, "majority", lambda voters: 1),),
+    "one peer's rejection ends a node": ((rejection_module, "majority_size", lambda voters: 1),),
     "a new member inherits a removed one's progress": (_progress_kept(),),
     "replaced members are rejected by those that were away": (
         (members_module, "find_replaced_members", lambda node, peers: {}),
     ),
     "a learner votes before its start is registered": (
-        (MembershipChanger, "_is_registered", lambda self, node: True),
+        (MembershipChanger, "_has_registered_directory", lambda self, node: True),
     ),
 }

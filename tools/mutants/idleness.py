@@ -172,7 +172,7 @@ def needed_follower_hangs(cluster: ScriptedCluster) -> None:
 def followers_report_nothing(cluster: ScriptedCluster) -> None:
     """A node without a report may have watches."""
     writer = _Writer(cluster)
-    with patch.object(IdleMonitor, "update_and_report", lambda _: {}):
+    with patch.object(IdleMonitor, "refresh_idle_status", lambda _: {}):
         cluster.wait(600)
         writer.expect_prompt(cluster.nodes, 200)
 
@@ -215,7 +215,7 @@ ALL = (
     ),
     Mutant(
         "an idle follower reads only with a leader",
-        ((idle, "_CATCH_UP_PACES", 1_000),),
+        ((idle, "_CATCH_UP_WAIT_FACTOR", 1_000),),
         scenario=stale_read_without_the_leader,
     ),
     Mutant(
@@ -230,7 +230,7 @@ ALL = (
     ),
     Mutant(
         "an idle follower joins the majority late",
-        ((SendPacer, "postpone", _until_the_heartbeat),),
+        ((SendPacer, "postpone_next_send", _until_the_heartbeat),),
         scenario=needed_follower_hangs,
     ),
     Mutant(

@@ -186,7 +186,7 @@ def _deleted_not_seen() -> Patch:
 
     def catch_up(self: RangeReader) -> bool:
         is_done = original(self)
-        self._old_rows.remove_all(list(self._store.history._last_deletions))
+        self._old_rows.remove_many(list(self._store.history._last_deletions))
         return is_done
 
     return RangeReader, "catch_up", catch_up
@@ -208,7 +208,9 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "leases of what is undone stay": ((TxnExecutor, "roll_back", _leases_stay),),
     "an idempotency key is applied each time": ((machine_module, "execute_once", _always_execute),),
     "an idempotency key's fingerprint is not compared": ((machine_module, "execute_once", _same_for_all),),
-    "leases of their own outlive their key": ((KvMachine, "_remove_unused_leases", _own_leases_stay),),
+    "leases of their own outlive their key": (
+        (KvMachine, "_remove_empty_implicit_leases", _own_leases_stay),
+    ),
     "a resumed watch tells of a revision again": (
         (ChangeHistory, "changes_since", _since_and_then),
         _pages_all_the_same(),

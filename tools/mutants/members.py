@@ -29,7 +29,7 @@ def in_force_when_committed() -> Patch:
 
     def membership(self: RaftState) -> Membership:
         known = self.membership_history
-        return known.membership_at(min(known.current_index, max(self.commit_index, known.first_index)))
+        return known.membership_at(min(known.current_start_index, max(self.commit_index, known.first_index)))
 
     return RaftState, "membership", property(membership)
 
@@ -55,8 +55,8 @@ def not_in_snapshots() -> Patch:
 def _agreed_by(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
     def quorum_value(self: LogReplicator, leader: Leader, own: Any, of: Callable[[Progress], Any]) -> Any:
         values = {peer: of(progress) for peer, progress in leader.progress.items()}
-        values[self._core.node_id] = own
-        return majority_value([values[voter] for voter in voters(self._core)])
+        values[self._state.node_id] = own
+        return majority_value([values[voter] for voter in voters(self._state)])
 
     return LogReplicator, "quorum_value", quorum_value
 
@@ -73,7 +73,7 @@ def decided_by_those_to_come() -> Patch:
 
 def elected_by_the_union() -> Patch:
     def result(self: RaftElection, votes: dict[NodeId, bool]) -> VoteResult:
-        return count_votes(self._core.membership.all_voters, votes)
+        return count_votes(self._state.membership.all_voters, votes)
 
     return RaftElection, "_tally_votes", result
 
@@ -97,7 +97,7 @@ def joint_skipped() -> Patch:
 
 def before_an_own_commit() -> Patch:
     """A new leader changes members before it has committed anything (Ongaro 2015)."""
-    original = MembershipChanger._busy_reason
+    original = MembershipChanger._get_busy_reason
 
     def hindrance(self: MembershipChanger, leader: Leader) -> str | None:
         kept, leader.term_start_index = leader.term_start_index, Index(0)
@@ -106,14 +106,14 @@ def before_an_own_commit() -> Patch:
         finally:
             leader.term_start_index = kept
 
-    return MembershipChanger, "_busy_reason", hindrance
+    return MembershipChanger, "_get_busy_reason", hindrance
 
 
 def two_at_once() -> Patch:
     """A change begins while the one before isn't committed."""
 
     def hindrance(self: MembershipChanger, leader: Leader) -> str | None:
-        core = self._core
+        core = self._state
         if (
             core.commit_index < leader.term_start_index
             or core.membership.is_joint
@@ -122,12 +122,12 @@ def two_at_once() -> Patch:
             return "not now"
         return None
 
-    return MembershipChanger, "_busy_reason", hindrance
+    return MembershipChanger, "_get_busy_reason", hindrance
 
 
 def unhealthy_taken() -> Patch:
     """Whether the voters to be are heard from isn't looked at."""
-    return MembershipChanger, "_no_quorum_reason", lambda self, leader, target: None
+    return MembershipChanger, "_get_no_quorum_reason", lambda self, leader, target: None
 
 
 def promoted_at_once() -> Patch:
@@ -137,13 +137,13 @@ def promoted_at_once() -> Patch:
 
 def left_by_its_own_leader_only() -> Patch:
     """A joint membership that a leader has from the one before it stays."""
-    original = MembershipChanger._leave_joint_or_promote
+    original = MembershipChanger._leave_joint_or_promote_learner
 
     def go_on(self: MembershipChanger, leader: Leader) -> None:
-        if self._core.membership_history.current_index >= leader.term_start_index:
+        if self._state.membership_history.current_start_index >= leader.term_start_index:
             original(self, leader)
 
-    return MembershipChanger, "_leave_joint_or_promote", go_on
+    return MembershipChanger, "_leave_joint_or_promote_learner", go_on
 
 
 # -- those who go, and those who come -----------------------------------------------------------------------

@@ -29,16 +29,16 @@ def promises_without_the_log() -> tuple[Patch, ...]:
 
 def the_first_log_wins() -> tuple[Patch, ...]:
     """Who has got a log in its term takes no better one."""
-    original = PaxosElection._adopt_voter_log
+    original = PaxosElection._adopt_voter_log_if_better
 
     def catch_up(self: PaxosElection, promise: Promise) -> bool:
-        term = self._core.current_term
+        term = self._state.current_term
         if getattr(self, "adopted_in", None) == term:
             return True
         self.adopted_in = term  # type: ignore[attr-defined]
         return original(self, promise)
 
-    return ((PaxosElection, "_adopt_voter_log", catch_up),)
+    return ((PaxosElection, "_adopt_voter_log_if_better", catch_up),)
 
 
 def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
@@ -46,11 +46,11 @@ def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
     original_stand, original_result = RaftElection._become_candidate, RaftElection._tally_votes
 
     def stand(self: RaftElection, *, transfer: bool = False) -> None:
-        self.stood_in = self._core.membership  # type: ignore[attr-defined]
+        self.stood_in = self._state.membership  # type: ignore[attr-defined]
         original_stand(self, transfer=transfer)
 
     def result(self: RaftElection, given: dict[NodeId, bool]) -> VoteResult:
-        if isinstance(self._core.role, Candidate):
+        if isinstance(self._state.role, Candidate):
             return joint_vote_result(count_votes(half, given) for half in self.stood_in.voter_sets)  # type: ignore[attr-defined]
         return original_result(self, given)
 
@@ -62,7 +62,7 @@ def marks_of_another_log_counted() -> tuple[Patch, ...]:
     original = ConsensusNode.on_persisted
 
     def persisted(self: ConsensusNode, mark: WriteMark) -> bool:
-        return original(self, replace(mark, truncations=self._core.log.truncations))
+        return original(self, replace(mark, truncations=self._state.log.truncations))
 
     return ((ConsensusNode, "on_persisted", persisted),)
 

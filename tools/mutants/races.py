@@ -192,7 +192,7 @@ def one_disk_is_full(cluster: ScriptedCluster) -> None:
 def membership_change_is_cut(cluster: ScriptedCluster) -> None:
     """Only a deposed leader has a change of members. When its log is cut, it must undo the change."""
     leader, *others = _leader_first(cluster)
-    node, spare = leader.consensus, cluster.plan.names[-1]
+    node, spare = leader.consensus, cluster.plan.server_names[-1]
     assert node is not None
     cluster.wait(SETTLE_MS)
     cluster.network.cut_links(cluster.network.node_links(leader.name))
@@ -209,10 +209,10 @@ def membership_change_is_cut(cluster: ScriptedCluster) -> None:
 def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
     """With Paxos, a vote tells a candidate that there are four voters now. Two votes are no longer enough."""
     leader, _, lagging = _leader_first(cluster)
-    spare = cluster.servers[cluster.plan.names[-1]]
+    spare = cluster.servers[cluster.plan.server_names[-1]]
     cluster.wait(SETTLE_MS)
     stop(cluster, lagging)
-    spare.joins = True
+    spare.starts_as_new_member = True
     spare.start()
     leader.change_members(
         AddLearner(spare.name, f"{spare.name}:1", promote=True), force=False, timeout_ms=5_000
@@ -239,7 +239,7 @@ def best_log_arrives_second(cluster: ScriptedCluster) -> None:
 
     # Only the candidate reaches a majority, and a slow disk delays the better promise.
     cluster.network.cut_links([(up_to_date.name, lagging.name), (lagging.name, up_to_date.name)])
-    up_to_date.fsync_delay_ms = 20.0
+    up_to_date.extra_fsync_delay_ms = 20.0
     lagging.start()
     candidate.start()
     cluster.wait(SETTLE_MS)
@@ -251,10 +251,10 @@ def best_log_arrives_second(cluster: ScriptedCluster) -> None:
 def replaced_member_leads(cluster: ScriptedCluster) -> None:
     """A member was down while another got a new data directory. It must accept that one as its leader."""
     _, replaced, away, *_ = _leader_first(cluster)
-    operator = cluster.faults.operator
+    operator = cluster.faults.member_replacer
     stop(cluster, replaced, away)
-    operator.replace(replaced)
-    cluster.wait_until(lambda: operator.replacing is None, f"{replaced.name} isn't replaced")
+    operator.start_replacement(replaced)
+    cluster.wait_until(lambda: operator.server_being_replaced is None, f"{replaced.name} isn't replaced")
     _transfer_to(cluster, replaced)
     cluster.start()
     assert replaced.is_leader, f"{away.name} has needed another leader"
@@ -271,7 +271,7 @@ def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
     follower.replace_disk(old_disk, is_foreign=False)
     follower.start()
     cluster.wait_until(
-        lambda: follower.peers is not None and leader.name in follower.peers.get_rejections(),
+        lambda: follower.peer_network is not None and leader.name in follower.peer_network.get_rejections(),
         f"{leader.name} accepts {follower.name}, which has lost acknowledged entries",
     )
     expect_all_data(cluster, [leader, other], 1)
@@ -287,7 +287,7 @@ def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
     def delay_first_entries() -> None:
         network.clog_links(network.outgoing_links(creator.name), cluster.world.now_ms + 100)
 
-    with patch.object(cluster.faults.replacements, "on_log_created", delay_first_entries):
+    with patch.object(cluster.faults.disk_replacements, "on_log_created", delay_first_entries):
         cluster.heal_servers(cluster.nodes)
         cluster.wait_until(lambda: link.clogged_until_ms > 0, "the cluster isn't created")
     assert emptied.durable.is_blank, f"{emptied.name} has already joined"
@@ -331,7 +331,7 @@ def newest_snapshot_is_damaged(cluster: ScriptedCluster) -> None:
     damage(follower, 3, ".snap")
     follower.start()
     cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), f"{follower.name} doesn't catch up")
-    assert not follower.installed_snapshots, f"{follower.name} has needed the leader's snapshot"
+    assert not follower.installed_snapshot_count, f"{follower.name} has needed the leader's snapshot"
 
 
 def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
@@ -362,17 +362,17 @@ def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
     with patch.object(network, "deliver", delay_entries):
         write(cluster, range(3))
         _leave_behind(cluster, follower)
-        follower.fsync_delay_ms = 100.0
-        peers = follower.peers
+        follower.extra_fsync_delay_ms = 100.0
+        peers = follower.peer_network
         assert peers is not None
-        cluster.wait_until(lambda: bool(peers._incoming), f"{follower.name} is offered no snapshot")
+        cluster.wait_until(lambda: bool(peers._incoming_snapshots), f"{follower.name} is offered no snapshot")
     deliver(follower.name, late)
-    follower.fsync_delay_ms = 0.0
+    follower.extra_fsync_delay_ms = 0.0
     cluster.wait(1_000)
-    assert not follower.installed_snapshots, "the first snapshot was needed"
+    assert not follower.installed_snapshot_count, "the first snapshot was needed"
     assert not probes["snapshot not needed"] + probes["snapshot matched the log"], "it wasn't received"
     network.cut_links(network.node_links(follower.name))
     write(cluster, range(3, 6))
     _leave_behind(cluster, follower)
     expect_all_data(cluster, cluster.nodes, 5)
-    assert follower.installed_snapshots, "the second snapshot wasn't needed"
+    assert follower.installed_snapshot_count, "the second snapshot wasn't needed"

@@ -146,7 +146,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
             cluster.wait_until(lambda: not copy.is_up, f"a second process of {name} doesn't exit")
         finally:
             copy.loop.kill()
-    last_message = [step.text for step in cluster.world.steps if step.node == name][-1]
+    last_message = [step.text for step in cluster.world.story_steps if step.node == name][-1]
     assert "another process was started from a copy" in last_message, last_message
     cluster.start()
     cluster.put(member, b"still a member")
@@ -159,16 +159,16 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
     """Take a backup. Returns a function that stops a node, and restores the backup to a new disk of it."""
     leader = cluster.leader
     assert leader.node is not None
-    last = leader.node.replica.node.log.meta_at(leader.node.replica.last_applied)
+    last = leader.node.replica.node.log.snapshot_meta_at(leader.node.replica.last_applied)
     chunks = list(convert_for_new_cluster(leader.machine.export(), leader.machine.store.revision + 1_000))
-    write = partial(write_seed_data, last=last, cluster_ids=(leader.node.service.cluster_id,))
+    write = partial(write_seed_data, last_entry=last, cluster_ids=(leader.node.service.cluster_id,))
 
     def restore(server: SimServer) -> None:
         disk = SimFileSystem(cluster.world.random)
         write(disk, DATA_DIRECTORY, server.name, chunks=chunks)
         server.kill()
         server.files.replace_all_files(disk.copy_durable_files())
-        server.durable.replace_with(DurableState([]))
+        server.durable.record_disk_replacement(DurableState([]))
 
     return restore
 
@@ -186,7 +186,9 @@ def restore_of_different_backups(cluster: ScriptedCluster) -> None:
     cluster.heal_servers(cluster.nodes)
     for _ in range(500):
         cluster.wait(10)
-        assert not any(each.is_open for each in cluster.nodes), "a cluster is created from different backups"
+        assert not any(each.is_open_to_clients for each in cluster.nodes), (
+            "a cluster is created from different backups"
+        )
     assert odd.bootstrap is not None
     assert all("restored data differs" in reason for reason in odd.bootstrap.waiting_for.values())
     restore_newer(odd)

@@ -54,14 +54,14 @@ def _forwarded_dropped() -> Patch:
 
 
 def _oldest_evicted() -> Patch:
-    original = IdempotencyTable.look_up
+    original = IdempotencyTable.admit_write
 
     def look_up(self: IdempotencyTable, key: str, time_ms: int) -> StoredResult | None:
         while isinstance(known := original(self, key, time_ms), RejectionReason):
             self._evict_expired(self.export_rows()[0][1].time_ms + RETENTION_MS)
         return known
 
-    return IdempotencyTable, "look_up", look_up
+    return IdempotencyTable, "admit_write", look_up
 
 
 def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -> dict[NodeId, str]:

@@ -53,7 +53,7 @@ def _scenario(kind: type[_RestCluster], plan: SimulationPlan) -> Callable[[Scrip
 
 
 def _start_at_a_new_address(server: SimServer) -> None:
-    server.joins = True
+    server.starts_as_new_member = True
     server.add_self_address = Address(server.name, 3)
     server.start()
 
@@ -95,7 +95,7 @@ def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
     for server in cluster.nodes[1:]:
         server.kill()
     _start_at_a_new_address(new)
-    cluster.wait_until(lambda: new.is_open, "the new node doesn't start")
+    cluster.wait_until(lambda: new.is_open_to_clients, "the new node doesn't start")
     cluster.wait(cluster.world.random.uniform(0, 3_000))
     for server in cluster.nodes:
         server.kill()
@@ -108,7 +108,7 @@ def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
 ALL = (
     Mutant(
         "a former member is awaited for ever",
-        ((self_add, "_SILENCE_S", float("inf")),),
+        ((self_add, "_REMOVE_AFTER_SILENCE_S", float("inf")),),
         scenario=machine_is_lost,
     ),
     Mutant(

@@ -30,7 +30,7 @@ def installed_before_durable() -> Patch:
     async def finish(self: _IncomingSnapshot) -> None:
         self._raise_if_superseded()
         await self.receiver.install(self, self.received_bytes)
-        await self.file.finish()
+        await self.writer.finish()
 
     return _IncomingSnapshot, "finish", finish
 
@@ -73,7 +73,7 @@ def suffix_truncated() -> Patch:
     """A snapshot that the log agrees with cuts what follows it (L12)."""
 
     def on_install(self: FollowerHandler, sender: NodeId, message: InstallSnapshot) -> None:
-        core, meta = self._core, message.meta
+        core, meta = self._state, message.meta
         if meta.index > core.commit_index:
             core.install_snapshot(meta, message.membership)
         core.send_when_durable(sender, AppendEntriesReply(meta.index))
@@ -85,7 +85,7 @@ def machine_not_swapped() -> Patch:
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        self._restorers = dict.fromkeys(self._restorers, _Nothing())
+        self._received_snapshots = dict.fromkeys(self._received_snapshots, _Nothing())
         return original(self, ready)
 
     return Replica, "apply", apply
@@ -125,7 +125,7 @@ def named_too_late() -> Patch:
     """A snapshot is said to cover what is committed, and holds what is applied."""
 
     def capture(self: Replica) -> tuple[SnapshotMeta, SnapshotChunkStream]:
-        return self.node.log.meta_at(self.node.commit_index), self._machine.export()
+        return self.node.log.snapshot_meta_at(self.node.commit_index), self._machine.export()
 
     return Replica, "capture_snapshot", capture
 
@@ -135,12 +135,12 @@ def stale_one_used() -> Patch:
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        came = self._restorers
+        came = self._received_snapshots
         if ready.installed_snapshot is not None and came:
-            self._restorers = {ready.installed_snapshot: next(iter(came.values()))}
+            self._received_snapshots = {ready.installed_snapshot: next(iter(came.values()))}
         answers = original(self, ready)
         if ready.installed_snapshot is None:
-            self._restorers = came
+            self._received_snapshots = came
         return answers
 
     return Replica, "apply", apply
@@ -174,7 +174,7 @@ def pieces_of_two() -> Patch:
     original = SnapshotStore.create_writer
 
     def begin(self: SnapshotStore, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
-        self._numbers = count(1)
+        self._temp_file_numbers = count(1)
         return original(self, meta, extra)
 
     return SnapshotStore, "create_writer", begin

@@ -81,7 +81,7 @@ def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
     small, other = overfill_while_needed(cluster)
     _delete(cluster, _MANY_KEYS)
     cluster.run_until(
-        _PATIENCE_MS, lambda: small.durable.lacks_snapshot, cluster.nodes, "no log is discarded"
+        _PATIENCE_MS, lambda: small.durable.has_discard_gap, cluster.nodes, "no log is discarded"
     )
     return small, other
 
@@ -189,7 +189,7 @@ def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
     _restart_behind_the_leaders_log(cluster, small)
     _recover(cluster)
     assert small.node is not None
-    assert not small.node._corruption.status()["found"], f"{small.name} reports damage"
+    assert not small.node._corruption_monitor.status()["found"], f"{small.name} reports damage"
 
 
 @checked_scenario(limits=_WINDOW, repairs=True)
@@ -290,7 +290,7 @@ ALL = (
     ),
     Mutant(
         "the history keeps a full member from recovering",
-        ((DiskSpaceMonitor, "_maybe_trim_history", lambda self: None),),
+        ((DiskSpaceMonitor, "_maybe_request_history_trim", lambda self: None),),
         scenario=keys_of_a_full_member_are_deleted,
     ),
     Mutant(
@@ -299,7 +299,7 @@ ALL = (
             (
                 DiskSpaceMonitor,
                 "_was_committed_by_others",
-                lambda self, index: index >= self._node.promised_index,
+                lambda self, index: index >= self._node.max_possibly_acked_index,
             ),
         ),
         scenario=writes_continue_beside_a_full_member,
@@ -336,7 +336,7 @@ ALL = (
     ),
     Mutant(
         "a start keeps the rest of a discarded log",
-        ((DiscardMarker, "remove_segments", lambda self: None),),
+        ((DiscardMarker, "remove_all_but_last_segment", lambda self: None),),
         scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(

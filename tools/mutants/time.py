@@ -25,7 +25,7 @@ class _ByTimeAlone(ClusterTimestamp):
 
 def _all_counts(self: LeaderClock, now_ms: float) -> None:
     """All the time since this leader last served, though nobody could write meanwhile."""
-    self.time_ms += max(0.0, now_ms - self.last_progress_at_ms)
+    self.base_time_ms += max(0.0, now_ms - self.last_progress_at_ms)
     self.last_progress_at_ms = now_ms
 
 
@@ -39,5 +39,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
         for module in (core_module, election_module, follower_module, heartbeats_module)
     ),
     "time without a serving leader counts": ((LeaderClock, "record_progress", _all_counts),),
-    "a new leader goes on from the last entry": ((RaftState, "latest_time", property(_of_the_last_entry)),),
+    "a new leader goes on from the last entry": (
+        (RaftState, "latest_cluster_time", property(_of_the_last_entry)),
+    ),
 }

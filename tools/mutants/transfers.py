@@ -29,7 +29,7 @@ def old_terms_obeyed() -> Patch:
 
 def proposals_taken() -> Patch:
     def accepts_entries(self: LogReplicator, leader: Leader) -> bool:
-        return leader.pending_bytes <= self._core.limits.max_pending_bytes
+        return leader.pending_bytes <= self._state.limits.max_pending_bytes
 
     return LogReplicator, "accepts_entries", accepts_entries
 
@@ -39,7 +39,7 @@ def vote_not_awaited() -> Patch:
     original = RaftElection.campaign_now
 
     def stand_now(self: RaftElection) -> None:
-        core = self._core
+        core = self._state
         before = len(core.promises)
         original(self)
         core.messages += core.promises[before:]
@@ -53,8 +53,8 @@ def spent_votes_given() -> Patch:
     original = RaftElection.on_request_vote
 
     def on_request_vote(self: RaftElection, sender: NodeId, request: RequestVote) -> None:
-        if request.transfer and not isinstance(self._core.role, Leader):
-            self._core.voted_for = None
+        if request.transfer and not isinstance(self._state.role, Leader):
+            self._state.voted_for = None
         original(self, sender, request)
 
     return RaftElection, "on_request_vote", on_request_vote
@@ -69,7 +69,7 @@ def told_too_early() -> Patch:
         if transfer is None:
             return
         progress = leader.progress[transfer.target]
-        kept, progress.match_index = progress.match_index, self._core.log.last_index
+        kept, progress.match_index = progress.match_index, self._state.log.last_index
         original(self, leader)
         progress.match_index = kept
 

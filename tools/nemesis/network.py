@@ -101,8 +101,8 @@ class RelayNetwork:
             self._blocks[source.name, target.name] += 1
             relay = self._relays[source.name, target.name]
             if reset:
-                relay.reset(source)
-                relay.reset(target)
+                relay.abort_and_reject_connections(source)
+                relay.abort_and_reject_connections(target)
             else:
                 relay.block()
 

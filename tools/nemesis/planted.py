@@ -56,7 +56,7 @@ def reads_without_readindex() -> Iterator[None]:
     def barrier(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         return _done()
 
-    with mock.patch.object(Driver, "barrier", barrier):
+    with mock.patch.object(Driver, "read_barrier", barrier):
         yield
 
 
@@ -106,7 +106,7 @@ def reads_without_vote() -> Iterator[None]:
     """Nodes that aren't voters answer linearizable reads from their own state. Only membership changes make
     such nodes.
     """
-    barrier = Driver.barrier
+    barrier = Driver.read_barrier
 
     def confirmed(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         node = self._replica.node
@@ -114,21 +114,21 @@ def reads_without_vote() -> Iterator[None]:
             return barrier(self, deadline, by_lease=by_lease)
         return _done()
 
-    with mock.patch.object(Driver, "barrier", confirmed):
+    with mock.patch.object(Driver, "read_barrier", confirmed):
         yield
 
 
 @contextmanager
 def lease_reads_without_lease() -> Iterator[None]:
     """Every node answers lease reads from its own state."""
-    barrier = Driver.barrier
+    barrier = Driver.read_barrier
 
     def confirmed(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         if not by_lease:
             return barrier(self, deadline)
         return _done()
 
-    with mock.patch.object(Driver, "barrier", confirmed):
+    with mock.patch.object(Driver, "read_barrier", confirmed):
         yield
 
 

@@ -66,7 +66,7 @@ class _LossRun(StoreRun):
         def cut_at_claim(changes: list[Change]) -> None:
             self._queues.note_changes(changes)
             if job.running is not None:
-                sockets.cuts[host] += 1
+                sockets.partition_counts[host] += 1
                 self._observe(self._queues.note_changes)
 
         self._observe(cut_at_claim)
@@ -75,4 +75,4 @@ class _LossRun(StoreRun):
             taken = await queue.get(wait=0)
         assert taken is None, "the delivery has arrived"
         assert job.running is not None, "the job isn't claimed"
-        sockets.reconnect(host)
+        sockets.heal_partition(host)

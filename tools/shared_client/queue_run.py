@@ -20,7 +20,7 @@ from raftkv.client.recipes import lifecycle
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, play_and_report
-from raftkv.sim.world.internals import discard_coroutines
+from raftkv.sim.world.internals import disable_coroutine_finalizers
 from raftkv.sim.world.sockets import IdleTimeoutProxy, SocketFaults
 from tools.shared_client.queue_model import LONGEST_DELAY_S, QueueModel
 from tools.shared_client.queue_users import QUEUES, Producer, WorkerProcess
@@ -101,7 +101,7 @@ class QueueRun(StoreRun):
             finally:
                 for worker in self._workers:
                     worker.loop.kill()
-                discard_coroutines()
+                disable_coroutine_finalizers()
 
     async def run_scenario(self) -> None:
         if self.plan.joins:

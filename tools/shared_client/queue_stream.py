@@ -48,7 +48,7 @@ class _StreamRun(StoreRun):
         adding, claiming = set[int](), set[int]()
 
         def note_entry(changes: list[Change]) -> None:
-            entry = max(server._applied_batches for server in self.groups[0].servers.values())
+            entry = max(server._applied_batch_count for server in self.groups[0].servers.values())
             keys = [key for _, key, _, row in changes if row is not None]
             adding.update(entry for key in keys if b"/ids/" in key)
             claiming.update(entry for key in keys if key.endswith(CLAIM_SUFFIX))

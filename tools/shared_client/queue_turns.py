@@ -58,7 +58,7 @@ class _TurnsRun(StoreRun):
         await self.operators.add_second_group()
         home = self._group_of(b"{mail}")
         mover = self.clusters.start_task(self._move_shards([b"{images}"], 2.0))
-        while home.served_shards[shard_of_key(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
+        while home.serving_flags[shard_of_key(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
             await asyncio.sleep(_WORK_S)
         mover.cancel()
 

@@ -72,7 +72,7 @@ class _ObservedCall:
 
 
 def _probes_of(request: Request, result: BufferedResponse | RequestNotSent | NoResponse | None) -> list[str]:
-    kind = "lock wait" if request.is_long_poll else "write" if request.is_write else "read"
+    kind = "lock wait" if request.is_long_poll else "write" if request.accepts_idempotency_key else "read"
     if result is None:
         return [f"{kind} cancelled on a WebSocket"]
     if isinstance(result, RestFallbackRequired):

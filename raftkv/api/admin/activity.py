@@ -60,7 +60,10 @@ class _RemoteNode(NamedTuple):
 
 
 @routes.add(
-    "GET /v1/activity", TIMEOUT, returns=json_response_spec("The activity", ActivityReport), shows_state=True
+    "GET /v1/activity",
+    TIMEOUT,
+    returns=json_response_spec("The activity", ActivityReport),
+    reports_status=True,
 )
 async def get_activity(request: Request) -> Response:
     """Show the sources of load and the slow requests on all nodes of all groups.
@@ -87,7 +90,7 @@ async def get_activity(request: Request) -> Response:
         # If two URLs lead to the same node, don't count its requests twice.
         is_duplicate = any(result.nodes.keys() & report.nodes.keys() for report in reports)
         reports.append(
-            _build_placeholder_report(node, "another node answers at its URL") if is_duplicate else result
+            _build_failure_report(node, "another node answers at its URL") if is_duplicate else result
         )
     return json_response(_merge_reports(reports))
 
@@ -114,7 +117,7 @@ def _build_local_report(request: Request) -> ActivityReport:
 def _qualify_node_name(request: Request, node: str) -> str:
     """Prefix a member's id with this cluster's group, if any, because ids are only unique within a group."""
     shards = request.database.sharding.shards
-    return node if shards is None else f"{shards.group}/{node}"
+    return node if shards is None else f"{shards.group_name}/{node}"
 
 
 def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
@@ -126,31 +129,31 @@ def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
     shards = request.database.sharding.shards
     if table is not None and shards is not None:
         for name, group in table.groups.items():
-            if name != shards.group:
+            if name != shards.group_name:
                 yield from (_RemoteNode(f"{url} of group {name}", name, url) for url in group.urls)
 
 
 async def _fetch_report(request: Request, node: _RemoteNode) -> ActivityReport:
     """Fetch a node's local report. On failure, return an empty report with the reason as a warning."""
     if node.url is None:
-        return _build_placeholder_report(node, "it hasn't connected to this node")
+        return _build_failure_report(node, "it hasn't connected to this node")
     if request.http.secure and not node.url.startswith("https:"):
-        return _build_placeholder_report(node, "it doesn't use TLS, so credentials can't be sent to it")
+        return _build_failure_report(node, "it doesn't use TLS, so credentials can't be sent to it")
     try:
         async with asyncio.timeout_at(request.deadline):
             body, _ = await request.context.forwarder.call_group(request, node.group, urls=[node.url])
         return msgspec.convert(body, ActivityReport)
     except TimeoutError:
-        return _build_placeholder_report(node, "it didn't answer in time")
+        return _build_failure_report(node, "it didn't answer in time")
     except msgspec.ValidationError:
-        return _build_placeholder_report(node, _VERSION_MISMATCH_REASON)
+        return _build_failure_report(node, _VERSION_MISMATCH_REASON)
     except RaftkvError as error:
         # Only one node was queried, so strip the forwarder's introduction about the whole group.
         _, _, reason = error.detail.rpartition("no node of the group answers: ")
-        return _build_placeholder_report(node, reason)
+        return _build_failure_report(node, reason)
 
 
-def _build_placeholder_report(node: _RemoteNode, reason: str) -> ActivityReport:
+def _build_failure_report(node: _RemoteNode, reason: str) -> ActivityReport:
     warning = f"The requests of {node.name} are missing: {reason}"
     return ActivityReport(nodes={}, users={}, clients={}, prefixes={}, slow=[], warnings=[warning])
 

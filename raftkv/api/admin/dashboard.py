@@ -70,7 +70,7 @@ def _respond_with_page(request: Request, path: str) -> Response:
     _ALL_EVENTS,
     _GROUPS,
     returns=json_response_spec("The overview", {"type": "object"}),
-    shows_state=True,
+    reports_status=True,
 )
 async def get_overview(request: Request) -> Response:
     """Show this node, its peers, recent events, and the user's permissions.
@@ -93,10 +93,10 @@ async def get_overview(request: Request) -> Response:
             for peer in database.node.peers()
         ],
         # The number of commits and their total duration, from the latency histogram.
-        "commits": sum(metrics.commit.counts),
-        "commit_s": metrics.commit.sum,
+        "commits": sum(metrics.commit_latency.counts),
+        "commit_s": metrics.commit_latency.sum,
         # In a sharded store, each cluster is a named group, and a versioned table maps shards to groups.
-        "group": None if database.sharding.shards is None else database.sharding.shards.group,
+        "group": None if database.sharding.shards is None else database.sharding.shards.group_name,
         "shards_version": 0 if table is None else table.version,
         **metrics.events.get_recent(float("inf") if request[_ALL_EVENTS] else _RECENT_EVENTS_S),
         "user": _describe_user(database.session),
@@ -107,7 +107,7 @@ async def get_overview(request: Request) -> Response:
     if not request[_ALL_EVENTS]:
         # Routine polls would flood the audit log. Only requests with ``all_events`` are audited: the
         # dashboard sets it on its first poll of each node, and after a gap in that node's responses.
-        request.exchange.audit_record.is_written = True
+        request.exchange.audit_record.skip_audit_log = True
     return Response(
         headers={"Content-Type": "application/json", "Cache-Control": "no-store"},
         body=msgspec.json.encode(overview),

@@ -16,7 +16,7 @@ from raftkv.api.http.response import Response
 from raftkv.api.http.routes import RouteTable, response_spec
 from raftkv.base.text import format_over_limit
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooLarge, WorkBudgetExceeded
-from raftkv.state_machine.commands.commands import decode_import
+from raftkv.state_machine.commands.commands import decode_etcd_import
 from raftkv.state_machine.commands.etcd import ImportChanges, ImportLeases
 from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
 
@@ -55,14 +55,14 @@ async def import_part(request: Request) -> Response:
         request.limits.max_request_bytes + _OVERHEAD_BYTES, "the part (--max-request-bytes)"
     )
     try:
-        command = decode_import(body)
+        command = decode_etcd_import(body)
     except ValueError as error:
         raise BadRequest(f"the body isn't a part of an import: {error}") from None
     if isinstance(command.part, ImportChanges):
         _check_key_sizes(command.part, request.limits.max_key_bytes)
     # An estimate of how much the store will grow, for the quota check.
     added_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
-    result = await etcd.import_part(command, added_bytes, request.deadline)
+    result = await etcd.apply_import_part(command, added_bytes, request.deadline)
     return request.respond(ImportPartResponse(result.revision, result.more))
 
 

@@ -93,7 +93,7 @@ _ERRORS: ErrorTypes = (ChangeRefused, *CLUSTER_ERRORS)
     TIMEOUT,
     returns=json_response_spec("The members", MembersResponse),
     errors=(NoQuorum,),
-    shows_state=True,
+    reports_status=True,
 )
 async def list_members(request: Request) -> Response:
     """List the members."""

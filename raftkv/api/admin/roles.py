@@ -11,8 +11,8 @@ from raftkv.api.admin.users import (
     AccountChangeResponse,
     DeleteAccountResponse,
     account_name_param,
-    respond_to_account_change,
-    respond_to_account_deletion,
+    propagate_accounts_and_respond,
+    propagate_deletion_and_respond,
 )
 from raftkv.api.http.documents import ApiDocument, Schema, extra_schema
 from raftkv.api.http.parameters import READ_PARAMS, TIMEOUT, WRITE_ERRORS
@@ -126,7 +126,9 @@ async def put_role(request: Request) -> Response:
         )
     role = account_rows.Role(name, tuple(_parse_permission(permission) for permission in requested))
     is_new = await accounts.put_role(name, role.permissions, deadline=request.deadline)
-    return await respond_to_account_change(request, _build_role_response(role), status=201 if is_new else 200)
+    return await propagate_accounts_and_respond(
+        request, _build_role_response(role), status=201 if is_new else 200
+    )
 
 
 _PERMISSION_ROUTE_OPTIONS: dict[str, Any] = {
@@ -139,7 +141,7 @@ _PERMISSION_ROUTE_OPTIONS: dict[str, Any] = {
 @routes.add("POST /v1/roles/{name}/grant", _ROLE_NAME, TIMEOUT, **_PERMISSION_ROUTE_OPTIONS)
 async def grant_permission(request: Request) -> Response:
     """Add one permission to a role's existing permissions. This is idempotent."""
-    return await _update_permission(request, permissions.add_permission)
+    return await _grant_or_revoke_permission(request, permissions.add_permission)
 
 
 @routes.add("POST /v1/roles/{name}/revoke", _ROLE_NAME, TIMEOUT, **_PERMISSION_ROUTE_OPTIONS)
@@ -149,10 +151,10 @@ async def revoke_permission(request: Request) -> Response:
     The request fails if a wider permission of the role would still allow one of these actions on all the
     keys.
     """
-    return await _update_permission(request, permissions.remove_permission)
+    return await _grant_or_revoke_permission(request, permissions.remove_permission)
 
 
-async def _update_permission(
+async def _grant_or_revoke_permission(
     request: Request,
     apply_change: Callable[
         [Iterable[permissions.Permission], permissions.Permission], list[permissions.Permission]
@@ -178,7 +180,7 @@ async def _update_permission(
         return updated_role.permissions
 
     await accounts.update_role(name, compute_permissions, deadline=request.deadline)
-    return await respond_to_account_change(request, _build_role_response(updated_role))
+    return await propagate_accounts_and_respond(request, _build_role_response(updated_role))
 
 
 @routes.add(
@@ -191,7 +193,7 @@ async def _update_permission(
 async def delete_role(request: Request) -> Response:
     """Delete a role. Its users lose its permissions."""
     accounts = request.database.accounts
-    return await respond_to_account_deletion(
+    return await propagate_deletion_and_respond(
         request, await accounts.delete_role(request[_ROLE_NAME], deadline=request.deadline)
     )
 

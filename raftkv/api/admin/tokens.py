@@ -11,8 +11,8 @@ from raftkv.api.admin.users import (
     AccountName,
     DeleteAccountResponse,
     account_name_param,
-    respond_to_account_change,
-    respond_to_account_deletion,
+    propagate_accounts_and_respond,
+    propagate_deletion_and_respond,
 )
 from raftkv.api.http.documents import ApiDocument, NonNegativeInt, Ttl
 from raftkv.api.http.parameters import READ_PARAMS, TIMEOUT, WRITE_ERRORS, parse_ttl_ms
@@ -71,7 +71,7 @@ async def list_tokens(request: Request) -> Response:
     """List the tokens, without their secrets."""
     await request.ensure_fresh()
     tokens = await TimeSlicer().collect(
-        TokenMetadata(*_get_public_fields(token)) for token in request.database.accounts.iter_tokens()
+        TokenMetadata(*_get_token_metadata_fields(token)) for token in request.database.accounts.iter_tokens()
     )
     return request.respond(ListTokensResponse(tokens))
 
@@ -95,8 +95,8 @@ async def create_token(request: Request) -> Response:
         description=body.description,
         deadline=request.deadline,
     )
-    return await respond_to_account_change(
-        request, CreateTokenResponse(*_get_public_fields(token), secret), status=201
+    return await propagate_accounts_and_respond(
+        request, CreateTokenResponse(*_get_token_metadata_fields(token), secret), status=201
     )
 
 
@@ -110,12 +110,12 @@ async def create_token(request: Request) -> Response:
 async def delete_token(request: Request) -> Response:
     """Delete a token: it can't be used any more."""
     accounts = request.database.accounts
-    return await respond_to_account_deletion(
+    return await propagate_deletion_and_respond(
         request, await accounts.delete_token(request[_TOKEN_ID], deadline=request.deadline)
     )
 
 
-def _get_public_fields(token: account_rows.Token) -> tuple[str, str, str, int, int | None]:
+def _get_token_metadata_fields(token: account_rows.Token) -> tuple[str, str, str, int, int | None]:
     """Return the positional arguments for ``TokenMetadata``."""
     # A token that never expires is stored with ``expires_s`` 0.
     return token.id, token.user, token.description, token.created_s, token.expires_s or None

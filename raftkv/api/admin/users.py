@@ -23,7 +23,7 @@ from raftkv.api.http.parameters import (
     TIMEOUT,
     WRITE_ERRORS,
     Parameter,
-    decode_utf8,
+    decode_utf8_lossy,
     string_schema,
 )
 from raftkv.api.http.request import Request
@@ -56,7 +56,7 @@ def account_name_param(
     """
 
     def parse(data: bytes, _: ApiLimits) -> str:
-        text = decode_utf8(data)
+        text = decode_utf8_lossy(data)
         # Invalid UTF-8 doesn't survive the round trip.
         if re.fullmatch(pattern, text) is None or text.encode() != data:
             raise BadRequest(f"{description} {pattern_description}, got {text[:100]!r}")
@@ -204,7 +204,9 @@ async def put_user(request: Request) -> Response:
 
     # Another request may have deleted the user by now.
     user = accounts.get_user(name) or account_rows.User(name)
-    return await respond_to_account_change(request, _build_user_response(user), status=201 if is_new else 200)
+    return await propagate_accounts_and_respond(
+        request, _build_user_response(user), status=201 if is_new else 200
+    )
 
 
 @routes.add(
@@ -217,7 +219,7 @@ async def put_user(request: Request) -> Response:
 async def delete_user(request: Request) -> Response:
     """Delete a user and its tokens."""
     accounts = request.database.accounts
-    return await respond_to_account_deletion(
+    return await propagate_deletion_and_respond(
         request, await accounts.delete_user(request[_USER_NAME], deadline=request.deadline)
     )
 
@@ -249,23 +251,23 @@ async def require_credentials(request: Request) -> Response:
         # The store is sharded, so check that its groups will be able to authenticate to each other.
         request.database.shard_admin.require_node_credentials()
     await accounts.set_auth_required(request.deadline, required=required)
-    return await respond_to_account_change(request, RequireCredentialsResponse(accounts.auth_required))
+    return await propagate_accounts_and_respond(request, RequireCredentialsResponse(accounts.auth_required))
 
 
-async def respond_to_account_change(
+async def propagate_accounts_and_respond(
     request: Request, document: AccountChangeResponse, status: int = 200
 ) -> Response:
     """Respond to an account change once all other reachable groups have applied it."""
     database = request.database
     if database.sharding.is_home:
-        unconfirmed_groups = await database.shard_admin.copy_accounts(request.deadline)
+        unconfirmed_groups = await database.shard_admin.copy_accounts_to_groups(request.deadline)
         if unconfirmed_groups:
             document.unconfirmed_groups = unconfirmed_groups
     return request.respond(document, status=status)
 
 
-async def respond_to_account_deletion(request: Request, existed: bool) -> Response:
+async def propagate_deletion_and_respond(request: Request, existed: bool) -> Response:
     """Respond to the deletion of a user, role or token."""
-    return await respond_to_account_change(
+    return await propagate_accounts_and_respond(
         request, DeleteAccountResponse(int(existed), request.database.revision)
     )

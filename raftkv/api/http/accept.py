@@ -76,7 +76,7 @@ def parse_media_ranges(accept: str) -> tuple[MediaRange, ...]:
 
 
 @lru_cache(maxsize=128)
-def preferred_types(accept: str) -> tuple[str, ...]:
+def get_preferred_media_types(accept: str) -> tuple[str, ...]:
     """Return the media types and ranges with the highest weight.
 
     ``application/problem+json``, the type of error responses, is ignored, because clients generated from an

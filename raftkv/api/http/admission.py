@@ -29,7 +29,7 @@ from raftkv.database.authorized import UserDatabase
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 
-# How long a status request (``shows_state``) waits for the accounts to catch up.
+# How long a status request (``reports_status``) waits for the accounts to catch up.
 _STATUS_TIMEOUT_S = 0.5
 
 
@@ -60,7 +60,7 @@ class UserConnection(Hashable, Protocol):
     """A connection counted in a user's limits. It must call ``usage_limiter.on_disconnect`` when lost."""
 
     # The limiter that currently counts this connection, if any. See ``enforce_user_limits``.
-    usage: UsageLimiter | None
+    usage_limiter: UsageLimiter | None
 
     @property
     def transport(self) -> object:
@@ -78,7 +78,7 @@ class AdmissionController:
 
         # Requests in progress, per user. They are limited because a connection with a request in progress is
         # never evicted for a new connection.
-        self._in_progress = FairShareQuota()
+        self._active_requests_by_user = FairShareQuota()
 
     async def admit(
         self,
@@ -92,7 +92,7 @@ class AdmissionController:
         """Authenticate a request, and return a view of the database with the user's permissions.
 
         If this node may have missed account changes, it first catches up, for at most ``timeout_s``. A
-        request for node or cluster status (``shows_state``) waits only briefly, and needs no quorum unless
+        request for node or cluster status (``reports_status``) waits only briefly, and needs no quorum unless
         its credentials require an account lookup (decision 119).
 
         While ``accounts.allows_anonymous`` is true, this returns the unrestricted database, so callers may
@@ -112,10 +112,10 @@ class AdmissionController:
             )
         else:
             # Just after startup, an entry that isn't applied yet may enable authentication.
-            must_catch_up = not accounts.check_caught_up()
+            must_catch_up = not accounts.poll_caught_up()
         if must_catch_up:
             try:
-                await self._sync_accounts(deadline)
+                await self._catch_up_accounts(deadline)
             except RaftkvError:
                 # Only a status request may proceed without catching up, and only if authentication is off.
                 if accounts.may_require_auth or not shows_state:
@@ -140,7 +140,7 @@ class AdmissionController:
             accounts_may_be_stale = credentials.may_be_newly_created() or not has_recent_leader_contact
             has_caught_up = must_catch_up
             if accounts_may_be_stale and not has_caught_up and credentials.needs_account_lookup():
-                await self._sync_accounts(deadline)
+                await self._catch_up_accounts(deadline)
 
             # In a sharded store, they may also have been created since the last sync with the home cluster.
             if self._database.sharding.shards is not None and credentials.may_be_newly_created():
@@ -154,12 +154,12 @@ class AdmissionController:
 
         # 3. Require a role, and apply the user's limits, if it has any.
         session = database.session
-        session.require_role()
+        session.require_any_role()
         if session.usage is not None:
-            count_request(session.usage, connection)
+            enforce_user_limits(session.usage, connection)
         return database
 
-    async def _sync_accounts(self, deadline: float) -> None:
+    async def _catch_up_accounts(self, deadline: float) -> None:
         """Wait until this node has applied all committed account changes."""
         try:
             await self._accounts.catch_up(deadline)
@@ -179,22 +179,22 @@ class AdmissionController:
         """
         if user != NO_USER:
             resource = "requests in progress (--max-connections)"
-            check_fair_share(self._in_progress, user, self._max_connections, resource)
-        self._in_progress.add(user, 1)
+            check_fair_share(self._active_requests_by_user, user, self._max_connections, resource)
+        self._active_requests_by_user.add(user, 1)
 
     def release_request_slot(self, user: str) -> None:
-        self._in_progress.add(user, -1)
+        self._active_requests_by_user.add(user, -1)
 
 
-def count_request(limiter: UsageLimiter, connection: UserConnection) -> None:
+def enforce_user_limits(limiter: UsageLimiter, connection: UserConnection) -> None:
     """Count a request towards its user's limits. Raises ``UserLimitExceeded``.
 
     A connection belongs to the user who sent the last request on it.
     """
-    if connection.usage is not limiter and connection.usage is not None:
-        connection.usage.on_disconnect(connection)
+    if connection.usage_limiter is not limiter and connection.usage_limiter is not None:
+        connection.usage_limiter.on_disconnect(connection)
     limiter.admit_request(connection, asyncio.get_running_loop().time())
-    connection.usage = limiter
+    connection.usage_limiter = limiter
 
     # If the client disconnected while the request was waiting, nothing else would remove the connection from
     # the user's count.

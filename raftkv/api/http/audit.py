@@ -64,15 +64,15 @@ class AuditRecord:
     database: Database | None = None
     commands: list[UserCommand] = field(default_factory=list)
     # Set for requests that aren't audited, and after logging, so that no request is logged twice.
-    is_written: bool = False
+    skip_audit_log: bool = False
 
     # ``perf_counter`` times: the request's arrival, and a (name, end time) pair for each phase.
     started_s: float = field(default_factory=perf_counter)
-    phases: tuple[tuple[str, float], ...] = ()
+    phase_end_times: tuple[tuple[str, float], ...] = ()
 
     def end_phase(self, name: str) -> None:
         """Record the end of a phase, so that ``raftkv slow`` can show where the request spent its time."""
-        self.phases += ((name, perf_counter()),)
+        self.phase_end_times += ((name, perf_counter()),)
 
 
 class AuditLog:
@@ -80,14 +80,14 @@ class AuditLog:
 
     def __init__(self, path: Path, node: str) -> None:
         self._path = path
-        self._node = node
-        self._lines: list[bytes] = []
+        self._node_id = node
+        self._buffered_lines: list[bytes] = []
         self._buffered_bytes = 0
         # Records that were dropped or couldn't be written. The next batch reports their number.
-        self._lost_records = 0
+        self._lost_record_count = 0
 
         # The number of unauthenticated records in the one-second window starting at ``_window_start_s``.
-        self._anonymous_records = 0
+        self._anonymous_record_count = 0
         self._window_start_s = 0.0
         self._flush_task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -101,21 +101,21 @@ class AuditLog:
 
         ``status`` is the response's HTTP status, or None if the client disconnected.
         """
-        if record.is_written:
+        if record.skip_audit_log:
             return
-        record.is_written = True
+        record.skip_audit_log = True
         if record.database is None:
             record.path = record.path[:_MAX_ANONYMOUS_PATH_CHARS]
             if not self._admit_anonymous_record():
-                self._lost_records += 1
+                self._lost_record_count += 1
                 return
         session = None if record.database is None else record.database.session
         fields: dict[str, Any] = {
             "time": datetime.fromtimestamp(time.time(), UTC).isoformat(timespec="milliseconds"),
-            "node": self._node,
+            "node": self._node_id,
             "client": record.client,
             "user": None if session is None else session.user,
-            "credential": None if session is None else session.credential,
+            "credential": None if session is None else session.credential_description,
             "method": record.method,
             "path": record.path,
             "query": record.query,
@@ -140,34 +140,34 @@ class AuditLog:
         """Count an unauthenticated record, and return whether it is within the rate limit."""
         now_s = time.monotonic()
         if now_s - self._window_start_s >= 1:
-            self._anonymous_records = 0
+            self._anonymous_record_count = 0
             self._window_start_s = now_s
-        self._anonymous_records += 1
-        return self._anonymous_records <= _MAX_ANONYMOUS_RECORDS_PER_S
+        self._anonymous_record_count += 1
+        return self._anonymous_record_count <= _MAX_ANONYMOUS_RECORDS_PER_S
 
     def _buffer_line(self, line: bytes) -> None:
         if self._buffered_bytes + len(line) > _MAX_BUFFERED_BYTES:
-            self._lost_records += 1
+            self._lost_record_count += 1
             return
-        self._lines.append(line)
+        self._buffered_lines.append(line)
         self._buffered_bytes += len(line)
         if self._flush_task is None:
             self._flush_task = asyncio.create_task(self._flush_loop())
 
     async def _flush_loop(self) -> None:
         """Write the buffered lines in batches, until none are left."""
-        while self._lines:
+        while self._buffered_lines:
             # Collect more lines for the batch, unless the log is closing.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_FLUSH_DELAY_S):
                     await self._closing.wait()
-            lines = self._lines
-            self._lines = []
+            lines = self._buffered_lines
+            self._buffered_lines = []
             self._buffered_bytes = 0
-            lost_count = self._lost_records
-            self._lost_records = 0
+            lost_count = self._lost_record_count
+            self._lost_record_count = 0
             trailer = (
-                msgspec.json.encode({"node": self._node, "lost_records": lost_count}) + b"\n"
+                msgspec.json.encode({"node": self._node_id, "lost_records": lost_count}) + b"\n"
                 if lost_count
                 else b""
             )
@@ -175,7 +175,7 @@ class AuditLog:
                 await self._append_all(b"".join(lines) + trailer)
             except OSError as error:
                 logger.error("Audit records lost", path=str(self._path), reason=str(error))
-                self._lost_records += lost_count + len(lines)
+                self._lost_record_count += lost_count + len(lines)
         self._flush_task = None
 
     async def _append_all(self, data: bytes) -> None:

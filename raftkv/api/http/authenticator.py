@@ -50,7 +50,7 @@ _MAX_CACHED_CREDENTIALS = 10_000
 # characters, so a header can't match such an entry.
 _COMMON_NAME_PREFIX = "\0"
 _NODE_CERTIFICATE_KEY = "\0\0"
-_ETCD_ONLY_PREFIX = "\n"
+_ETCD_TOKEN_PREFIX = "\n"
 
 
 class RequestAuthenticator:
@@ -62,11 +62,11 @@ class RequestAuthenticator:
 
         # Keyed by the ``Authorization`` header value, ``_COMMON_NAME_PREFIX`` plus a certificate's common
         # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_TOKEN_PREFIX`` plus a token that was sent to etcd's API.
-        self._cache: dict[str, UserDatabase] = {}
+        self._database_cache: dict[str, UserDatabase] = {}
 
     def _get_cached_database(self, headers: MultiMapping[str]) -> UserDatabase | None:
         """Return the cached database for the ``Authorization`` header, or None if it must be verified."""
-        cached = self._cache.get(headers.get(AUTHORIZATION_HEADER, ""))
+        cached = self._database_cache.get(headers.get(AUTHORIZATION_HEADER, ""))
         if cached is None or not cached.session.is_valid or len(headers.getall(AUTHORIZATION_HEADER)) > 1:
             return None
         return cached
@@ -115,7 +115,7 @@ class RequestAuthenticator:
         certificate_name = _get_certificate_name(http.transport)
         return certificate_name is not None and certificate_name != NODE_URI
 
-    def etcd_needs_account_lookup(self, token: str, transport: Any) -> bool:
+    def etcd_call_needs_account_lookup(self, token: str, transport: Any) -> bool:
         """Return whether an etcd call's token, or else its certificate, needs an account lookup."""
         if not token:
             return bool(_get_peer_certificate(transport))
@@ -168,11 +168,11 @@ class RequestAuthenticator:
             )
         if (cached := self._get_cached_database(http.headers)) is not None:
             # A cache hit would confirm a guessed password, so the rate limit applies here too.
-            if cached.session.has_password:
+            if cached.session.is_password_login:
                 self._throttle_password_login(http, cached.session)
             return cached
         session = await self._verify_authorization_header(http, auth_headers[0])
-        return self._cache_session(auth_headers[0], session)
+        return self._create_and_cache_database(auth_headers[0], session)
 
     async def _verify_authorization_header(self, http: web.BaseRequest, header: str) -> Session:
         """Verify a Bearer token or a Basic password. A password login is remembered on the connection."""
@@ -202,14 +202,16 @@ class RequestAuthenticator:
         if connection is not None:
             connection.password_session = session
 
-    async def log_in(self, source: LoginSource, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
+    async def log_in_etcd_user(
+        self, source: LoginSource, password: str, timeout_s: float
+    ) -> tuple[str, UserDatabase]:
         """Log in to etcd's API, and return a token and the user's database.
 
         ``source`` is (client address, user name). If ``password`` is one of the user's access tokens, that
         token is returned. Raises the same errors as ``authenticate``.
         """
         _, user = source
-        if (session := self._credential_verifier.try_user_token(user, password)) is not None:
+        if (session := self._credential_verifier.try_authenticate_user_token(user, password)) is not None:
             return password, UserDatabase(self.database, session)
         session = await self._credential_verifier.authenticate_password(source, password)
         token = await self.database.etcd_tokens.issue_token(
@@ -224,21 +226,21 @@ class RequestAuthenticator:
         """
         login_tokens = self.database.etcd_tokens
         is_login_token = token.startswith(ETCD_LOGIN_PREFIX)
-        # ``touch_token`` returns whether the token is known and unexpired, and resets its idle timer.
-        if is_login_token and not login_tokens.touch_token(token):
+        # ``validate_and_touch_token`` returns whether the token is known and unexpired, and resets its idle timer.
+        if is_login_token and not login_tokens.validate_and_touch_token(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)
-            if not login_tokens.touch_token(token):
+            if not login_tokens.validate_and_touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        cache_key = _ETCD_ONLY_PREFIX + token
-        database = self._cache.get(cache_key)
+        cache_key = _ETCD_TOKEN_PREFIX + token
+        database = self._database_cache.get(cache_key)
         if database is None:
             session = (
                 login_tokens.create_session(token)
                 if is_login_token
                 else self._credential_verifier.authenticate_token(token.removeprefix("Bearer "))
             )
-            database = self._cache_session(cache_key, session)
+            database = self._create_and_cache_database(cache_key, session)
         # Reading the permissions raises if the session is no longer valid.
         _ = database.session.permissions
         return database
@@ -247,15 +249,15 @@ class RequestAuthenticator:
         self, cache_key: str, create_session: Callable[..., Session], *args: str
     ) -> UserDatabase:
         """Return the cached database if its session is valid, or else cache ``create_session(*args)``."""
-        cached = self._cache.get(cache_key)
+        cached = self._database_cache.get(cache_key)
         if cached is not None and cached.session.is_valid:
             return cached
-        return self._cache_session(cache_key, create_session(*args))
+        return self._create_and_cache_database(cache_key, create_session(*args))
 
-    def _cache_session(self, cache_key: str, session: Session) -> UserDatabase:
-        if len(self._cache) >= _MAX_CACHED_CREDENTIALS:
-            self._cache.clear()
-        database = self._cache[cache_key] = UserDatabase(self.database, session)
+    def _create_and_cache_database(self, cache_key: str, session: Session) -> UserDatabase:
+        if len(self._database_cache) >= _MAX_CACHED_CREDENTIALS:
+            self._database_cache.clear()
+        database = self._database_cache[cache_key] = UserDatabase(self.database, session)
         return database
 
 
@@ -299,10 +301,10 @@ class HttpCredentials:
                 session = session.with_validity_check(lambda: authenticator.is_forwarded_by_node(http))
             database = UserDatabase(authenticator.database, session)
         self._audit_record.database = database
-        if not (database.session.is_root or database.sharding.has_store_accounts):
+        if not (database.session.is_root or database.sharding.has_store_wide_accounts):
             # This group isn't a member of its store and no longer receives account changes, so the user may
             # have been deleted. This call raises ``GroupNotInStore``.
-            database.sharding.require_member()
+            database.sharding.require_store_membership()
         return database
 
 

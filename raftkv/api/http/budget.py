@@ -33,20 +33,20 @@ class ByteBudget:
     """
 
     __slots__ = (
+        "_bytes_by_user",
         "_limit_bytes",
-        "_shares",
         "client_pool",
-        "group_pool",
+        "forwarded_pool",
         "is_exhausted",
-        "max_paused_bytes",
-        "paused_bytes",
+        "max_paused_stream_bytes",
+        "paused_stream_bytes",
         "used_bytes",
     )
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
 
-        self._shares = FairShareQuota()
+        self._bytes_by_user = FairShareQuota()
         self.used_bytes = 0
 
         # An attribute rather than a property, for speed: every request reads it.
@@ -54,17 +54,17 @@ class ByteBudget:
         # Reservations for large reads. Requests forwarded by other groups (the clusters of a sharded store)
         # have a separate pool, so that two groups can't deadlock by waiting for each other's memory.
         self.client_pool = MemoryPool(limit_bytes // 2)
-        self.group_pool = MemoryPool(limit_bytes // 4)
+        self.forwarded_pool = MemoryPool(limit_bytes // 4)
         # The size of the messages buffered by paused etcd streams, and its limit.
-        self.paused_bytes = 0
-        self.max_paused_bytes = limit_bytes // 4
+        self.paused_stream_bytes = 0
+        self.max_paused_stream_bytes = limit_bytes // 4
 
     @property
     def has_waiters(self) -> bool:
         """Whether any large read is waiting for memory."""
-        return bool(self.client_pool.waiters or self.group_pool.waiters)
+        return bool(self.client_pool.waiters or self.forwarded_pool.waiters)
 
-    def add_usage(self, change_bytes: int) -> None:
+    def adjust_used_bytes(self, change_bytes: int) -> None:
         """Add ``change_bytes``, which may be negative, to the memory in use."""
         self.used_bytes += change_bytes
         self.is_exhausted = self.used_bytes >= self._limit_bytes
@@ -75,16 +75,18 @@ class ByteBudget:
         Raises ``Overloaded`` if the budget is exhausted, and ``UserLimitExceeded`` if the user's share is.
         """
         self.check_capacity()
-        check_fair_share(self._shares, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)")
-        self._shares.add(user, size_bytes)
-        self.add_usage(size_bytes)
+        check_fair_share(
+            self._bytes_by_user, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)"
+        )
+        self._bytes_by_user.add(user, size_bytes)
+        self.adjust_used_bytes(size_bytes)
 
-    def release(self, user: str, size_bytes: int) -> None:
+    def refund_user(self, user: str, size_bytes: int) -> None:
         """Undo ``charge_user``."""
-        self._shares.add(user, -size_bytes)
-        self.add_usage(-size_bytes)
+        self._bytes_by_user.add(user, -size_bytes)
+        self.adjust_used_bytes(-size_bytes)
 
-    def is_exhausted_without(self, excluded_bytes: int) -> bool:
+    def is_exhausted_excluding(self, excluded_bytes: int) -> bool:
         """Return whether the budget would be exhausted even if ``excluded_bytes`` were freed."""
         return self.used_bytes - excluded_bytes >= self._limit_bytes
 
@@ -118,7 +120,7 @@ class MemoryPool:
         is_unused = self.reserved_bytes == 0
         return is_unused or self.reserved_bytes + size_bytes <= self.limit_bytes
 
-    def wake_waiters(self) -> None:
+    def grant_waiting_reservations(self) -> None:
         """Grant reservations in FIFO order, stopping at the first waiter that doesn't fit."""
         while self.waiters:
             waiter, (size_bytes, granted) = next(iter(self.waiters.items()))

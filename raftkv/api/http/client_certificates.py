@@ -33,7 +33,7 @@ def is_health_probe(http: web.BaseRequest) -> bool:
     return http.method in ("GET", "HEAD") and _HEALTH_PATH.fullmatch(http.rel_url.raw_path) is not None
 
 
-def certificate_required_error() -> Unauthenticated:
+def make_certificate_required_error() -> Unauthenticated:
     error = Unauthenticated(CERTIFICATE_REQUIRED)
 
     # A Basic challenge would make browsers ask for a password.

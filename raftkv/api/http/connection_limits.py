@@ -40,10 +40,10 @@ _MIN_IDLE_S = 0.5
 
 # The same for a connection that has never sent anything. It is shorter because the first request follows the
 # handshake immediately, unless the client has leaked the connection.
-_MIN_SILENT_S = 0.02
+_MIN_IDLE_IF_UNUSED_S = 0.02
 
 # The stall timeout while the byte budget is exhausted, or large reads are waiting for memory.
-MIN_STALL_S = 2.0
+LOW_MEMORY_STALL_TIMEOUT_S = 2.0
 
 # The transport's low-water mark: writing resumes when fewer bytes are buffered.
 _LOW_WATER_BYTES = 16 << 10
@@ -78,7 +78,7 @@ class ClientConnection(Protocol):
     unread_bytes: int
 
     @property
-    def may_pause(self) -> bool:
+    def has_pausable_streams(self) -> bool:
         """Whether the connection has streams that must stay open even if the client stops reading."""
         ...
 
@@ -127,12 +127,12 @@ class ConnectionRegistry:
         self.budget = ByteBudget(limits.max_buffer_bytes)
 
         # The number of open connections above the limit. See ``OverloadRejectionProtocol``.
-        self.rejected_connections = 0
+        self.open_rejected_count = 0
         self._limits = limits
         self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
         self._stalls: dict[ClientConnection, _WriteStall] = {}
-        self._cleanups: deque[Callable[[], None]] = deque()
-        self._timer: asyncio.TimerHandle | None = None
+        self._pending_cleanups: deque[Callable[[], None]] = deque()
+        self._stall_check_timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._transports)
@@ -143,8 +143,10 @@ class ConnectionRegistry:
     def register(self, connection: ClientConnection, transport: Any) -> None:
         self._transports[connection] = transport
         connection.lacks_certificate = self._limits.client_cert_auth and not has_certificate(transport)
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_CHECK_INTERVAL_S, self._check_for_stalls)
+        if self._stall_check_timer is None:
+            self._stall_check_timer = asyncio.get_running_loop().call_later(
+                _CHECK_INTERVAL_S, self._check_for_stalls
+            )
 
     def unregister(self, connection: ClientConnection) -> None:
         self._transports.pop(connection, None)
@@ -153,18 +155,18 @@ class ConnectionRegistry:
 
     def schedule_cleanup(self, cleanup: Callable[[], None]) -> None:
         """Queue the cleanup of a closed connection. Cleanups run in batches, in FIFO order."""
-        if not self._cleanups:
+        if not self._pending_cleanups:
             asyncio.get_running_loop().call_soon(self._run_cleanup_batch)
-        self._cleanups.append(cleanup)
+        self._pending_cleanups.append(cleanup)
 
     def _run_cleanup_batch(self) -> None:
         loop = asyncio.get_running_loop()
-        backlog = len(self._cleanups)
+        backlog = len(self._pending_cleanups)
         batch_size = max(_CLEANUP_BATCH_SIZE, backlog // _CLEANUP_BACKLOG_DIVISOR)
         for _ in range(min(backlog, batch_size)):
             # Each cleanup is a separate callback, so that an exception in one doesn't stop the others.
-            loop.call_soon(self._cleanups.popleft())
-        if self._cleanups:
+            loop.call_soon(self._pending_cleanups.popleft())
+        if self._pending_cleanups:
             loop.call_soon(self._run_cleanup_batch)
 
     def encode_error_response(self, error: RaftkvError) -> bytes:
@@ -194,7 +196,7 @@ class ConnectionRegistry:
         self.register(connection, transport)
         return True
 
-    def connection_limit_error(self) -> Overloaded:
+    def make_connection_limit_error(self) -> Overloaded:
         """Return the error for a client that exceeds the connection limit."""
         return Overloaded(
             f"this node has {len(self)} connections, and none is idle (--max-connections): try again in a "
@@ -210,7 +212,7 @@ class ConnectionRegistry:
             idle_since_s = connection.idle_since_s
             if idle_since_s is None:
                 continue
-            min_idle_s = _MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S
+            min_idle_s = _MIN_IDLE_IF_UNUSED_S if connection.has_sent_nothing else _MIN_IDLE_S
             if now_s - idle_since_s >= min_idle_s:
                 idle_since_by_connection[connection] = idle_since_s
         longest_idle = nsmallest(
@@ -228,7 +230,7 @@ class ConnectionRegistry:
 
     def set_unread_bytes(self, connection: ClientConnection, unread_bytes: int) -> None:
         """Record that ``connection`` has ``unread_bytes`` of responses that its client hasn't read."""
-        self.budget.add_usage(unread_bytes - connection.unread_bytes)
+        self.budget.adjust_used_bytes(unread_bytes - connection.unread_bytes)
         connection.unread_bytes = unread_bytes
 
     def record_read_progress(self, connection: ClientConnection) -> None:
@@ -242,7 +244,9 @@ class ConnectionRegistry:
         """Update each connection's unread bytes and stall time, and enforce the stall timeouts."""
         loop = asyncio.get_running_loop()
         now_s = loop.time()
-        self._timer = loop.call_later(_CHECK_INTERVAL_S, self._check_for_stalls) if self._transports else None
+        self._stall_check_timer = (
+            loop.call_later(_CHECK_INTERVAL_S, self._check_for_stalls) if self._transports else None
+        )
         stalls: dict[ClientConnection, _WriteStall] = {}
         for connection, transport in self._transports.items():
             unread_bytes = transport.get_write_buffer_size() + connection.queued_bytes
@@ -268,7 +272,7 @@ class ConnectionRegistry:
             return not connection.is_watcher, stall.since_s
 
         stalls = sorted(self._stalls.items(), key=watchers_then_oldest)
-        exempt = self._select_exempt_connections()
+        exempt = self._select_stall_exempt_connections()
         for connection, stall in stalls:
             if connection in exempt:
                 continue
@@ -287,10 +291,10 @@ class ConnectionRegistry:
         # Above the low-water mark, the response may be blocked while it holds a memory reservation.
         may_block_waiters = self.budget.has_waiters and stall.unread_bytes >= _LOW_WATER_BYTES
         if self.budget.is_exhausted or may_block_waiters:
-            return min(timeout_s, MIN_STALL_S)
+            return min(timeout_s, LOW_MEMORY_STALL_TIMEOUT_S)
         return timeout_s
 
-    def _select_exempt_connections(self) -> set[ClientConnection]:
+    def _select_stall_exempt_connections(self) -> set[ClientConnection]:
         """Return the stalled connections that may stay open indefinitely.
 
         Connections with the least unread data come first. For example, if paused streams may hold 64 MiB, and
@@ -299,10 +303,10 @@ class ConnectionRegistry:
         unread_sizes = {
             connection: stall.unread_bytes
             for connection, stall in self._stalls.items()
-            if connection.may_pause
+            if connection.has_pausable_streams
         }
         exempt = set()
-        available_bytes = self.budget.max_paused_bytes
+        available_bytes = self.budget.max_paused_stream_bytes
         for connection in sorted(unread_sizes, key=unread_sizes.__getitem__):
             available_bytes -= unread_sizes[connection]
             if available_bytes >= 0:
@@ -326,16 +330,18 @@ class OverloadRejectionProtocol(asyncio.Protocol):
     """
 
     def __init__(self, registry: ConnectionRegistry) -> None:
-        self._connections = registry
+        self._registry = registry
         self._transport: Any = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._abort_timer: asyncio.TimerHandle | None = None
         self._has_responded = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        self._connections.rejected_connections += 1
-        if self._connections.rejected_connections <= _MAX_REJECTED_CONNECTIONS:
-            self._timer = asyncio.get_running_loop().call_later(_REJECTION_LINGER_S, self._transport.abort)
+        self._registry.open_rejected_count += 1
+        if self._registry.open_rejected_count <= _MAX_REJECTED_CONNECTIONS:
+            self._abort_timer = asyncio.get_running_loop().call_later(
+                _REJECTION_LINGER_S, self._transport.abort
+            )
         else:
             self._transport.abort()
 
@@ -344,11 +350,11 @@ class OverloadRejectionProtocol(asyncio.Protocol):
             return
         self._has_responded = True
         self._transport.write(
-            self._connections.encode_error_response(self._connections.connection_limit_error())
+            self._registry.encode_error_response(self._registry.make_connection_limit_error())
         )
         self._transport.write_eof()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._connections.rejected_connections -= 1
-        if self._timer is not None:
-            self._timer.cancel()
+        self._registry.open_rejected_count -= 1
+        if self._abort_timer is not None:
+            self._abort_timer.cancel()

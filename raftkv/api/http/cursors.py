@@ -7,7 +7,7 @@ import binascii
 from typing import NamedTuple
 
 from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.parameters import Parameter, decode_utf8, string_schema
+from raftkv.api.http.parameters import Parameter, decode_utf8_lossy, string_schema
 from raftkv.database.history.point_in_time import PointInTime
 from raftkv.errors import BadRequest
 
@@ -54,7 +54,7 @@ class PageCursor(NamedTuple):
         position, *encoded_points = raw_cursor.split(b".")
         try:
             data, *lookahead = map(_decode_base64, position.split(b"~", 1))
-            points = tuple(PointInTime.parse(decode_utf8(point)) for point in encoded_points)
+            points = tuple(PointInTime.parse(decode_utf8_lossy(point)) for point in encoded_points)
         except (binascii.Error, ValueError, BadRequest):
             # Rejected by the check below.
             data = b""

@@ -29,7 +29,7 @@ class StreamEvent:
     A client sends ``id`` to resume after the event. If ``id`` is None, the stream can't be resumed there.
     """
 
-    __slots__ = ("_encoded_ndjson", "_encoded_sse", "data", "id", "name", "pending_readers")
+    __slots__ = ("_encoded_ndjson", "_encoded_sse", "data", "id", "name", "pending_reader_count")
 
     def __init__(self, name: str, id: str | None, data: ApiDocument) -> None:
         self.name = name
@@ -38,7 +38,7 @@ class StreamEvent:
 
         # The number of streams whose clients haven't read the event yet. ``streams.py`` maintains it, to
         # count the memory of a shared event only once.
-        self.pending_readers = 0
+        self.pending_reader_count = 0
         # Empty until ``encode`` is first called for that format.
         self._encoded_ndjson = b""
         self._encoded_sse = b""

@@ -85,7 +85,7 @@ class HttpExchange:
         """The comma-separated addresses in all ``X-Forwarded-For`` headers, unverified."""
         return ",".join(self.http.headers.getall("X-Forwarded-For", ()))
 
-    def cancel_if_abandoned(self, task: asyncio.Task[Any]) -> None:
+    def cancel_task_on_abandon(self, task: asyncio.Task[Any]) -> None:
         """Cancel ``task`` when the client disconnects, or immediately if the request is abandoned."""
         tasks_to_cancel = self.connection.tasks_to_cancel
         tasks_to_cancel.add(task)
@@ -97,7 +97,7 @@ class HttpExchange:
         """Cancel the request so that it gets an immediate response, because the node is stopping."""
         self.connection.cancel_for_shutdown()
 
-    def send_100_continue(self) -> None:
+    def send_100_continue_if_expected(self) -> None:
         """Send ``100 Continue`` if the client is waiting for it. Raises ``ConnectionError``."""
         http = self.http
         if http.headers.get("Expect", "").lower() == "100-continue" and http.version >= HttpVersion11:

@@ -58,7 +58,7 @@ def to_jsonable(value: Any) -> Any:
     unchanged.
     """
     if type(value) is list:
-        return _decode_bytes_in_bulk(value) or [to_jsonable(element) for element in value]
+        return _try_decode_bytes_in_bulk(value) or [to_jsonable(element) for element in value]
     if not (names := _find_fields_to_convert(value.__class__)):
         return value
     fields = msgspec.structs.asdict(value)
@@ -70,7 +70,7 @@ def to_jsonable(value: Any) -> Any:
             if name in encoded:
                 fields[name] = encoded[name]
             else:
-                fields = _replace_field(fields, name, encoded)
+                fields = _copy_with_field_replaced(fields, name, encoded)
         elif field_value is UNSET:
             del fields[name]
         elif type(field_value) not in _SCALAR_TYPES:
@@ -78,14 +78,16 @@ def to_jsonable(value: Any) -> Any:
     return fields
 
 
-def _replace_field(fields: dict[str, Any], name: str, replacements: dict[str, Any]) -> dict[str, Any]:
+def _copy_with_field_replaced(
+    fields: dict[str, Any], name: str, replacements: dict[str, Any]
+) -> dict[str, Any]:
     """Return a copy of ``fields`` with the field ``name`` replaced, preserving the field order."""
     pairs = list(fields.items())
     index = list(fields).index(name)
     return dict([*pairs[:index], *replacements.items(), *pairs[index + 1 :]])
 
 
-def _decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
+def _try_decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
     """Return copies of ``documents`` with their bytes fields decoded to text, or None if this doesn't apply.
 
     This fast path runs no Python code per document. It transposes the documents into one *column* per field,
@@ -169,7 +171,7 @@ def _iter_json_fragments(value: Any) -> Iterator[bytes]:
             # Strip the quotes from each encoded slice.
             yield msgspec.json.encode(value[start : start + _CHUNK_BYTES])[1:-1]
         yield b'"'
-    elif isinstance(value, Struct) and any(map(_is_splittable, msgspec.structs.astuple(value))):
+    elif isinstance(value, Struct) and any(map(_is_worth_splitting, msgspec.structs.astuple(value))):
         for index, (name, field_value) in enumerate(_iter_json_fields(value)):
             separator = b"," if index else b"{"
             yield b'%b"%b":' % (separator, name.encode())
@@ -187,7 +189,7 @@ def _iter_json_fields(document: Struct) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def _is_splittable(value: Any) -> bool:
+def _is_worth_splitting(value: Any) -> bool:
     """Return whether a field's value may be large enough to justify encoding its struct in fragments."""
     return len(value) > _CHUNK_BYTES if type(value) is bytes else isinstance(value, list | Struct)
 
@@ -203,23 +205,23 @@ MSGPACK_FORMAT = ResponseFormat(MSGPACK, msgspec.msgpack.encode, _dump_msgpack_c
 
 def negotiate_format(headers: MultiMapping[str]) -> ResponseFormat:
     """Choose the response format from the Accept header, defaulting to the format of the request body."""
-    offers = (MSGPACK, JSON) if get_media_type(headers) == MSGPACK else (JSON, MSGPACK)
+    offers = (MSGPACK, JSON) if get_body_media_type(headers) == MSGPACK else (JSON, MSGPACK)
     media_type = negotiate_media_type(offers, get_accept_header(headers))
     return MSGPACK_FORMAT if media_type == MSGPACK else JSON_FORMAT
 
 
-def get_media_type(headers: MultiMapping[str]) -> str:
+def get_body_media_type(headers: MultiMapping[str]) -> str:
     """Return the media type of the request body without its parameters, or "" if there is none."""
     return headers.get("Content-Type", "").partition(";")[0].strip().lower()
 
 
-def check_body_media_type(headers: MultiMapping[str]) -> None:
+def check_browser_body_type(headers: MultiMapping[str]) -> None:
     """Raise ``UnsupportedMediaType`` if a browser sends a body that isn't declared as JSON or msgpack.
 
     Browsers send a CORS preflight before a cross-origin request with these media types, but send forms and
     plain text without one.
     """
-    media_type = get_media_type(headers)
+    media_type = get_body_media_type(headers)
     if media_type not in (JSON, MSGPACK) and is_browser_request(headers):
         raise UnsupportedMediaType(
             f"Content-Type must be {JSON} or {MSGPACK} in a request with a browser's headers (Origin, "
@@ -229,7 +231,7 @@ def check_body_media_type(headers: MultiMapping[str]) -> None:
 
 def parse_document(headers: MultiMapping[str], body: bytes, cls: type[D]) -> D:
     """Parse a request body as ``cls``. Raises ``BadRequest``, which names the invalid field."""
-    is_msgpack = get_media_type(headers) == MSGPACK
+    is_msgpack = get_body_media_type(headers) == MSGPACK
     try:
         return msgspec.msgpack.decode(body, type=cls) if is_msgpack else msgspec.json.decode(body, type=cls)
     except msgspec.ValidationError as error:
@@ -254,7 +256,7 @@ def _build_validation_error(reason: str, cls: type[Struct]) -> BadRequest:
     invalid_type = cls
     for name in re.findall(r"\.(\w+)", error_path):
         invalid_type = _find_nested_struct_type(invalid_type, name) or invalid_type
-    return BadRequest(f"the body is invalid: {reason}. {describe_fields(invalid_type)}")
+    return BadRequest(f"the body is invalid: {reason}. {format_expected_fields(invalid_type)}")
 
 
 def _find_nested_struct_type(cls: type[Struct], name: str) -> type[Struct] | None:
@@ -269,7 +271,7 @@ def _find_nested_struct_type(cls: type[Struct], name: str) -> type[Struct] | Non
     return None
 
 
-def describe_fields(cls: type[Struct]) -> str:
+def format_expected_fields(cls: type[Struct]) -> str:
     """Format the required and optional fields of ``cls`` for an error message."""
     fields = msgspec.structs.fields(cls)
     required = ", ".join(field.encode_name for field in fields if field.required)

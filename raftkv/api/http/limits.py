@@ -39,7 +39,7 @@ class ApiLimits:
     max_backup_stall_ms: float = 30_000.0
 
     # Maximum size of the old values that one backup retains because their keys changed during the download.
-    max_backup_kept_bytes: int = 256 << 20
+    max_backup_retained_bytes: int = 256 << 20
 
     # Maximum number of comparisons and operations across all branches of a transaction, which is parsed
     # without yielding to the event loop.

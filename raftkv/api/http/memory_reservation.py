@@ -69,22 +69,22 @@ class MemoryReservation:
     def __init__(self, budget: ByteBudget, *, is_forwarded: bool = False) -> None:
         """Select the pool to reserve from. ``is_forwarded`` marks a request from another group."""
         self.budget = budget
-        self._pool = budget.group_pool if is_forwarded else budget.client_pool
+        self._pool = budget.forwarded_pool if is_forwarded else budget.client_pool
 
     def release(self) -> None:
         """Release all of the request's memory, reserved or in use, once the response is sent or abandoned."""
         if self.reserved_bytes:
             self.resize_reservation(0)
         if self._charged_bytes:
-            self.release_charged_bytes()
+            self.release_user_charge()
         if counted_bytes := self.received_bytes + self.response_bytes:
-            self.budget.add_usage(-counted_bytes)
+            self.budget.adjust_used_bytes(-counted_bytes)
             self.received_bytes = 0
             self.response_bytes = 0
 
     # -- memory that is in use -----------------------------------------------------------------------------
 
-    def charge_bytes(self, size_bytes: int, user: str = NO_USER) -> None:
+    def charge_to_user(self, size_bytes: int, user: str = NO_USER) -> None:
         """Charge ``size_bytes`` to the byte budget and to ``user``'s share of it.
 
         Raises ``Overloaded`` if the budget is exhausted, and ``UserLimitExceeded`` if the user's share is.
@@ -93,21 +93,21 @@ class MemoryReservation:
         self._charged_user = user
         self._charged_bytes += size_bytes
 
-    def release_charged_bytes(self) -> None:
+    def release_user_charge(self) -> None:
         """Release all bytes charged by ``charge_to_user``."""
         if self._charged_bytes:
-            self.budget.release(self._charged_user, self._charged_bytes)
+            self.budget.refund_user(self._charged_user, self._charged_bytes)
             self._charged_bytes = 0
 
     def add_received_bytes(self, delta_bytes: int) -> None:
         """Adjust the memory counted for messages from the client. ``delta_bytes`` may be negative."""
         self.received_bytes += delta_bytes
-        self.budget.add_usage(delta_bytes)
+        self.budget.adjust_used_bytes(delta_bytes)
 
     def add_response_bytes(self, delta_bytes: int) -> None:
         """Adjust the memory counted for the response in progress. ``delta_bytes`` may be negative."""
         self.response_bytes += delta_bytes
-        self.budget.add_usage(delta_bytes)
+        self.budget.adjust_used_bytes(delta_bytes)
 
     # -- memory that will be used --------------------------------------------------------------------------
 
@@ -156,13 +156,13 @@ class MemoryReservation:
             ) from None
         finally:
             pool.waiters.pop(self, None)
-            pool.wake_waiters()
+            pool.grant_waiting_reservations()
 
     def resize_reservation(self, size_bytes: int) -> None:
         """Set the reservation to ``size_bytes`` without waiting, even if that exceeds the pool's limit."""
         self._pool.reserved_bytes += size_bytes - self.reserved_bytes
         self.reserved_bytes = size_bytes
-        self._pool.wake_waiters()
+        self._pool.grant_waiting_reservations()
 
     def release_reservation(self) -> None:
         """Release the reserved memory. Memory that is in use still counts, until ``release``."""

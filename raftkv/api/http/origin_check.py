@@ -68,9 +68,9 @@ class OriginCheck:
         self._database = database
         self._service = database.service
         self._sharding = database.sharding
-        self._hosts = {host for host in hosts if not host.startswith("*.")}
-        self._domains = tuple(host.removeprefix("*") for host in hosts if host.startswith("*."))
-        self._origins = frozenset(origins)
+        self._allowed_hosts = {host for host in hosts if not host.startswith("*.")}
+        self._allowed_host_suffixes = tuple(host.removeprefix("*") for host in hosts if host.startswith("*."))
+        self._allowed_origins = frozenset(origins)
 
     def check(self, http: web.BaseRequest) -> None:
         """Reject a request with a disallowed host or origin, or one that is meant for another cluster.
@@ -90,19 +90,21 @@ class OriginCheck:
             headers.get("Origin")
         )
         if is_forbidden_site and not _is_dashboard_navigation(http):
-            raise _cross_site_error(headers.get("Origin"))
+            raise _build_cross_site_error(headers.get("Origin"))
         if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
             self._check_group_headers(headers, http.path)
 
         # The client may name this cluster, or any other group of the same store.
         service = self._service
         requested_id = headers.get(CLUSTER_HEADER, service.cluster_id)
-        if requested_id != service.cluster_id and not self._sharding.has_group(requested_id):
+        if requested_id != service.cluster_id and not self._sharding.is_current_or_replaced_group(
+            requested_id
+        ):
             # This cluster was restored from these clusters, or has replaced them, so they are certainly
             # wrong. Any other id may belong to a group that this node doesn't know about yet.
             previous_ids = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
             if requested_id not in previous_ids:
-                self._require_caught_up_once()
+                self._require_initial_catch_up()
             raise WrongCluster(
                 f"this node belongs to cluster {service.cluster_id}, not to {headers[CLUSTER_HEADER][:64]!r}",
                 extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous_ids},
@@ -133,12 +135,12 @@ class OriginCheck:
         if path == "/v1/activity" and sender.matches(local_group):
             return
         try:
-            self._sharding.check_sender(sender)
+            self._sharding.require_sender_in_store(sender)
         except GroupNotInStore:
-            self._require_caught_up_once()
+            self._require_initial_catch_up()
             raise
 
-    def _require_caught_up_once(self) -> None:
+    def _require_initial_catch_up(self) -> None:
         """Raise ``NoQuorum`` if this node hasn't caught up with a leader since it started.
 
         Call this before rejecting an unknown cluster: the shard table, which lists the groups, may still be
@@ -155,9 +157,9 @@ class OriginCheck:
             raise BadRequest(f"the Host header isn't HOST or HOST:PORT: {host[:100]!r}")
         if (
             _is_ip_or_private_name(hostname)
-            or hostname in self._hosts
-            or WILDCARD in self._hosts
-            or hostname.endswith(self._domains)
+            or hostname in self._allowed_hosts
+            or WILDCARD in self._allowed_hosts
+            or hostname.endswith(self._allowed_host_suffixes)
         ):
             return
         service = self._service
@@ -176,8 +178,8 @@ class OriginCheck:
     def _is_origin_allowed(self, origin: str | None) -> bool:
         origin = (origin or "").lower()
         return (
-            WILDCARD in self._origins
-            or origin in self._origins
+            WILDCARD in self._allowed_origins
+            or origin in self._allowed_origins
             or origin in get_member_origins(self._database)
         )
 
@@ -187,7 +189,7 @@ class OriginCheck:
         if origin is None or not self._is_origin_allowed(origin):
             return {}
         # Never send Access-Control-Allow-Credentials, because pages must not use a proxy's credentials.
-        allowed_origin = WILDCARD if WILDCARD in self._origins else origin
+        allowed_origin = WILDCARD if WILDCARD in self._allowed_origins else origin
         return {
             "Access-Control-Allow-Origin": allowed_origin,
             "Access-Control-Expose-Headers": EXPOSED_HEADERS,
@@ -245,7 +247,7 @@ def is_cross_site(headers: MultiMapping[str], host: str) -> bool:
     return origin is not None and not origin.lower().endswith(f"://{host.lower()}")
 
 
-def _cross_site_error(origin: str | None) -> CrossSite:
+def _build_cross_site_error(origin: str | None) -> CrossSite:
     # The origin "null" is a local file or a sandboxed page.
     if origin in (None, "null"):
         return CrossSite(

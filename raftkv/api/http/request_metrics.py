@@ -33,7 +33,7 @@ class RequestMetrics:
         ``route`` is the metrics label. ``started_s`` is the ``perf_counter`` time at which the request
         arrived.
         """
-        self.node_metrics.requests[method, route].observe(perf_counter() - started_s)
+        self.node_metrics.request_latency[method, route].observe(perf_counter() - started_s)
 
     def log_request(self, method: str, path: str, status: int) -> None:
         # Checking the level on the standard library's logger is cheaper than calling the structured logger
@@ -41,7 +41,7 @@ class RequestMetrics:
         if _standard_logger.isEnabledFor(logging.DEBUG):
             logger.debug("request", method=method, path=path, status=status)
 
-    def record_error(self, error: Exception, method: str, path: str) -> RaftkvError:
+    def record_and_convert_error(self, error: Exception, method: str, path: str) -> RaftkvError:
         """Count ``error``, and return the error for the client. Call this in the ``except`` block."""
         if isinstance(error, RaftkvError):
             self.node_metrics.errors[error.code] += 1

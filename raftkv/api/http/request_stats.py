@@ -29,7 +29,7 @@ from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.documents import ApiDocument
 from raftkv.base.metrics import NodeMetrics
 from raftkv.database.auth.permissions import Action, iter_required_permissions
-from raftkv.state_machine.store.locks import effective_key_range
+from raftkv.state_machine.store.locks import to_ordinary_key_range
 from raftkv.state_machine.store.row import to_client_key
 
 SLOW_THRESHOLD_S = 0.1
@@ -99,9 +99,9 @@ class _TimeBucket:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.seen_requests = 0
-        self.requests = 0
-        self.counts = {dimension: Counter[str]() for dimension in DIMENSIONS}
+        self.total_requests = 0
+        self.reported_requests = 0
+        self.counts_by_dimension = {dimension: Counter[str]() for dimension in DIMENSIONS}
 
     def add(self, dimension: Dimension, name: str, weight: int) -> None:
         """Add ``weight`` to the count of ``name``.
@@ -110,7 +110,7 @@ class _TimeBucket:
         A name is undercounted by at most 1% of the total (the heavy hitters algorithm of Misra and Gries,
         1982).
         """
-        counts = self.counts[dimension]
+        counts = self.counts_by_dimension[dimension]
         counts[name] += weight
         if len(counts) > 2 * _TOP_NAMES:
             decrement = sorted(counts.values())[-_TOP_NAMES]
@@ -122,7 +122,7 @@ class RequestStats:
 
     def __init__(self, node: str, node_metrics: NodeMetrics, trusted_proxies: Sequence[str]) -> None:
         self.slow_requests = deque[SlowRequest](maxlen=MAX_SLOW_REQUESTS)
-        self._node = node
+        self._node_id = node
         self._trusted_proxies = [ip_network(proxy) for proxy in trusted_proxies]
         # The (start, end) times of recent periods in which the event loop was blocked.
         self._loop_stalls = node_metrics.loop_stalls
@@ -136,7 +136,7 @@ class RequestStats:
         self._previous_bucket_requests = 0
 
         # The durations of the slow requests recorded in the current second, for rate limiting.
-        self._current_second = 0
+        self._rate_limit_second = 0
         self._slow_durations_s: list[float] = []
 
     def sample_request(self, started_s: float) -> int | None:
@@ -155,10 +155,10 @@ class RequestStats:
         # so this request represents only itself.
         weight = 1 if is_within_gap else self._sample_gap
         self._sample_deadline_s = now_s + _MAX_GAP_S
-        self._schedule_next_sample(weight)
+        self._update_load_and_sample_gap(weight)
         return weight
 
-    def _schedule_next_sample(self, weight: int) -> None:
+    def _update_load_and_sample_gap(self, weight: int) -> None:
         """Add ``weight`` to the current bucket, and draw the next sample gap.
 
         The gap depends on the load in the current or the previous bucket, whichever is higher.
@@ -167,11 +167,11 @@ class RequestStats:
         number = _current_bucket_number()
         if bucket.number != number:
             is_adjacent = bucket.number == number - 1
-            self._previous_bucket_requests = bucket.seen_requests if is_adjacent else 0
+            self._previous_bucket_requests = bucket.total_requests if is_adjacent else 0
             bucket = _TimeBucket(number)
             self._buckets.append(bucket)
-        bucket.seen_requests += weight
-        load = max(bucket.seen_requests, self._previous_bucket_requests)
+        bucket.total_requests += weight
+        load = max(bucket.total_requests, self._previous_bucket_requests)
         mean_gap = min(1 + load // _REQUESTS_PER_GAP_INCREMENT, _MAX_MEAN_GAP)
         # Uniformly distributed around ``mean_gap``.
         self._sample_gap = self._requests_until_sample = self._random.randrange(1, 2 * mean_gap)
@@ -206,7 +206,9 @@ class RequestStats:
         ended_s = perf_counter()
         duration_s = ended_s - record.started_s
         record_as_slow = (
-            not is_long_running and duration_s >= SLOW_THRESHOLD_S and self._admit_slow_request(duration_s)
+            not is_long_running
+            and duration_s >= SLOW_THRESHOLD_S
+            and self._try_acquire_slow_log_slot(duration_s)
         )
         is_sampled = weight != _UNSAMPLED_WEIGHT
         if not (is_sampled or record_as_slow):
@@ -224,19 +226,19 @@ class RequestStats:
             duration_ms = round(duration_s * 1000)
             self.slow_requests.append(
                 SlowRequest(
-                    end_time, self._node, user, client, request, first_key, status, duration_ms, phases_ms
+                    end_time, self._node_id, user, client, request, first_key, status, duration_ms, phases_ms
                 )
             )
 
     def count_recent_requests(self) -> int:
         """Return the number of requests in the last minute."""
-        return sum(bucket.requests for bucket in self._get_recent_buckets())
+        return sum(bucket.reported_requests for bucket in self._get_recent_buckets())
 
     def most_common(self, dimension: Dimension) -> dict[str, int]:
         """Return the most frequent names of the last minute, with their request counts."""
         counts = Counter[str]()
         for bucket in self._get_recent_buckets():
-            counts.update(bucket.counts[dimension])
+            counts.update(bucket.counts_by_dimension[dimension])
         return dict(counts.most_common(_TOP_NAMES))
 
     def _get_recent_buckets(self) -> list[_TimeBucket]:
@@ -255,21 +257,21 @@ class RequestStats:
 
     def _count_request(self, user: str, client: str, keys: Sequence[str], weight: int) -> None:
         bucket = self._buckets[-1]
-        bucket.requests += weight
+        bucket.reported_requests += weight
         bucket.add("users", user, weight)
         bucket.add("clients", client, weight)
         unique_prefixes = dict.fromkeys(prefix for key in keys for prefix in _extract_prefixes(key))
         for prefix in unique_prefixes:
             bucket.add("prefixes", prefix, weight)
 
-    def _admit_slow_request(self, duration_s: float) -> bool:
+    def _try_acquire_slow_log_slot(self, duration_s: float) -> bool:
         """Return whether the rate limit allows recording a slow request, and if so, count it.
 
         On an overloaded node every request is slow, and recording them all would add to the load.
         """
         second = int(asyncio.get_running_loop().time())
-        if second != self._current_second:
-            self._current_second = second
+        if second != self._rate_limit_second:
+            self._rate_limit_second = second
             self._slow_durations_s = []
         is_at_limit = len(self._slow_durations_s) >= _SLOW_REQUESTS_PER_S
         if is_at_limit and duration_s < 2 * max(self._slow_durations_s):
@@ -285,7 +287,7 @@ class RequestStats:
         """
         spent_s = defaultdict[str, float](float)
         phase_start_s = record.started_s
-        for phase, phase_end_s in (*record.phases, (last_phase, ended_s)):
+        for phase, phase_end_s in (*record.phase_end_times, (last_phase, ended_s)):
             stalled_s = self._measure_stalled_s(phase_start_s, phase_end_s)
             spent_s["busy"] += stalled_s
             spent_s[phase] += phase_end_s - phase_start_s - stalled_s
@@ -319,7 +321,7 @@ def _iter_request_keys(record: AuditRecord, explicit_key: bytes | None) -> Itera
     for action, start, end, lease in islice(permissions, _MAX_SAMPLED_KEYS):
         if action is Action.ADMIN or lease:
             continue
-        key_range = effective_key_range(start, end)
+        key_range = to_ordinary_key_range(start, end)
         if key_range is not None:
             yield to_client_key(key_range[0])
 

@@ -108,7 +108,7 @@ def build_item_headers(item: Item, etag_suffix: str = "") -> Headers:
     return headers
 
 
-def build_content_headers(content_type: str | None) -> Headers:
+def build_raw_value_headers(content_type: str | None) -> Headers:
     """Return the Content-Type and security headers for serving a raw value.
 
     Any client can store a page, script or image as a value. ``sandbox`` stops such a page from running with

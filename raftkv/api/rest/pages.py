@@ -11,7 +11,7 @@ from raftkv.database.listing import ListingPage, RangeView
 _SMALL_PAGE_ITEMS = 1_000
 
 
-async def read_page(
+async def read_page_with_reservation(
     request: Request, view: RangeView, limit: int | None, *, max_bytes: int | None = None, **options: Any
 ) -> ListingPage:
     """Read a page with ``view.read_page``, and reserve memory for it.

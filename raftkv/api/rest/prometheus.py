@@ -20,7 +20,7 @@ from raftkv.api.http.parameters import READ_PARAMS, SERVICE_NAME
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse
 from raftkv.api.http.routes import RouteTable, response_spec
-from raftkv.api.rest.pages import read_page
+from raftkv.api.rest.pages import read_page_with_reservation
 from raftkv.api.rest.services import StoredInstance
 from raftkv.api.sharding.scatter_gather import gather_from_groups
 from raftkv.database import prefix_end
@@ -65,7 +65,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
 
     async def read_local_targets() -> _TargetListing:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
-        page = await read_page(request, view, None)
+        page = await read_page_with_reservation(request, view, None)
         rows = [(key, item.value) for key, item in page.items]
         return _TargetListing(await _build_target_groups(request, rows, page.size_bytes), view.revision)
 

@@ -45,11 +45,11 @@ async def wait_for_replication(request: Request, revision: int) -> None:
     shards = request.database.sharding.shards
     if unconfirmed_members := await service.wait_for_members_to_apply(request.deadline):
         names = f"member{'s' if len(unconfirmed_members) > 1 else ''} {', '.join(unconfirmed_members)}"
-        group_suffix = "" if shards is None else f" of group {shards.group}"
+        group_suffix = "" if shards is None else f" of group {shards.group_name}"
         when = "before this node stopped" if service.stopping else "in time"
         reason = f"{names}{group_suffix} did not confirm it {when}"
-        raise _not_replicated_error(
-            [reason], unconfirmed_members, [] if shards is None else [shards.group], revision
+        raise _make_not_replicated_error(
+            [reason], unconfirmed_members, [] if shards is None else [shards.group_name], revision
         )
 
 
@@ -64,7 +64,7 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
     group_names = sorted(groups)
     confirmations = (
         wait_for_replication(request, revision)
-        if name == shards.group
+        if name == shards.group_name
         else request.context.forwarder.call_group(request, name, {"ops": []}, route=_CONFIRMATION_ROUTE)
         for name in group_names
     )
@@ -86,10 +86,10 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
             continue
         failed_groups.append(name)
     if failed_groups:
-        raise _not_replicated_error(reasons, unconfirmed_members, failed_groups, revision)
+        raise _make_not_replicated_error(reasons, unconfirmed_members, failed_groups, revision)
 
 
-def _not_replicated_error(
+def _make_not_replicated_error(
     reasons: Sequence[str], members: Sequence[str], groups: Sequence[str], revision: int
 ) -> NotReplicated:
     extra: dict[str, object] = {"members": list(members), "revision": revision}

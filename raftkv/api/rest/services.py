@@ -23,14 +23,14 @@ from raftkv.api.http.parameters import (
     SERVICE_NAME,
     WRITE_PARAMS,
     flag_param,
-    parse_name,
+    parse_resource_name,
 )
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse, Response
 from raftkv.api.http.routes import RouteTable, body_spec, response_spec
 from raftkv.api.http.streams import StateStreamSource, open_watch, state_stream_schemas, stream_events
 from raftkv.api.rest.locks import LeaseBoundRequest
-from raftkv.api.rest.pages import read_page
+from raftkv.api.rest.pages import read_page_with_reservation
 from raftkv.api.sharding.scatter_gather import gather_from_groups
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlicer
@@ -133,7 +133,7 @@ async def list_services(request: Request) -> Response:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
         # An instance's key starts with ``SERVICE``, the service name and a NUL byte (see
         # ``state_machine/store/locks.py``), so grouping by NUL yields one common prefix (folder) per service.
-        page = await read_page(request, view, limit=None, prefix=SERVICE, delimiter=b"\0")
+        page = await read_page_with_reservation(request, view, limit=None, prefix=SERVICE, delimiter=b"\0")
         return [prefix[len(SERVICE) : -1] for prefix in page.folders], view.revision
 
     # Each group's part is (service names, revision). Only the revision of the first part, the local one, is
@@ -190,13 +190,13 @@ async def register_instance(request: Request) -> Response:
     """Register an instance, or replace the one with the same id."""
     body = await request.parse_body(RegisterInstanceRequest)
     lease, ttl_ms = body.parse_lease_or_ttl()
-    if not _is_json_compatible(body.meta):
+    if not _is_json_and_msgpack_encodable(body.meta):
         raise BadRequest(
             "meta can't be encoded as JSON: it may contain only strings, 64-bit numbers, true, false and "
             f"null, in up to {_MAX_META_DEPTH} levels of lists and objects"
         )
     service = LockId(SERVICE, request[SERVICE_NAME])
-    key = service.entry_key(parse_name(body.id.encode(), request.limits))
+    key = service.entry_key(parse_resource_name(body.id.encode(), request.limits))
     value = msgspec.json.encode(StoredInstance(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
     request.database.locks.check_service_capacity(service, key, value)
     condition = Condition(ConditionKind.ABSENT) if body.if_absent else None
@@ -234,16 +234,16 @@ def _decode_instance(service: LockId, entry: LockEntry, response_format: Respons
     return ServiceInstance(instance_id, stored.address, meta, entry.lease, create_revision=entry.token)
 
 
-def _is_json_compatible(value: object, depth: int = 0) -> bool:
+def _is_json_and_msgpack_encodable(value: object, depth: int = 0) -> bool:
     """Return whether both JSON and msgpack can represent ``value``. Neither is a subset of the other."""
     match value:
         case dict():
-            return all(type(name) is str for name in value) and _is_json_compatible(
+            return all(type(name) is str for name in value) and _is_json_and_msgpack_encodable(
                 list(value.values()), depth
             )
         case list():
             return depth < _MAX_META_DEPTH and all(
-                _is_json_compatible(element, depth + 1) for element in value
+                _is_json_and_msgpack_encodable(element, depth + 1) for element in value
             )
         case int():
             return -(2**63) <= value < 2**64

@@ -177,13 +177,13 @@ def _serialize_result(
             return OperationResponse(txn=serialize_txn_result(operation.txn, result, revision))
         case ConditionNotMet() | MalformedResult() | RejectedResult():
             error = rejection_to_error(result)
-            add_keys_to_error(error, operation.payload)
+            add_keys_to_increment_error(error, operation.payload)
             return OperationResponse(error=OperationError(error.code, error.detail))
         case _:
             assert_never(result)
 
 
-def add_keys_to_error(error: RaftkvError, operation: AnyOperation) -> None:
+def add_keys_to_increment_error(error: RaftkvError, operation: AnyOperation) -> None:
     """Append the key to an increment's error message, or the candidate keys if several are incremented.
 
     The state machine knows the exact key, but must not add it: the message is stored for idempotent retries

@@ -115,7 +115,9 @@ async def _query_other_groups(
         return [], None
     owners = {owner.group for owner in table.owners}
     names = [
-        name for name in table.groups if name != shards.group and (include_empty_groups or name in owners)
+        name
+        for name in table.groups
+        if name != shards.group_name and (include_empty_groups or name in owners)
     ]
     calls = (request.context.forwarder.call_group(request, name) for name in names)
     responses: list[Any] = []

@@ -109,7 +109,7 @@ class BackupBucket:
     def create(self, name: str, content: bytes) -> None:
         """Store an object durably. If it already exists, it must have the same content."""
         # A request that is retried after a lost response finds the object that its first attempt wrote.
-        if not self._put_if_absent(name, content) and not self._has_content(name, content):
+        if not self._put_if_absent(name, content) and not self._content_equals(name, content):
             raise BackupError(f"{self.url}: {name} already exists with different content")
 
     def delete(self, names: Sequence[str]) -> None:
@@ -156,7 +156,7 @@ class BackupBucket:
                 )
         return owner == content
 
-    def _has_content(self, name: str, content: bytes) -> bool:
+    def _content_equals(self, name: str, content: bytes) -> bool:
         try:
             return self.read(name) == content
         except UnreadableObjectError:

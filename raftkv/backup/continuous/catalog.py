@@ -55,13 +55,13 @@ class BackupSnapshot(NamedTuple):
     last_index: int
 
     # Unix time, from the clock of the process that stored the snapshot.
-    taken_ms: int
+    taken_at_ms: int
 
     chunk_count: int
 
     @property
     def id(self) -> SnapshotId:
-        return self.last_index, self.taken_ms
+        return self.last_index, self.taken_at_ms
 
 
 class RestoreWindow(NamedTuple):
@@ -91,7 +91,7 @@ class BackupChain:
     cluster_id: str
     segments: list[LogSegment] = field(default_factory=list)
     snapshots: list[BackupSnapshot] = field(default_factory=list)
-    chunks: dict[str, SnapshotId] = field(default_factory=dict)
+    snapshot_ids_by_chunk: dict[str, SnapshotId] = field(default_factory=dict)
 
     def segment_name(self, segment: LogSegment) -> str:
         after, last, since_ms, until_ms, _ = segment
@@ -112,9 +112,9 @@ class BackupChain:
 
     @property
     def newest_segment(self) -> LogSegment | None:
-        return max(self.segments, key=_segment_end_key, default=None)
+        return max(self.segments, key=_segment_end_sort_key, default=None)
 
-    def find_segment_before(self, time_ms: int) -> LogSegment | None:
+    def find_last_segment_starting_by(self, time_ms: int) -> LogSegment | None:
         """Return the last segment that starts at or before ``time_ms``.
 
         All entries before that segment are part of the state at ``time_ms``.
@@ -122,12 +122,12 @@ class BackupChain:
         earlier = (segment for segment in self.segments if _UNKNOWN_TIME_MS < segment.since_ms <= time_ms)
         return max(earlier, key=lambda segment: (segment.since_ms, segment.after_index), default=None)
 
-    def find_index_bounds(self, time_ms: int) -> tuple[int, int] | None:
+    def find_index_bounds_at(self, time_ms: int) -> tuple[int, int] | None:
         """Return lower and upper bounds for the last log index at ``time_ms``, or None if unknown.
 
         Names only give the times of whole segments, so the catalog can't tell the exact index.
         """
-        if (start_segment := self.find_segment_before(time_ms)) is None:
+        if (start_segment := self.find_last_segment_starting_by(time_ms)) is None:
             return None
         end_candidates = (
             segment
@@ -186,12 +186,12 @@ class BackupChain:
             oldest_snapshot_index = snapshot_indexes[0]
             first = next((segment for segment in run if segment.after_index >= oldest_snapshot_index), None)
             if first is not None:
-                last = max(run, key=_segment_end_key)
+                last = max(run, key=_segment_end_sort_key)
                 windows.append(RestoreWindow(first.since_ms, last.until_ms))
         return windows
 
 
-def _segment_end_key(segment: LogSegment) -> tuple[int, int]:
+def _segment_end_sort_key(segment: LogSegment) -> tuple[int, int]:
     return segment.last_index, segment.until_ms
 
 
@@ -226,7 +226,7 @@ def group_into_chains(sizes: Mapping[str, int]) -> dict[str, BackupChain]:
         else:
             *numbers, extension = fields
             last_index, taken_at_ms, chunk_number = map(int, numbers)
-            chain.chunks[name] = last_index, taken_at_ms
+            chain.snapshot_ids_by_chunk[name] = last_index, taken_at_ms
             if extension == "snap":
                 chain.snapshots.append(BackupSnapshot(last_index, taken_at_ms, chunk_count=chunk_number))
     return chains

@@ -35,7 +35,7 @@ _ABANDONED_IF_FULL_MS = 600_000
 
 
 def find_expired_objects(
-    chain: BackupChain, cutoff_ms: int, now_ms: int, *, is_active: bool, is_full: bool = False
+    chain: BackupChain, cutoff_ms: int, now_ms: int, *, is_cluster_active: bool, is_bucket_full: bool = False
 ) -> list[str]:
     """Return the objects that aren't needed to restore the time ``cutoff_ms`` or later, in deletion order.
 
@@ -48,24 +48,28 @@ def find_expired_objects(
     first_needed_segment = None
     if windows:
         last_restorable_ms = windows[-1].last_ms
-        first_needed_segment = chain.find_segment_before(min(cutoff_ms, last_restorable_ms))
+        first_needed_segment = chain.find_last_segment_starting_by(min(cutoff_ms, last_restorable_ms))
 
     retained_snapshots = chain.snapshots
     expired_segments: list[LogSegment] = []
-    if not is_active and chain.segments and all(segment.until_ms < cutoff_ms for segment in chain.segments):
+    if (
+        not is_cluster_active
+        and chain.segments
+        and all(segment.until_ms < cutoff_ms for segment in chain.segments)
+    ):
         # The cluster has left the store, and its whole backup has expired.
         retained_snapshots = []
         expired_segments = list(chain.segments)
     elif first_needed_segment is not None:
-        min_snapshots = 1 if is_full else MIN_RETAINED_SNAPSHOTS
+        min_snapshots = 1 if is_bucket_full else MIN_RETAINED_SNAPSHOTS
         retained_snapshots, expired_segments = _plan_retention(chain, first_needed_segment, min_snapshots)
-    if is_full and is_active:
+    if is_bucket_full and is_cluster_active:
         # Segments after the last restorable time are useless. Keep the newest, so a restore reports the loss.
         expired_segments += [
             segment for segment in chain.segments[:-1] if last_restorable_ms < segment.until_ms < cutoff_ms
         ]
 
-    if is_full:
+    if is_bucket_full:
         abandoned_before_ms = max(cutoff_ms, now_ms - _ABANDONED_IF_FULL_MS)
     else:
         abandoned_before_ms = now_ms - _ABANDONED_MS
@@ -109,7 +113,7 @@ def _find_expired_chunks(
 
     # Delete a snapshot's final chunk first, so that a partly deleted snapshot never looks complete.
     expired_chunks = []
-    for name, snapshot_id in reversed(chain.chunks.items()):
+    for name, snapshot_id in reversed(chain.snapshot_ids_by_chunk.items()):
         _, taken_at_ms = snapshot_id
         is_abandoned = snapshot_id not in complete_ids and taken_at_ms < abandoned_before_ms
         if snapshot_id in expired_ids or is_abandoned:
@@ -187,7 +191,7 @@ def _merge_batch(bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSe
     bucket.delete([name for name in map(chain.segment_name, batch) if name != chain.segment_name(merged)])
 
 
-def exclude_corrupt(chain: BackupChain, corrupt_names: AbstractSet[str]) -> BackupChain:
+def exclude_unusable_objects(chain: BackupChain, corrupt_names: AbstractSet[str]) -> BackupChain:
     """Return a copy of ``chain`` without corrupt segments, and without corrupt or incomplete snapshots."""
     return replace(
         chain,
@@ -199,6 +203,9 @@ def exclude_corrupt(chain: BackupChain, corrupt_names: AbstractSet[str]) -> Back
         snapshots=[
             snapshot
             for snapshot in chain.snapshots
-            if all(name in chain.chunks and name not in corrupt_names for name in chain.chunk_names(snapshot))
+            if all(
+                name in chain.snapshot_ids_by_chunk and name not in corrupt_names
+                for name in chain.chunk_names(snapshot)
+            )
         ],
     )

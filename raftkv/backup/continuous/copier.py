@@ -23,7 +23,7 @@ from typing import Protocol
 
 from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
 from raftkv.backup.continuous.catalog import BackupChain
-from raftkv.backup.continuous.compaction import exclude_corrupt
+from raftkv.backup.continuous.compaction import exclude_unusable_objects
 from raftkv.backup.continuous.objects import CHUNK_BYTES, read_segments, write_segment, write_snapshot
 from raftkv.backup.errors import BackupError, translate_node_errors, translate_os_errors
 from raftkv.backup.tee_reader import TeeReader
@@ -77,18 +77,22 @@ class ClusterCopier:
         self._snapshot_interval_s = every_s
 
         # Used only to build object names. It stays empty, because a full listing may be large.
-        self._chain = BackupChain(chain.home_id, chain.cluster_id)
+        self._naming_chain = BackupChain(chain.home_id, chain.cluster_id)
 
         self._warn = warn
         self._clock = clock
 
         # No corruption is known yet, so this only removes incomplete snapshots.
-        chain = exclude_corrupt(chain, corrupt_names=set())
+        chain = exclude_unusable_objects(chain, corrupt_names=set())
 
         # The index, term and time of the last copied entry, or None if the copy must begin with a snapshot.
-        self._last_copied = _find_last_readable_entry(bucket, chain)
+        self._last_copied_position = _trim_to_last_readable_entry(bucket, chain)
 
-        restore_plan = None if self._last_copied is None else chain.plan_restore(self._last_copied.index)
+        restore_plan = (
+            None
+            if self._last_copied_position is None
+            else chain.plan_restore(self._last_copied_position.index)
+        )
 
         # Whether the backup has the snapshot and segments needed to restore the last copied entry.
         self.is_restorable = restore_plan is not None
@@ -115,16 +119,18 @@ class ClusterCopier:
         # The earliest time to retry a failed snapshot, or None if the last attempt didn't fail.
         self._snapshot_retry_at_s: float | None = None
 
-        self._snapshot_bytes = 0
-        self._snapshot_index = 0
-        self._log_bytes = 0
+        self._last_snapshot_bytes = 0
+        self._last_snapshot_index = 0
+        self._log_bytes_since_snapshot = 0
         if restore_plan is not None:
             snapshot, segments = restore_plan
             # The next snapshot is due one interval after the stored one, but at most one interval from now.
-            self._snapshot_due_at_s = clock() + min(every_s, every_s + snapshot.taken_ms / 1000 - time.time())
-            self._log_bytes = sum(segment.size_bytes for segment in segments)
-            self._snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
-            self._snapshot_index = snapshot.last_index
+            self._snapshot_due_at_s = clock() + min(
+                every_s, every_s + snapshot.taken_at_ms / 1000 - time.time()
+            )
+            self._log_bytes_since_snapshot = sum(segment.size_bytes for segment in segments)
+            self._last_snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
+            self._last_snapshot_index = snapshot.last_index
 
     @property
     def is_taking_snapshot(self) -> bool:
@@ -135,7 +141,7 @@ class ClusterCopier:
         """Whether the last attempt to store a snapshot has failed."""
         return self._snapshot_retry_at_s is not None
 
-    def request_new_snapshot(self, intact_chain: BackupChain) -> None:
+    def on_objects_lost(self, intact_chain: BackupChain) -> None:
         """Request a snapshot after objects were lost, leaving only ``intact_chain``. Thread-safe.
 
         This moves the latest restore point back to the last time that is still restorable, and clears
@@ -159,14 +165,14 @@ class ClusterCopier:
         ``IDLE_SEGMENT_INTERVAL_S``. Raises ``BackupError`` and ``RaftkvError``.
         """
         self._collect_finished_snapshot()
-        if self._last_copied is None:
+        if self._last_copied_position is None:
             # A snapshot from before the gap is still being stored, and must finish first.
             if self._snapshot_future is not None:
                 return False
-            self._last_copied = self._start_from_new_snapshot()
+            self._last_copied_position = self._start_from_new_snapshot()
         if force_segment and self.is_restorable:
             self._is_segment_forced = True
-        has_more = self._copy_log(self._last_copied)
+        has_more = self._copy_next_segment(self._last_copied_position)
         if self._snapshot_future is None and self._is_snapshot_due():
             unused_meta_future = Future[SnapshotMeta]()
             self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, unused_meta_future)
@@ -196,23 +202,23 @@ class ClusterCopier:
 
         # Set the retry time first, because ``result`` raises if the snapshot failed.
         self._snapshot_retry_at_s = self._clock() + RETRY_SNAPSHOT_S
-        self._snapshot_bytes = future.result()
+        self._last_snapshot_bytes = future.result()
         self.is_restorable = True
-        self._log_bytes = 0
+        self._log_bytes_since_snapshot = 0
         self._snapshot_due_at_s = self._clock() + self._snapshot_interval_s
         self._snapshot_retry_at_s = None
 
     def _is_snapshot_due(self) -> bool:
-        if self._last_copied is None:
+        if self._last_copied_position is None:
             return False
         if self._snapshot_retry_at_s is not None and self._clock() < self._snapshot_retry_at_s:
             return False
         has_interval_passed = self._clock() >= self._snapshot_due_at_s
-        has_new_entries = self._last_copied.index > self._snapshot_index
-        is_log_too_large = self._log_bytes > max(MIN_LOG_BYTES, self._snapshot_bytes)
+        has_new_entries = self._last_copied_position.index > self._last_snapshot_index
+        is_log_too_large = self._log_bytes_since_snapshot > max(MIN_LOG_BYTES, self._last_snapshot_bytes)
         return (has_interval_passed and has_new_entries) or not self.is_restorable or is_log_too_large
 
-    def _copy_log(self, last_copied: SnapshotMeta) -> bool:
+    def _copy_next_segment(self, last_copied: SnapshotMeta) -> bool:
         """Store the entries after ``last_copied`` as a segment. Return whether there is more to copy."""
         requested_at_s = self._clock()
         try:
@@ -223,28 +229,31 @@ class ClusterCopier:
                 f"the cluster no longer has the entries after {last_copied.index}, so the period since then "
                 "can't be restored. The backup continues from a new snapshot"
             )
-            self._last_copied = None
+            self._last_copied_position = None
             return True
         except ValueError as error:
             raise BackupError(f"the node's response can't be decoded: {error}") from error
         if excerpt.previous != last_copied:
             raise BackupDivergedError(
-                f"entry {last_copied.index} of cluster {self._chain.cluster_id} differs from the one in "
+                f"entry {last_copied.index} of cluster {self._naming_chain.cluster_id} differs from the one in "
                 f"{self._bucket.url}. Were its disks rolled back? Keep this backup, and start a new one at "
                 "another path"
             )
         idle_s = requested_at_s - self._segment_written_at_s
         if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:
-            write_segment(self._bucket, self._chain, excerpt, since_ms=excerpt.until_ms)
-            self._last_copied = excerpt.last
+            write_segment(self._bucket, self._naming_chain, excerpt, since_ms=excerpt.until_ms)
+            self._last_copied_position = excerpt.last_position
             self._segment_written_at_s = requested_at_s
             self._is_segment_forced = False
             if excerpt.entries:
-                self._log_bytes += len(data)
+                self._log_bytes_since_snapshot += len(data)
             with self._restore_point_lock:
                 if self.is_restorable and not excerpt.has_more:
                     # Set both together, because other threads read them without the lock.
-                    self.restorable_until_s, self.restorable_index = requested_at_s, excerpt.last.index
+                    self.restorable_until_s, self.restorable_index = (
+                        requested_at_s,
+                        excerpt.last_position.index,
+                    )
         return excerpt.has_more
 
     def _copy_snapshot(self, meta_future: Future[SnapshotMeta]) -> int:
@@ -265,8 +274,10 @@ class ClusterCopier:
                     # Iterating verifies each chunk and copies it to the temporary file.
                     for _ in reader:
                         pass
-                write_snapshot(self._bucket, self._chain, file, reader.meta.index, int(time.time() * 1000))
-                self._snapshot_index = reader.meta.index
+                write_snapshot(
+                    self._bucket, self._naming_chain, file, reader.meta.index, int(time.time() * 1000)
+                )
+                self._last_snapshot_index = reader.meta.index
                 return reader.offset
         except BaseException as error:
             if not meta_future.done():
@@ -274,7 +285,7 @@ class ClusterCopier:
             raise
 
 
-def _find_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
+def _trim_to_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
     """Remove unreadable trailing segments from ``chain``, and return its last entry's position, or None.
 
     A power loss may leave such segments behind.
@@ -282,6 +293,6 @@ def _find_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> Snaps
     while (newest := chain.newest_segment) is not None:
         with suppress(UnreadableObjectError):
             (excerpt,) = read_segments(bucket, chain, [newest])
-            return excerpt.last
+            return excerpt.last_position
         chain.discard_object(chain.segment_name(newest))
     return None

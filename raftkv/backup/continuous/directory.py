@@ -14,7 +14,11 @@ from functools import partial
 from pathlib import Path
 
 from raftkv.backup.errors import BackupError
-from raftkv.backup.file_systems import lacks_hard_links, require_file_locks, sync_open_directory
+from raftkv.backup.file_systems import (
+    is_hard_link_unsupported,
+    sync_directory_fd,
+    translate_unsupported_flock,
+)
 
 _CONFIGURED_MOUNTS = Path("/etc/fstab")
 _MOUNTS = Path("/proc/self/mounts")
@@ -29,18 +33,18 @@ class BackupDirectory:
     def __init__(self, path: Path, marker: str) -> None:
         """Wrap ``path``. The file named ``marker`` identifies the directory after a remount."""
         self._path = path
-        self._marker = marker
+        self._marker_file_name = marker
         self._known_stat = path.stat()
 
     def check_available(self) -> None:
-        with self._open_descriptor():
+        with self._open_verified_directory():
             pass
 
     def create_file(self, name: str, data: bytes) -> bool:
         """Create a file atomically and durably. Return False if it already exists."""
         # obstore's listings skip names that end in "#" and digits.
         temp_name = f"{name}#{secrets.randbits(48)}"
-        with self._open_descriptor() as dir_fd:
+        with self._open_verified_directory() as dir_fd:
             try:
                 with open(temp_name, "xb", opener=partial(os.open, mode=0o600, dir_fd=dir_fd)) as file:
                     file.write(data)
@@ -52,7 +56,7 @@ class BackupDirectory:
             finally:
                 with suppress(FileNotFoundError):
                     os.unlink(temp_name, dir_fd=dir_fd)
-            sync_open_directory(dir_fd)
+            sync_directory_fd(dir_fd)
         return True
 
     def _link_or_rename(self, dir_fd: int, temp_name: str, name: str) -> None:
@@ -60,13 +64,13 @@ class BackupDirectory:
         try:
             os.link(temp_name, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
         except OSError as error:
-            if not lacks_hard_links(error):
+            if not is_hard_link_unsupported(error):
                 raise
             import fcntl  # noqa: PLC0415 - restores import this module also on Windows
 
             # A rename would overwrite an existing file, so check and rename under a lock. Closing the
             # descriptor releases the lock.
-            with require_file_locks(self._path):
+            with translate_unsupported_flock(self._path):
                 fcntl.flock(dir_fd, fcntl.LOCK_EX)
 
             # NB: Don't use ``os.access``, which would report any I/O error as a missing file.
@@ -76,7 +80,7 @@ class BackupDirectory:
             os.rename(temp_name, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
 
     @contextmanager
-    def _open_descriptor(self) -> Iterator[int]:
+    def _open_verified_directory(self) -> Iterator[int]:
         """Yield a file descriptor for the directory, after checking that it is still the backup's directory.
 
         The descriptor isn't kept open between operations, because that would prevent unmounting the disk.
@@ -94,7 +98,7 @@ class BackupDirectory:
             if not os.path.samestat(current_stat, self._known_stat):
                 # The device or inode has changed. A remounted disk has the marker, but a bare mount point
                 # doesn't.
-                if not os.access(self._marker, os.F_OK, dir_fd=dir_fd):
+                if not os.access(self._marker_file_name, os.F_OK, dir_fd=dir_fd):
                     raise gone_error
                 self._known_stat = current_stat
             yield dir_fd

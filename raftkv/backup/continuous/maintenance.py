@@ -27,11 +27,11 @@ MAINTENANCE_INTERVAL_S = 5.0
 _MAX_LISTING_AGE_S = 60.0
 
 # The listing interval is one second per 50 objects, so small backups are listed more often.
-_LISTED_PER_S = 50
+_LISTED_OBJECTS_PER_S = 50
 
 # Limits on all scrubbing, including the first read of each new object.
 _READ_BYTES_PER_S = 1 << 20
-_READS_PER_ROUND = 25
+_MAX_READS_PER_SCRUB = 25
 
 # These rates determine how often an object is reread. For example, 100 objects with a total of 5,000 KiB
 # are reread every 100 + 50 seconds.
@@ -61,7 +61,7 @@ class BackupMaintenance:
         ``copiers`` returns a mapping from each of the store's cluster ids to its copier, or to None if the
         copier hasn't started yet.
         """
-        self.is_full = False
+        self.is_bucket_full = False
         """Set by the caller when space runs out. The next pruning then also deletes spare snapshots."""
         self._bucket = bucket
         self._get_copiers = copiers
@@ -70,29 +70,29 @@ class BackupMaintenance:
         self._warn = warn
         self._clock = clock
         # Object sizes by name, from the last listing.
-        self._sizes: dict[str, int] = {}
+        self._listed_sizes: dict[str, int] = {}
         self._listed_at_s = -inf
         # Whether ``prune_and_merge`` has already processed the last listing.
-        self._is_pruned = True
+        self._is_listing_pruned = True
         self._corrupt_objects = frozenset[str]()
         # When each object is next due for scrubbing, by name.
         self._scrub_due_at_s: dict[str, float] = {}
         # Scrubbing pauses until this time. Each read advances it by one second per MiB.
-        self._throttled_until_s = -inf
+        self._scrub_throttled_until_s = -inf
 
-    def detect_missing_objects(self, *, force: bool = False) -> None:
+    def refresh_listing_if_due(self, *, force: bool = False) -> None:
         """List the bucket if a listing is due, and warn about objects that have disappeared.
 
         This also requests snapshots to replace lost restore points, and saves the listing for the other
         tasks.
         """
-        interval_s = min(_MAX_LISTING_AGE_S, len(self._sizes) / _LISTED_PER_S)
-        if not force and not self.is_full and self._clock() < self._listed_at_s + interval_s:
+        interval_s = min(_MAX_LISTING_AGE_S, len(self._listed_sizes) / _LISTED_OBJECTS_PER_S)
+        if not force and not self.is_bucket_full and self._clock() < self._listed_at_s + interval_s:
             return
-        sizes = self.list_and_check_restore_points()
+        sizes = self.replace_lost_restore_points()
         if self._find_missing_objects(sizes):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
-            sizes = self.list_and_check_restore_points()
+            sizes = self.replace_lost_restore_points()
         if vanished := self._find_missing_objects(sizes):
             more = f", and so are {len(vanished) - 1:,} more" if len(vanished) > 1 else ""
             self._metrics.losses.inc()
@@ -100,14 +100,14 @@ class BackupMaintenance:
                 f"{self._bucket.url}: the object {vanished[0]} is missing{more}, so some restore points may "
                 "be lost. Make sure that no other program or lifecycle rule deletes objects there"
             )
-        self._sizes = sizes
+        self._listed_sizes = sizes
         self._listed_at_s = self._clock()
-        self._is_pruned = False
+        self._is_listing_pruned = False
         self._corrupt_objects &= frozenset(sizes)
         # New objects are due for scrubbing immediately.
         self._scrub_due_at_s = {name: self._scrub_due_at_s.get(name, self._listed_at_s) for name in sizes}
 
-    def list_and_check_restore_points(self) -> dict[str, int]:
+    def replace_lost_restore_points(self) -> dict[str, int]:
         """Request a new snapshot for each cluster whose latest restore point is lost.
 
         Returns the bucket's listing, as object sizes by name.
@@ -132,32 +132,34 @@ class BackupMaintenance:
                     broken.append((copier, chain))
             return broken
 
-        sizes = self._list_objects()
+        sizes = self._list_objects_and_refresh_retention()
         if find_broken_chains(sizes):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
-            sizes = self._list_objects()
+            sizes = self._list_objects_and_refresh_retention()
             for copier, chain in find_broken_chains(sizes):
                 self._metrics.losses.inc()
-                copier.request_new_snapshot(chain)
+                copier.on_objects_lost(chain)
         return sizes
 
     def prune_and_merge(self) -> None:
         """Delete expired objects and merge small segments, at most once per listing."""
-        if self._is_pruned:
+        if self._is_listing_pruned:
             return
-        is_bucket_full = self.is_full
-        self.is_full = False
-        self._is_pruned = True
-        for cluster_id in group_into_chains(self._sizes):
+        is_bucket_full = self.is_bucket_full
+        self.is_bucket_full = False
+        self._is_listing_pruned = True
+        for cluster_id in group_into_chains(self._listed_sizes):
             # Don't prune aggressively during a snapshot upload, because objects that the snapshot needs look
             # unused until it is complete.
             copier = self._get_copiers().get(cluster_id)
             is_taking_snapshot = copier is not None and copier.is_taking_snapshot
             self._delete_expired(cluster_id, aggressive=is_bucket_full and not is_taking_snapshot)
         self._retention.save()
-        for chain in self._build_intact_chains(self._sizes).values():
-            for error in compaction.merge_segments(self._bucket, chain, self._capped_now_ms(chain)):
-                self._record_corruption(error.name)
+        for chain in self._build_intact_chains(self._listed_sizes).values():
+            for error in compaction.merge_segments(
+                self._bucket, chain, self._now_ms_capped_at_chain_end(chain)
+            ):
+                self._handle_corrupt_object(error.name)
 
     def scrub_objects(self) -> None:
         """Read back a rate-limited batch of objects to detect corruption.
@@ -166,21 +168,22 @@ class BackupMaintenance:
         """
         now_s = self._clock()
         # Unused read capacity accumulates for at most one interval.
-        self._throttled_until_s = max(self._throttled_until_s, now_s - MAINTENANCE_INTERVAL_S)
+        self._scrub_throttled_until_s = max(self._scrub_throttled_until_s, now_s - MAINTENANCE_INTERVAL_S)
         reread_interval_s = (
-            len(self._sizes) / _REREAD_OBJECTS_PER_S + sum(self._sizes.values()) / _REREAD_BYTES_PER_S
+            len(self._listed_sizes) / _REREAD_OBJECTS_PER_S
+            + sum(self._listed_sizes.values()) / _REREAD_BYTES_PER_S
         )
         due_names = [
             name
             for name, due_at_s in self._scrub_due_at_s.items()
-            if due_at_s <= now_s and name in self._sizes
+            if due_at_s <= now_s and name in self._listed_sizes
         ]
         due_names.sort(key=self._get_scrub_priority, reverse=True)
-        for name in due_names[:_READS_PER_ROUND]:
-            if self._throttled_until_s >= now_s:
+        for name in due_names[:_MAX_READS_PER_SCRUB]:
+            if self._scrub_throttled_until_s >= now_s:
                 break
             self._scrub_due_at_s[name] = now_s + reread_interval_s
-            self._throttled_until_s += self._sizes[name] / _READ_BYTES_PER_S
+            self._scrub_throttled_until_s += self._listed_sizes[name] / _READ_BYTES_PER_S
             self._verify_object(name)
 
     def _get_scrub_priority(self, name: str) -> tuple[float, bool, str]:
@@ -188,7 +191,7 @@ class BackupMaintenance:
         is_snapshot_chunk = not name.endswith(".log")
         return -self._scrub_due_at_s[name], is_snapshot_chunk, name
 
-    def _list_objects(self) -> dict[str, int]:
+    def _list_objects_and_refresh_retention(self) -> dict[str, int]:
         """Return the sizes of all segments and chunks, by name."""
         sizes = self._bucket.list_object_sizes()
         self._retention.refresh(sizes)
@@ -201,13 +204,13 @@ class BackupMaintenance:
         except UnreadableObjectError as error:
             # A missing object may have been merged. The next listing will show whether it is lost.
             if not error.is_missing:
-                self._record_corruption(name)
+                self._handle_corrupt_object(name)
             return False
         self._corrupt_objects -= {name}
-        self._metrics.read_back_bytes.inc(self._sizes[name])
+        self._metrics.read_back_bytes.inc(self._listed_sizes[name])
         return True
 
-    def _record_corruption(self, name: str) -> None:
+    def _handle_corrupt_object(self, name: str) -> None:
         if name not in self._corrupt_objects:
             self._corrupt_objects |= {name}
             self._metrics.losses.inc()
@@ -215,7 +218,7 @@ class BackupMaintenance:
                 f"{self._bucket.url}: the object {name} is corrupt, so some restore points may be lost. "
                 "Check the disk or the server that stores it"
             )
-            self.list_and_check_restore_points()
+            self.replace_lost_restore_points()
 
     def _delete_expired(self, cluster_id: str, *, aggressive: bool) -> None:
         """Delete a cluster's expired objects. ``aggressive`` is as for ``_find_expired``.
@@ -223,10 +226,12 @@ class BackupMaintenance:
         Before any snapshot is deleted, the oldest retained snapshot is read back. If it is unreadable, the
         expired objects are recomputed without it.
         """
-        listed_chain = group_into_chains(self._sizes)[cluster_id]
+        listed_chain = group_into_chains(self._listed_sizes)[cluster_id]
         unreadable_chunks: set[str] = set()
         while True:
-            intact_chain = compaction.exclude_corrupt(listed_chain, self._corrupt_objects | unreadable_chunks)
+            intact_chain = compaction.exclude_unusable_objects(
+                listed_chain, self._corrupt_objects | unreadable_chunks
+            )
             expired = self._find_expired(intact_chain, aggressive=aggressive)
             unreadable_chunk = self._find_unreadable_retained_chunk(intact_chain, expired)
             if unreadable_chunk is None:
@@ -234,7 +239,7 @@ class BackupMaintenance:
             unreadable_chunks.add(unreadable_chunk)
 
         expired |= dict.fromkeys(self._find_expired_corrupt_segments(listed_chain, intact_chain, expired))
-        self._sizes = {name: size for name, size in self._sizes.items() if name not in expired}
+        self._listed_sizes = {name: size for name, size in self._listed_sizes.items() if name not in expired}
         self._bucket.delete(list(expired))
 
     def _find_unreadable_retained_chunk(self, chain: BackupChain, expired: Container[str]) -> str | None:
@@ -281,14 +286,14 @@ class BackupMaintenance:
         if retain_ms is None:
             return {}
         # In a full bucket, the chain's end stops advancing. With a capped time, nothing more would expire.
-        now_ms = int(time.time() * 1000) if aggressive else self._capped_now_ms(chain)
+        now_ms = int(time.time() * 1000) if aggressive else self._now_ms_capped_at_chain_end(chain)
         is_active = chain.cluster_id in self._get_copiers()
         expired_names = compaction.find_expired_objects(
-            chain, now_ms - retain_ms, now_ms, is_active=is_active, is_full=aggressive
+            chain, now_ms - retain_ms, now_ms, is_cluster_active=is_active, is_bucket_full=aggressive
         )
         return dict.fromkeys(expired_names)
 
-    def _capped_now_ms(self, chain: BackupChain) -> int:
+    def _now_ms_capped_at_chain_end(self, chain: BackupChain) -> int:
         """Return the current Unix time for calculating the age of a chain's objects.
 
         For a cluster that is still backed up, the time is capped at the end of its newest segment, so that
@@ -301,13 +306,13 @@ class BackupMaintenance:
 
     def _find_missing_objects(self, sizes: dict[str, int]) -> list[str]:
         """Return the objects that disappeared since the last listing without being merged or expiring."""
-        gone = self._sizes.keys() - sizes.keys()
+        gone = self._listed_sizes.keys() - sizes.keys()
         if not gone:
             return []
         chains = group_into_chains(sizes)
         missing = []
         # ``combined_chain`` has the objects of both listings, and ``current_chain`` only the current ones.
-        for cluster_id, combined_chain in group_into_chains(self._sizes | sizes).items():
+        for cluster_id, combined_chain in group_into_chains(self._listed_sizes | sizes).items():
             current_chain = chains.get(cluster_id, BackupChain(combined_chain.home_id, cluster_id))
             gone_chunks = [
                 name
@@ -323,13 +328,13 @@ class BackupMaintenance:
                 and current_chain.find_covering_segments(segment.after_index, segment.last_index) is None
             ]
             # Another backup process may have deleted expired objects, possibly aggressively.
-            intact_chain = compaction.exclude_corrupt(combined_chain, self._corrupt_objects)
+            intact_chain = compaction.exclude_unusable_objects(combined_chain, self._corrupt_objects)
             expired = self._find_expired(intact_chain, aggressive=True)
             missing += [name for name in gone_chunks + gone_segments if name not in expired]
         return [name for name in missing if name not in self._corrupt_objects]
 
     def _build_intact_chains(self, sizes: dict[str, int]) -> dict[str, BackupChain]:
         return {
-            cluster_id: compaction.exclude_corrupt(chain, self._corrupt_objects)
+            cluster_id: compaction.exclude_unusable_objects(chain, self._corrupt_objects)
             for cluster_id, chain in group_into_chains(sizes).items()
         }

@@ -24,11 +24,11 @@ class _LagCollector(Collector):
     """
 
     def __init__(self, get_lags_s: Callable[[], Mapping[str, float]]) -> None:
-        self._lags_s = get_lags_s
+        self._get_lags_s = get_lags_s
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         lag = GaugeMetricFamily("raftkv_backup_lag_seconds", "Age of the newest restore point.")
-        lags_s = self._lags_s()
+        lags_s = self._get_lags_s()
         for group, lag_s in lags_s.items():
             lag.add_sample(lag.name, {"group": group} if len(lags_s) > 1 else {}, lag_s)
         yield lag
@@ -57,7 +57,7 @@ class BackupMetrics:
             "read_back_bytes", "Bytes that were read back, and were intact."
         )
 
-    def serve(self, address: Address) -> None:
+    def start_http_server(self, address: Address) -> None:
         """Serve the metrics and ``/readyz`` in a daemon thread.
 
         Raises ``BackupError`` if ``address`` can't be used.

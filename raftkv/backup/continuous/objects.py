@@ -27,7 +27,7 @@ _READER_THREADS = 8
 
 def write_segment(bucket: BackupBucket, chain: BackupChain, excerpt: LogExcerpt, since_ms: int) -> None:
     """Store ``excerpt`` as a segment. ``since_ms`` is a time by which all earlier entries were committed."""
-    segment = LogSegment(excerpt.previous.index, excerpt.last.index, since_ms, excerpt.until_ms)
+    segment = LogSegment(excerpt.previous.index, excerpt.last_position.index, since_ms, excerpt.until_ms)
     bucket.create(chain.segment_name(segment), excerpt.encode())
 
 

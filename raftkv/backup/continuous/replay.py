@@ -40,7 +40,7 @@ from raftkv.backup.errors import BackupError, translate_os_errors
 from raftkv.backup.parts import BackupPart, find_part_for_shard, write_tar
 from raftkv.backup.progress import CHUNKS_UNIT, Progress, track_progress
 from raftkv.consensus.types import Entry, EntryKind
-from raftkv.replica.excerpt import entry_meta, entry_wall_ms
+from raftkv.replica.excerpt import decode_entry_wall_ms, get_entry_position
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
@@ -68,7 +68,7 @@ class _NotRestorableError(Exception):
 
     def __init__(self, reason: str, earlier_candidate_ms: int | None) -> None:
         super().__init__(reason)
-        self.earlier_ms = earlier_candidate_ms
+        self.earlier_candidate_ms = earlier_candidate_ms
 
 
 @dataclass
@@ -79,12 +79,12 @@ class _ReplayedCluster:
     file: IO[bytes]
 
     # The group's name, or "" if the store isn't sharded.
-    group: str
+    group_name: str
 
     # The state of each shard in this group, by shard number.
     local_shards: Sequence[LocalShard]
     # The shard table, or None if the cluster has none, as in an unsharded store.
-    table: ShardOwnerTable | None
+    shard_table: ShardOwnerTable | None
 
     # For each shard, the index of the entry that last changed its stage (such as serving or frozen) or its
     # epoch (which rises with each move). For a change before the replayed entries, the snapshot's index.
@@ -110,11 +110,11 @@ def open_backup_at(
             parts = _BackupReplayer(bucket, files, progress).replay_to_time(target_ms)
             home = parts[0]
             file = home.file
-            if home.table is not None:
+            if home.shard_table is not None:
                 # The backup file of a sharded store is a tar file with one snapshot per group.
                 file = files.enter_context(tempfile.TemporaryFile())
                 tar_parts = [
-                    BackupPart(Path(), part.group, part.file, offset=0, size_bytes=part.file.tell())
+                    BackupPart(Path(), part.group_name, part.file, offset=0, size_bytes=part.file.tell())
                     for part in parts
                 ]
                 write_tar(tar_parts, file)
@@ -146,7 +146,7 @@ class _BackupReplayer:
         so the replayer also closes it to discard a replay that it no longer needs.
         """
         self._bucket = bucket
-        self._files = files
+        self._temp_files = files
         self._progress = progress
         self._unreadable_objects: dict[str, UnreadableObjectError] = {}
         self._refresh_listing()
@@ -178,22 +178,22 @@ class _BackupReplayer:
             )
         if not home_ids:
             raise BackupError(f"{url} has no backup. Check the path")
-        self._home_id = home_ids[0]
+        self._home_cluster_id = home_ids[0]
 
     def _get_chain(self, cluster_id: str) -> BackupChain:
-        return self._chains.get(cluster_id, BackupChain(self._home_id, cluster_id))
+        return self._chains.get(cluster_id, BackupChain(self._home_cluster_id, cluster_id))
 
     def list_restore_windows(self) -> list[RestoreWindow]:
         """Return the home cluster's restore windows, minus the times that another group can't restore."""
-        windows = self._get_chain(self._home_id).list_restore_windows()
+        windows = self._get_chain(self._home_cluster_id).list_restore_windows()
         if not windows or len(self._chains) == 1:
             return windows
         # A group's backup may cover less time because the group was added or removed, or because objects are
         # missing. Only the home cluster's shard table distinguishes these cases.
         start_ms = windows[0].first_ms
         end_ms = windows[-1].last_ms
-        ids_at_start = self._find_cluster_ids(start_ms)
-        ids_at_end = self._find_cluster_ids(target_ms=None)
+        ids_at_start = self._find_cluster_ids_at(start_ms)
+        ids_at_end = self._find_cluster_ids_at(target_ms=None)
         for cluster_id in self._chains.keys() | ids_at_start | ids_at_end:
             chain = self._get_chain(cluster_id)
             group_windows = chain.list_restore_windows()
@@ -208,17 +208,19 @@ class _BackupReplayer:
             windows = _intersect_windows(windows, group_windows)
         return windows
 
-    def _find_cluster_ids(self, target_ms: int | None) -> set[str]:
+    def _find_cluster_ids_at(self, target_ms: int | None) -> set[str]:
         """Return the store's cluster ids at ``target_ms``, or all known ids if that time isn't restorable."""
         try:
-            table = self._replay_cluster(self._home_id, "the cluster", target_ms, index_limits={}).table
+            table = self._replay_cluster(
+                self._home_cluster_id, "the cluster", target_ms, index_limits={}
+            ).shard_table
         except _NotRestorableError:
             return set(self._chains)
         finally:
-            self._files.close()
+            self._temp_files.close()
         if not table:
-            return {self._home_id}
-        return {self._home_id} | {group.cluster_id for group in table.groups.values()}
+            return {self._home_cluster_id}
+        return {self._home_cluster_id} | {group.cluster_id for group in table.groups.values()}
 
     def replay_to_time(self, target_ms: int | None) -> list[_ReplayedCluster]:
         """Replay all clusters to ``target_ms``, and return their parts, with the home cluster's first.
@@ -231,7 +233,7 @@ class _BackupReplayer:
             target_text = "the end of the backup" if target_ms is None else format_timestamp(target_ms)
             reasons = "; ".join(map(str, [error, *self._unreadable_objects.values()]))
             problem = f"{self._bucket.url}: {target_text} can't be restored: {reasons}"
-            earlier_ms = error.earlier_ms
+            earlier_ms = error.earlier_candidate_ms
         raise BackupError(f"{problem}. {self._suggest_restore_points(target_ms, earlier_ms)}")
 
     def _suggest_restore_points(self, target_ms: int | None, earlier_ms: int | None) -> str:
@@ -252,11 +254,11 @@ class _BackupReplayer:
         for _ in range(_MAX_ATTEMPTS):
             if candidate_ms is None:
                 return None
-            self._files.close()
+            self._temp_files.close()
             try:
                 self._replay_all_clusters(candidate_ms)
             except _NotRestorableError as error:
-                candidate_ms = error.earlier_ms
+                candidate_ms = error.earlier_candidate_ms
             else:
                 return f"The last moment before it that can be restored is {format_timestamp(candidate_ms)}"
         return "Try an earlier moment"
@@ -268,7 +270,9 @@ class _BackupReplayer:
         """
         gap_ends_ms = []
         for chain in self._chains.values():
-            if chain.cluster_id != self._home_id and not chain.find_segment_before(target_ms):
+            if chain.cluster_id != self._home_cluster_id and not chain.find_last_segment_starting_by(
+                target_ms
+            ):
                 # This group's backup hadn't started by the target time.
                 continue
             remaining_windows = [
@@ -291,14 +295,14 @@ class _BackupReplayer:
         index_limits: dict[str, int] = {}
         parts: dict[str, _ReplayedCluster] = {}
         for _ in range(_MAX_ATTEMPTS):
-            if self._home_id not in parts:
-                parts[self._home_id] = self._replay_cluster(
-                    self._home_id, "the cluster", target_ms, index_limits
+            if self._home_cluster_id not in parts:
+                parts[self._home_cluster_id] = self._replay_cluster(
+                    self._home_cluster_id, "the cluster", target_ms, index_limits
                 )
-            home = parts[self._home_id]
-            if home.table is None:
+            home = parts[self._home_cluster_id]
+            if home.shard_table is None:
                 return [home]
-            group_names = {group.cluster_id: name for name, group in home.table.groups.items()}
+            group_names = {group.cluster_id: name for name, group in home.shard_table.groups.items()}
             for cluster_id, group_name in group_names.items():
                 if cluster_id in parts:
                     continue
@@ -308,12 +312,14 @@ class _BackupReplayer:
                     )
                 except _NotRestorableError as error:
                     # The store may be older than this group, so suggest a time before the group was added.
-                    if error.earlier_ms is None:
-                        error.earlier_ms = _find_last_restore_point(
+                    if error.earlier_candidate_ms is None:
+                        error.earlier_candidate_ms = _find_last_restore_point(
                             home.chain, target_ms, home.cluster_added_indexes[cluster_id]
                         )
                     raise
-            other_parts = [parts[cluster_id] for cluster_id in group_names if cluster_id != self._home_id]
+            other_parts = [
+                parts[cluster_id] for cluster_id in group_names if cluster_id != self._home_cluster_id
+            ]
             ordered_parts = [home, *other_parts]
             cutoffs = _find_replay_cutoffs(ordered_parts)
             if not cutoffs:
@@ -337,10 +343,10 @@ class _BackupReplayer:
             try:
                 last_index = index_limits.get(cluster_id)
                 if last_index is None:
-                    last_index = self._find_last_index(chain, target_ms)
+                    last_index = self._find_last_index_to_apply(chain, target_ms)
                 if last_index is not None and (plan := chain.plan_restore(last_index)) is not None:
                     snapshot, segments = plan
-                    return self._apply_entries(chain, snapshot, segments, last_index)
+                    return self._replay_from_snapshot(chain, snapshot, segments, last_index)
             except UnreadableObjectError as error:
                 # Retry without this object, because an older snapshot or a merged segment may replace it.
                 self._unreadable_objects[error.name] = error
@@ -349,7 +355,7 @@ class _BackupReplayer:
             earlier_ms = _find_last_restore_point(chain, target_ms, index_limits.get(cluster_id))
             raise _NotRestorableError(_explain_why_not_restorable(chain, label, target_ms), earlier_ms)
 
-    def _find_last_index(self, chain: BackupChain, target_ms: int | None) -> int | None:
+    def _find_last_index_to_apply(self, chain: BackupChain, target_ms: int | None) -> int | None:
         """Return the index of the last entry to apply for ``target_ms``, or None if it can't be determined.
 
         Raises ``UnreadableObjectError``.
@@ -362,7 +368,7 @@ class _BackupReplayer:
             unreadable_segments = unreadable_chain.segments if unreadable_chain else []
             return max((segment.last_index for segment in chain.segments + unreadable_segments), default=None)
         # The listing narrows the index down to a range, and the entries' timestamps give the exact index.
-        bounds = chain.find_index_bounds(target_ms)
+        bounds = chain.find_index_bounds_at(target_ms)
         if bounds is None:
             return None
         after_index, last_index = bounds
@@ -370,7 +376,9 @@ class _BackupReplayer:
         if segments is None:
             return None
         entries = self._read_entries(chain, segments, after_index, last_index)
-        return next((entry.index - 1 for entry in entries if entry_wall_ms(entry) > target_ms), last_index)
+        return next(
+            (entry.index - 1 for entry in entries if decode_entry_wall_ms(entry) > target_ms), last_index
+        )
 
     def _read_entries(
         self, chain: BackupChain, segments: Sequence[LogSegment], after_index: int, last_index: int
@@ -384,7 +392,7 @@ class _BackupReplayer:
                     after_index = entry.index
                     yield entry
 
-    def _apply_entries(
+    def _replay_from_snapshot(
         self, chain: BackupChain, snapshot: BackupSnapshot, segments: Sequence[LogSegment], last_index: int
     ) -> _ReplayedCluster:
         """Apply the entries up to ``last_index`` to ``snapshot``, and write the result to a temporary file.
@@ -393,13 +401,13 @@ class _BackupReplayer:
         """
         machine, reader = self._load_snapshot(chain, snapshot)
         last_applied = reader.meta
-        file = self._files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        file = self._temp_files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         part = _ReplayedCluster(
             chain,
             file,
-            group="",
+            group_name="",
             local_shards=[LocalShard()] * SHARDS,
-            table=None,
+            shard_table=None,
             shard_change_indexes=[last_applied.index] * SHARDS,
             cluster_added_indexes={},
         )
@@ -420,7 +428,7 @@ class _BackupReplayer:
             for entry in self._read_entries(chain, segments, last_applied.index, last_index):
                 if entry.kind is EntryKind.BATCH:
                     machine.apply(entry.time_ms, entry.data)
-                last_applied = entry_meta(entry)
+                last_applied = get_entry_position(entry)
                 record_shard_state_if_changed(last_applied.index)
                 advance(1)
         encoder = SnapshotEncoder(reader.owner, last_applied)
@@ -462,7 +470,7 @@ def _explain_why_not_restorable(chain: BackupChain, label: str, target_ms: int |
     if target_ms is not None:
         if chain.newest_segment is not None and target_ms > chain.newest_segment.until_ms:
             return f"the backup of {label} ends before it"
-        if chain.segments and chain.find_segment_before(target_ms) is None:
+        if chain.segments and chain.find_last_segment_starting_by(target_ms) is None:
             return f"the backup of {label} has nothing that old"
     return f"a snapshot or log entries of {label} are missing"
 
@@ -493,11 +501,11 @@ def _record_shard_state(part: _ReplayedCluster, machine: KvMachine, index: int) 
         for shard, (old, new) in enumerate(zip(part.local_shards, machine.shards.local_shards, strict=True)):
             if (old.stage, old.epoch) != (new.stage, new.epoch):
                 part.shard_change_indexes[shard] = index
-        part.group = machine.shards.group
+        part.group_name = machine.shards.group_name
         part.local_shards = list(machine.shards.local_shards)
     if (item := machine.store.get(TABLE_KEY)) is not None:
-        part.table = ShardOwnerTable.decode(item.value)
-        for group in part.table.groups.values():
+        part.shard_table = ShardOwnerTable.decode(item.value)
+        for group in part.shard_table.groups.values():
             part.cluster_added_indexes.setdefault(group.cluster_id, index)
 
 

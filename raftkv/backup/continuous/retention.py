@@ -47,15 +47,15 @@ class RetentionPolicy:
         self._inform = inform
         self._warn = warn
         # The setting in effect, which may not be stored yet.
-        self._current: _RetentionSetting | None = None
+        self._current_setting: _RetentionSetting | None = None
         # The settings in the latest listing of the bucket.
-        self._stored: set[_RetentionSetting] = set()
+        self._stored_settings: set[_RetentionSetting] = set()
         self._lock = threading.Lock()
 
     @property
     def duration_ms(self) -> int | None:
         """The retention period, or None if it is unknown, in which case nothing may expire."""
-        return None if self._current is None else self._current.duration_ms
+        return None if self._current_setting is None else self._current_setting.duration_ms
 
     def initialize(self, requested_s: float | None) -> None:
         """Choose, store and report the retention at startup.
@@ -63,21 +63,21 @@ class RetentionPolicy:
         ``requested_s`` is the value of ``--retain``, if given. Raises ``BackupError``.
         """
         listing = self._bucket.list_object_sizes()
-        self._stored = _parse_settings(listing)
-        previous = max(self._stored, default=None)
+        self._stored_settings = _parse_settings(listing)
+        previous = max(self._stored_settings, default=None)
         if requested_s is not None:
-            self._current = _RetentionSetting(
+            self._current_setting = _RetentionSetting(
                 generation=previous.generation + 1 if previous else 1, duration_ms=round(requested_s * 1000)
             )
             source = "--retain"
-            if previous and previous.duration_ms != self._current.duration_ms:
+            if previous and previous.duration_ms != self._current_setting.duration_ms:
                 source += f", previously {format_duration_in_words(previous.duration_ms)}"
         elif previous:
-            self._current = previous
+            self._current_setting = previous
             source = "stored with the backup"
         elif not any(map(is_backup_object, listing)):
             # Only a new backup gets the default. In an existing one, it could delete restore points.
-            self._current = _RetentionSetting(generation=0, duration_ms=DEFAULT_RETENTION_MS)
+            self._current_setting = _RetentionSetting(generation=0, duration_ms=DEFAULT_RETENTION_MS)
             source = "the default"
         else:
             self._warn(
@@ -86,32 +86,32 @@ class RetentionPolicy:
             )
             return
         self.save()
-        self._report_setting(self._current, source)
+        self._report_setting(self._current_setting, source)
 
     def refresh(self, names: Iterable[str]) -> None:
         """Adopt a newer setting if ``names``, a listing of the bucket, contains one."""
         with self._lock:
-            self._stored = _parse_settings(names)
-            newest = max(self._stored, default=None)
-            if newest and (self._current is None or newest > self._current):
+            self._stored_settings = _parse_settings(names)
+            newest = max(self._stored_settings, default=None)
+            if newest and (self._current_setting is None or newest > self._current_setting):
                 if newest.duration_ms != self.duration_ms:
                     self._report_setting(newest, "changed by another backup process")
-                self._current = newest
+                self._current_setting = newest
 
     def save(self) -> None:
         """Store the setting if the last listing lacked it, and delete older ones. Raises ``BackupError``."""
-        current = self._current
+        current = self._current_setting
         if current is None:
             return
         try:
-            if current not in self._stored:
+            if current not in self._stored_settings:
                 self._bucket.create(current.object_name, b"")
         except DestinationFull as error:
             # The backup must keep running, because a shorter retention is the way to free space. The next
             # call retries the write.
             self._warn(f"the retention applies, but isn't stored yet: {error}. Trying again")
             return
-        self._bucket.delete([setting.object_name for setting in self._stored if setting < current])
+        self._bucket.delete([setting.object_name for setting in self._stored_settings if setting < current])
 
     def _report_setting(self, setting: _RetentionSetting, source: str) -> None:
         duration = format_duration_in_words(setting.duration_ms)

@@ -83,7 +83,7 @@ class _RemoteCluster:
         ):
             yield download
 
-    def check_supported(self) -> None:
+    def check_backup_possible(self) -> None:
         """Fail early if the user lacks permission for backups, or the cluster has a custom state machine."""
         with translate_node_errors(), self.open_snapshot() as download:
             reader = SnapshotReader(download, Path("the node's snapshot"))
@@ -175,24 +175,24 @@ class ContinuousBackup:
             bucket, inform, lambda text: self._warning_throttle.warn(_GENERAL_TOPIC, text)
         )
         self._maintenance = BackupMaintenance(
-            bucket, self._get_copiers, self.metrics, retention=self._retention, warn=self._warn
+            bucket, self._get_copiers, self.metrics, retention=self._retention, warn=self._report_failure
         )
         # Set by the discovery thread at startup.
-        self._home_id = ""
+        self._home_cluster_id = ""
 
         # The groups by cluster id. Several threads read this dict, so it is replaced instead of mutated.
         self._groups: dict[str, _GroupBackup] = {}
 
-        self._threads: list[Future[None]] = []
+        self._thread_futures: list[Future[None]] = []
 
         # The last warning that isn't about a single group.
-        self._last_warning: str | None = None
+        self._last_general_warning: str | None = None
 
         # When the first stop signal was noticed. Infinite until then, so that no group counts as finished.
         self._stop_requested_at_s = inf
-        self._is_stopping = threading.Event()
+        self._stop_event = threading.Event()
         # Set once the final writes have been copied and checked.
-        self._is_complete = threading.Event()
+        self._completion_event = threading.Event()
 
     def run(self, get_signal_count: Callable[[], int], stop_timeout_s: float) -> None:
         """Run the backup until the first stop signal, and return once all earlier writes can be restored.
@@ -204,17 +204,17 @@ class ContinuousBackup:
                 or an error occurred that a retry can't fix.
             RaftkvError: The cluster rejected the backup. Raised only at startup.
         """
-        self._threads.append(run_in_daemon_thread(self._run_discovery_loop))
+        self._thread_futures.append(run_in_daemon_thread(self._run_discovery_loop))
         while not get_signal_count():
-            self._wait_and_check_threads()
+            self._wait_and_raise_thread_errors()
         self._stop_requested_at_s = time.monotonic()
-        self._is_stopping.set()
-        while not self._is_complete.is_set():
+        self._stop_event.set()
+        while not self._completion_event.is_set():
             if get_signal_count() > 1:
-                raise self._make_incomplete_error("before the second signal")
+                raise self._make_incomplete_backup_error("before the second signal")
             if time.monotonic() > self._stop_requested_at_s + stop_timeout_s:
-                raise self._make_incomplete_error(f"within {stop_timeout_s:g} s (--stop-timeout)")
-            self._wait_and_check_threads()
+                raise self._make_incomplete_backup_error(f"within {stop_timeout_s:g} s (--stop-timeout)")
+            self._wait_and_raise_thread_errors()
         self._inform(f"Stopped. {self._bucket.url} has all writes that were acknowledged before the signal")
 
     def _get_group_lags_s(self) -> dict[str, float]:
@@ -229,14 +229,14 @@ class ContinuousBackup:
             group.is_restorable_to(time.monotonic() - _MAX_READY_LAG_S) for group in groups
         )
 
-    def _wait_and_check_threads(self) -> None:
+    def _wait_and_raise_thread_errors(self) -> None:
         """Wait briefly, then re-raise the error of any thread that has failed."""
-        self._is_complete.wait(_TICK_S)
-        for finished in [thread for thread in self._threads if thread.done()]:
-            self._threads.remove(finished)
+        self._completion_event.wait(_TICK_S)
+        for finished in [thread for thread in self._thread_futures if thread.done()]:
+            self._thread_futures.remove(finished)
             finished.result()
 
-    def _make_incomplete_error(self, deadline_text: str) -> BackupError:
+    def _make_incomplete_backup_error(self, deadline_text: str) -> BackupError:
         """Build the error for a shutdown that couldn't copy the final writes."""
         lagging = [
             group for group in self._groups.values() if not group.is_restorable_to(self._stop_requested_at_s)
@@ -247,7 +247,7 @@ class ContinuousBackup:
         else:
             state = "may be out of date, or impossible to restore"
         last_warning = next(
-            (group.last_warning for group in lagging if group.last_warning), self._last_warning
+            (group.last_warning for group in lagging if group.last_warning), self._last_general_warning
         )
         suffix = (
             f". The last warning was: {last_warning.removesuffix('. Trying again')}" if last_warning else ""
@@ -261,17 +261,17 @@ class ContinuousBackup:
         """Start the backup, then poll the shard table until shutdown has copied the final writes."""
         initial_table = self._retry_at_startup(self._client.shards.table)
         home = initial_table.group(initial_table.home)
-        self._home_id = home.cluster_id
+        self._home_cluster_id = home.cluster_id
         with closing(_RemoteCluster(self._client, home.cluster_id, home.urls)) as remote:
-            self._retry_at_startup(remote.check_supported)
+            self._retry_at_startup(remote.check_backup_possible)
             chains = self._retry_at_startup(self._claim_bucket)
             self._retry_at_startup(lambda: self._retention.initialize(self._retain_s))
             table = self._retry_at_startup(remote.fetch_shard_table)
             self._reconcile_groups(table, chains)
-            self._threads.append(run_in_daemon_thread(self._run_maintenance_loop))
+            self._thread_futures.append(run_in_daemon_thread(self._run_maintenance_loop))
             table_fetched_at_s = time.monotonic()
             while True:
-                self._sleep(POLL_S)
+                self._sleep_between_polls(POLL_S)
                 # Check this before fetching the table, because the final entries may add a group, which must
                 # then be copied too.
                 were_final_writes_copied = self._are_final_writes_copied()
@@ -288,18 +288,20 @@ class ContinuousBackup:
                     self._reconcile_groups(table, chains)
                 if were_final_writes_copied and self._verify_final_writes():
                     break
-        self._is_complete.set()
+        self._completion_event.set()
 
     def _warn_if_shard_table_is_stale(self, fetched_at_s: float, error: RaftkvError) -> None:
         is_stale = time.monotonic() - fetched_at_s > _STALE_TABLE_WARNING_S
         # Avoid a duplicate warning: the home cluster's copier usually fails too, and reports the cause.
-        if is_stale and not self._groups[self._home_id].last_warning:
-            self._warn(self._detect_replaced_cluster() or f"the cluster can't be read: {error}. Trying again")
+        if is_stale and not self._groups[self._home_cluster_id].last_warning:
+            self._report_failure(
+                self._diagnose_replaced_cluster() or f"the cluster can't be read: {error}. Trying again"
+            )
 
     def _verify_final_writes(self) -> bool:
         """Return whether the final writes can still be restored after checking the bucket for losses."""
         with self._warn_on_failure("the backup can't be checked"):
-            self._maintenance.list_and_check_restore_points()
+            self._maintenance.replace_lost_restore_points()
             if self._are_final_writes_copied():
                 return True
         return False
@@ -312,18 +314,18 @@ class ContinuousBackup:
             except (DestinationUnavailable, DestinationFull, RaftkvError) as error:
                 if isinstance(error, RaftkvError) and not is_transient(error):
                     raise
-                self._warn(f"the backup can't start: {str(error).rstrip('.')}. Trying again")
-                self._sleep(POLL_S)
+                self._report_failure(f"the backup can't start: {str(error).rstrip('.')}. Trying again")
+                self._sleep_between_polls(POLL_S)
             else:
-                self._last_warning = None
+                self._last_general_warning = None
                 return result
 
     def _are_final_writes_copied(self) -> bool:
         return all(group.is_restorable_to(self._stop_requested_at_s) for group in self._groups.values())
 
-    def _sleep(self, duration_s: float) -> None:
+    def _sleep_between_polls(self, duration_s: float) -> None:
         """Sleep for ``duration_s``. A stop signal shortens this sleep and all later ones to ``_TICK_S``."""
-        if self._is_stopping.wait(duration_s):
+        if self._stop_event.wait(duration_s):
             time.sleep(_TICK_S)
 
     def _claim_bucket(self) -> dict[str, BackupChain]:
@@ -332,8 +334,8 @@ class ContinuousBackup:
         Raises ``BackupDivergedError`` if the bucket belongs to another store.
         """
         chains = group_into_chains(self._bucket.list_object_sizes())
-        is_foreign = any(chain.home_id != self._home_id for chain in chains.values())
-        if is_foreign or not self._bucket.claim_ownership(self._home_id):
+        is_foreign = any(chain.home_id != self._home_cluster_id for chain in chains.values())
+        if is_foreign or not self._bucket.claim_ownership(self._home_cluster_id):
             raise BackupDivergedError(
                 f"{self._bucket.url} has the backup of another cluster, and wasn't changed. "
                 "A cluster that was restored or recreated needs a new path"
@@ -358,8 +360,8 @@ class ContinuousBackup:
             old_groups[cluster_id].is_removed = True
         for cluster_id in groups.keys() - old_groups.keys():
             group = groups[cluster_id]
-            chain = chains.pop(cluster_id, BackupChain(self._home_id, cluster_id))
-            self._threads.append(run_in_daemon_thread(self._run_copy_loop, group, chain))
+            chain = chains.pop(cluster_id, BackupChain(self._home_cluster_id, cluster_id))
+            self._thread_futures.append(run_in_daemon_thread(self._run_copy_loop, group, chain))
 
     def _get_copiers(self) -> dict[str, ClusterCopier | None]:
         return {cluster_id: group.copier for cluster_id, group in self._groups.items()}
@@ -369,7 +371,7 @@ class ContinuousBackup:
         has_reported_up_to_date = False
         is_last_pass = False
         with closing(group.remote):
-            while not is_last_pass and not self._is_complete.is_set():
+            while not is_last_pass and not self._completion_event.is_set():
                 is_last_pass = group.is_removed
                 pass_started_at_s = time.monotonic()
                 has_more_work = False
@@ -380,7 +382,7 @@ class ContinuousBackup:
                     copier = group.copier
                     # Keep copying unless a stop signal has arrived and the final writes are stored.
                     if not group.is_restorable_to(self._stop_requested_at_s):
-                        has_more_work = copier.copy_new_entries(force_segment=self._is_stopping.is_set())
+                        has_more_work = copier.copy_new_entries(force_segment=self._stop_event.is_set())
                     is_up_to_date = (
                         group.is_restorable_to(pass_started_at_s) and not copier.has_failed_snapshot
                     )
@@ -391,21 +393,21 @@ class ContinuousBackup:
                         has_reported_up_to_date = True
                         group.last_warning = None
                 if not has_more_work:
-                    self._sleep(pass_started_at_s + POLL_S - time.monotonic())
+                    self._sleep_between_polls(pass_started_at_s + POLL_S - time.monotonic())
 
     def _create_copier(self, group: _GroupBackup, chain: BackupChain) -> ClusterCopier:
         def warn(text: str) -> None:
-            self._warn(f"group {group.name}: {text}" if len(self._groups) > 1 else text, group)
+            self._report_failure(f"group {group.name}: {text}" if len(self._groups) > 1 else text, group)
 
         return ClusterCopier(self._bucket, chain, group.remote, every_s=self._snapshot_interval_s, warn=warn)
 
     def _run_maintenance_loop(self) -> None:
-        while not self._is_stopping.wait(MAINTENANCE_INTERVAL_S):
+        while not self._stop_event.wait(MAINTENANCE_INTERVAL_S):
             with self._warn_on_failure("the backup can't be checked"):
                 # The owner marker is the object in which ``_claim_bucket`` stores the home cluster's id. If
                 # it is missing or changed, other objects may be gone too.
-                lacks_owner_marker = self._bucket.read_owner_id() != self._home_id
-                self._maintenance.detect_missing_objects(force=lacks_owner_marker)
+                lacks_owner_marker = self._bucket.read_owner_id() != self._home_cluster_id
+                self._maintenance.refresh_listing_if_due(force=lacks_owner_marker)
                 if lacks_owner_marker:
                     self._claim_bucket()
             with self._warn_on_failure("old objects weren't merged or deleted"):
@@ -424,37 +426,37 @@ class ContinuousBackup:
         except BackupDivergedError:
             raise
         except DestinationFull as error:
-            self._maintenance.is_full = True
+            self._maintenance.is_bucket_full = True
             self.metrics.refused_writes.inc()
             advice = (
                 "Deleting expired objects. If this persists, add space, or restart with a shorter --retain"
             )
-            self._warn(f"{subject}: {error}. {advice}", group)
+            self._report_failure(f"{subject}: {error}. {advice}", group)
         except BackupError as error:
-            self._warn(f"{subject}: {error}. Trying again", group)
+            self._report_failure(f"{subject}: {error}. Trying again", group)
         except RaftkvError as error:
-            is_home_group = group is self._groups.get(self._home_id)
-            reason = self._detect_replaced_cluster() if is_home_group else None
+            is_home_group = group is self._groups.get(self._home_cluster_id)
+            reason = self._diagnose_replaced_cluster() if is_home_group else None
             if not reason:
                 reason = f"{error}".rstrip(".") + ". Trying again"
-            self._warn(f"{subject}: {reason}", group)
+            self._report_failure(f"{subject}: {reason}", group)
 
-    def _detect_replaced_cluster(self) -> str | None:
+    def _diagnose_replaced_cluster(self) -> str | None:
         """Return a warning if the endpoints now belong to another store, or else None."""
         with suppress(RaftkvError), self._client.with_endpoints(self._client.endpoints) as client:
             table = client.shards.table(timeout=_PROBE_TIMEOUT_S)
             if table.cluster_id not in self._groups:
                 return (
                     f"{table.endpoint} now belongs to another cluster ({table.cluster_id}, not "
-                    f"{self._home_id}). If it was restored or recreated, restart this command with a new path"
+                    f"{self._home_cluster_id}). If it was restored or recreated, restart this command with a new path"
                 )
         return None
 
-    def _warn(self, text: str, group: _GroupBackup | None = None) -> None:
+    def _report_failure(self, text: str, group: _GroupBackup | None = None) -> None:
         """Count a failure, record ``text`` as the last warning, and show it unless it is throttled."""
         self.metrics.failures.inc()
         if group is None:
-            self._last_warning = text
+            self._last_general_warning = text
         else:
             group.last_warning = text
         self._warning_throttle.warn(_GENERAL_TOPIC if group is None else group.name, text)

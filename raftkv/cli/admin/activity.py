@@ -32,7 +32,7 @@ def top(client: Client, output: str) -> None:
     click.echo(f"Requests in the last minute: {total}")
     for name, column in _COLUMN_BY_TABLE.items():
         rows = [
-            (str(count), f"{count / (total or 1):.0%}", _escape_controls(label))
+            (str(count), f"{count / (total or 1):.0%}", _escape_control_characters(label))
             for label, count in activity[name].items()
         ]
         if rows:
@@ -78,18 +78,21 @@ def slow(limit: int, client: Client, output: str) -> None:
 def _format_request_row(request: Mapping[str, Any]) -> list[str]:
     return [
         datetime.fromisoformat(request["time"]).astimezone().strftime("%m-%d %H:%M:%S"),
-        *(_escape_controls(request[name] or "") for name in ("node", "user", "client", "request", "key")),
+        *(
+            _escape_control_characters(request[name] or "")
+            for name in ("node", "user", "client", "request", "key")
+        ),
         str(request["status"] or ""),
         str(request["duration_ms"]),
         ", ".join(f"{phase} {spent_ms}" for phase, spent_ms in request["phases_ms"].items()),
     ]
 
 
-def _escape_controls(name: str) -> str:
+def _escape_control_characters(name: str) -> str:
     """Escape control characters, but not backslashes, because keys arrive with escapes added by the node."""
     return "\\".join(escape_bytes(part.encode()) for part in name.split("\\"))
 
 
 def _print_warnings(activity: Mapping[str, Any]) -> None:
     for text in activity["warnings"]:
-        click.secho(_escape_controls(text), fg="yellow", err=True)
+        click.secho(_escape_control_characters(text), fg="yellow", err=True)

@@ -55,8 +55,8 @@ class CertificateAuthority:
         self.directory = directory
         self.path = directory / "ca.crt"
         key_path = directory / "ca.key"
-        self.is_reused = self.path.exists() or key_path.exists()
-        if self.is_reused:
+        self.already_existed = self.path.exists() or key_path.exists()
+        if self.already_existed:
             key = load_pem_private_key(key_path.read_bytes(), password=None)
             if not isinstance(key, ec.EllipticCurvePrivateKey):
                 raise ValueError(f"{key_path} isn't a key that raftkv cert has created")
@@ -74,7 +74,7 @@ class CertificateAuthority:
             .add_extension(_build_key_usage(is_ca=True), critical=True)
             .sign(self._key, hashes.SHA256())
         )
-        _write_secret(key_path, _key_to_pem(self._key))
+        _write_private_file(key_path, _key_to_pem(self._key))
         self.path.write_bytes(self._certificate.public_bytes(Encoding.PEM))
 
     def issue_node_cert(self, hosts: Sequence[str], days: float = DEFAULT_VALIDITY_DAYS) -> CertificatePaths:
@@ -116,7 +116,7 @@ class CertificateAuthority:
         paths = CertificatePaths(cert_dir / "ca.crt", cert_dir / "tls.crt", cert_dir / "tls.key")
         paths.ca.write_bytes(self._certificate.public_bytes(Encoding.PEM))
         paths.certificate.write_bytes(certificate.public_bytes(Encoding.PEM))
-        _write_secret(paths.key, _key_to_pem(key))
+        _write_private_file(paths.key, _key_to_pem(key))
         return paths
 
 
@@ -169,7 +169,7 @@ def _key_to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     return data
 
 
-def _write_secret(path: Path, data: bytes) -> None:
+def _write_private_file(path: Path, data: bytes) -> None:
     """Write a new file with mode 0600, so that other users can't read it at any time."""
     path.unlink(missing_ok=True)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:

@@ -31,14 +31,14 @@ class ObservedNode:
     """
 
     endpoint: str
-    node: str | None
+    node_id: str | None
     report: Mapping[str, Any] | None
     error: str | None
-    since_s: float
+    reachability_changed_at_s: float
 
     @property
     def name(self) -> str:
-        return self.node or self.endpoint
+        return self.node_id or self.endpoint
 
     @property
     def is_reachable(self) -> bool:
@@ -47,19 +47,19 @@ class ObservedNode:
     @property
     def term(self) -> int:
         """The node's term, or 0 if it is unknown."""
-        return self.get_int("term") or 0
+        return self.get_reported_int("term") or 0
 
     @property
     def role(self) -> str:
         return str(self.report.get("role", "?")) if self.report is not None else "unreachable"
 
-    def get_int(self, field: str) -> int | None:
+    def get_reported_int(self, field: str) -> int | None:
         """Return an integer field of ``report``, or None if it is unavailable."""
         value = self.report.get(field) if self.report is not None else None
         return value if isinstance(value, int) else None
 
     @property
-    def links(self) -> tuple[PeerLink, ...]:
+    def peer_links(self) -> tuple[PeerLink, ...]:
         """The node's connections to its peers, sorted by peer id."""
         links = self.report.get("links") if self.report is not None else None
         if not isinstance(links, Mapping):
@@ -118,9 +118,9 @@ def find_leader(nodes: Sequence[ObservedNode]) -> ObservedNode | None:
     return None
 
 
-def find_unpolled_leader(nodes: Sequence[ObservedNode]) -> str | None:
+def find_unpolled_leader_id(nodes: Sequence[ObservedNode]) -> str | None:
     """Return the id of a leader that some node follows but that wasn't polled itself, or None."""
-    polled_ids = {node.node for node in nodes}
+    polled_ids = {node.node_id for node in nodes}
     reported_leaders = [node.report.get("leader") for node in nodes if node.report is not None]
     return next((str(name) for name in reported_leaders if name and name not in polled_ids), None)
 
@@ -129,8 +129,8 @@ def compute_apply_lag(node: ObservedNode, leader: ObservedNode | None) -> int | 
     """Return the number of committed entries that a node hasn't applied yet, or None if unknown."""
     if leader is None:
         return None
-    commit = leader.get_int("commit_index")
-    applied = node.get_int("last_applied")
+    commit = leader.get_reported_int("commit_index")
+    applied = node.get_reported_int("last_applied")
     return None if commit is None or applied is None else max(0, commit - applied)
 
 
@@ -147,8 +147,10 @@ class ClusterObserver:
     """
 
     def __init__(self, endpoints: Sequence[str], now_s: float) -> None:
-        self._views = {
-            endpoint: ObservedNode(endpoint, node=None, report=None, error="no response yet", since_s=now_s)
+        self._nodes_by_endpoint = {
+            endpoint: ObservedNode(
+                endpoint, node_id=None, report=None, error="no response yet", reachability_changed_at_s=now_s
+            )
             for endpoint in endpoints
         }
         self._polled_endpoints: set[str] = set()
@@ -157,65 +159,71 @@ class ClusterObserver:
         self.group_outages: Mapping[str, str] = {}
 
         # Remains set while the cluster is leaderless.
-        self._leader: _Leader | None = None
+        self._last_known_leader: _Leader | None = None
 
         self._leader_seen_at_s = now_s
-        self._leaderless = False
+        self._is_leaderless = False
         self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
 
     @property
-    def views(self) -> tuple[ObservedNode, ...]:
-        return tuple(map(self._fill_in_node_id, self._views.values()))
+    def nodes(self) -> tuple[ObservedNode, ...]:
+        return tuple(map(self._fill_in_node_id, self._nodes_by_endpoint.values()))
 
     def _fill_in_node_id(self, node: ObservedNode) -> ObservedNode:
         """Return ``node``, taking its id from its peers' reports if it has never responded."""
-        if node.node:
+        if node.node_id:
             return node
-        for peer in self._views.values():
+        for peer in self._nodes_by_endpoint.values():
             if node_id := peer.find_disconnected_peer(node.endpoint):
-                return ObservedNode(node.endpoint, node_id, node.report, node.error, node.since_s)
+                return ObservedNode(
+                    node.endpoint, node_id, node.report, node.error, node.reachability_changed_at_s
+                )
         return node
 
     @property
     def has_polled_all(self) -> bool:
         """Whether every endpoint has been polled at least once."""
-        return len(self._polled_endpoints) == len(self._views)
+        return len(self._polled_endpoints) == len(self._nodes_by_endpoint)
 
     def record_response(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
-        before = self._views[endpoint]
+        before = self._nodes_by_endpoint[endpoint]
         is_first_poll = endpoint not in self._polled_endpoints
         node_id = str(report.get("node") or endpoint)
-        reachable_since_s = before.since_s if before.is_reachable else now_s
-        after = ObservedNode(endpoint, node_id, report, error=None, since_s=reachable_since_s)
-        self._views[endpoint] = after
+        reachable_since_s = before.reachability_changed_at_s if before.is_reachable else now_s
+        after = ObservedNode(
+            endpoint, node_id, report, error=None, reachability_changed_at_s=reachable_since_s
+        )
+        self._nodes_by_endpoint[endpoint] = after
         self._polled_endpoints.add(endpoint)
         events = []
         if not before.is_reachable and not is_first_poll:
-            downtime_s = now_s - before.since_s
+            downtime_s = now_s - before.reachability_changed_at_s
             events.append(ClusterEvent(now_s, "returned", f"{node_id} is back after {downtime_s:.1f} s"))
         if after.role in ("candidate", "pre_candidate") and before.role != after.role:
             action = "started an election" if after.role == "candidate" else "started a pre-vote"
             events.append(
-                ClusterEvent(now_s, "election", f"{node_id} {action}, term {after.get_int('term')}")
+                ClusterEvent(now_s, "election", f"{node_id} {action}, term {after.get_reported_int('term')}")
             )
-        return self._record_events(events + self._detect_leader_change(now_s))
+        return self._record_events(events + self._update_known_leader(now_s))
 
     def record_unreachable(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
-        before = self._views[endpoint]
+        before = self._nodes_by_endpoint[endpoint]
         is_first_poll = endpoint not in self._polled_endpoints
-        down_since_s = now_s if before.is_reachable else before.since_s
-        self._views[endpoint] = ObservedNode(
-            endpoint, before.node, report=None, error=reason, since_s=down_since_s
+        down_since_s = now_s if before.is_reachable else before.reachability_changed_at_s
+        self._nodes_by_endpoint[endpoint] = ObservedNode(
+            endpoint, before.node_id, report=None, error=reason, reachability_changed_at_s=down_since_s
         )
         self._polled_endpoints.add(endpoint)
         events = []
         if before.is_reachable or is_first_poll:
             was_leader = (
-                self._leader is not None and before.node == self._leader.name and before.role == "leader"
+                self._last_known_leader is not None
+                and before.node_id == self._last_known_leader.name
+                and before.role == "leader"
             )
             role_note = ", the leader," if was_leader else ""
             events.append(ClusterEvent(now_s, "lost", f"{before.name}{role_note} doesn't respond: {reason}"))
-        return self._record_events(events + self._detect_leader_change(now_s))
+        return self._record_events(events + self._update_known_leader(now_s))
 
     def record_group_outages(self, outages: Mapping[str, str] | None, now_s: float) -> list[ClusterEvent]:
         """Update ``group_outages``, and return the new events. ``outages`` is None if the check failed."""
@@ -228,21 +236,21 @@ class ClusterObserver:
             events.append(ClusterEvent(now_s, "returned", f"group {name} is no longer down"))
         return self._record_events(events)
 
-    def _detect_leader_change(self, now_s: float) -> list[ClusterEvent]:
+    def _update_known_leader(self, now_s: float) -> list[ClusterEvent]:
         """Update the known leader, and return an event if it has changed, disappeared or come back."""
-        leader = find_leader(self.views)
+        leader = find_leader(self.nodes)
         if leader is None:
-            if not self.has_polled_all or self._leaderless:
+            if not self.has_polled_all or self._is_leaderless:
                 return []
-            self._leaderless = True
+            self._is_leaderless = True
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
-        previous = self._leader
+        previous = self._last_known_leader
         current = _Leader(leader.name, leader.term)
         gap_s = now_s - self._leader_seen_at_s
-        self._leader = current
+        self._last_known_leader = current
         self._leader_seen_at_s = now_s
-        was_leaderless = self._leaderless
-        self._leaderless = False
+        was_leaderless = self._is_leaderless
+        self._is_leaderless = False
         if previous == current and not was_leaderless:
             return []
         text = f"{current.name} is the leader, term {current.term}"

@@ -106,7 +106,7 @@ def import_etcd_cluster(
             for signum in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(signum, lambda *_: switchover_requested.set())
             click.echo(
-                f"Copied up to revision {importer.revision}. Following etcd; raftkv is read-only.\n"
+                f"Copied up to revision {importer.copied_revision}. Following etcd; raftkv is read-only.\n"
                 "To switch over: stop the clients of etcd, then press Ctrl-C.",
                 err=True,
             )
@@ -163,16 +163,16 @@ def _import_accounts(importer: EtcdImporter, snapshot: EtcdSnapshot, output: str
 def _print_import_summary(importer: EtcdImporter, output: str) -> None:
     counts = {
         "change": importer.change_count,
-        "lease": len(importer.leases),
+        "lease": len(importer.lease_ttls_s),
         "user": importer.user_count,
         "role": importer.role_count,
     }
     counts_text = ", ".join(format_count(count, noun) for noun, count in counts.items())
     text = (
-        f"Imported {counts_text}, up to revision {importer.revision}. The cluster accepts writes.\n"
+        f"Imported {counts_text}, up to revision {importer.copied_revision}. The cluster accepts writes.\n"
         "To compare it with etcd, run etcdctl endpoint hashkv on both."
     )
-    if importer.requires_credentials:
+    if importer.has_enabled_auth:
         text += (
             "\nLike etcd, it requires credentials now. The raftkv command takes a token, not a password: "
             'see "Users and TLS" in docs/guide/etcd.md.'
@@ -180,7 +180,12 @@ def _print_import_summary(importer: EtcdImporter, output: str) -> None:
     text += "".join(f"\nWarning: {warning}." for warning in importer.warnings)
     fields = {f"{noun}s": count for noun, count in counts.items()}
     print_result(
-        {"revision": importer.revision, **fields, "missing": importer.skipped, "warnings": importer.warnings},
+        {
+            "revision": importer.copied_revision,
+            **fields,
+            "missing": importer.skipped,
+            "warnings": importer.warnings,
+        },
         output,
         text,
     )

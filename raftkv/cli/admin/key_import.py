@@ -18,8 +18,8 @@ from raftkv.cli.output import CliError, escape_bytes, print_result, translate_cl
 from raftkv.cli.progress import show_progress_bar
 from raftkv.client.requests import encode_json
 
-_BATCH_KEYS = 1_000
-_BATCH_BYTES = 512 << 10
+_MAX_BATCH_KEYS = 1_000
+_MAX_BATCH_BYTES = 512 << 10
 
 _EXPORT_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type"})
 
@@ -54,7 +54,7 @@ def import_keys(*, file: IO[bytes], dry_run: bool, client: Client, output: str) 
     whole file is checked first. An interrupted import can be run again.
     """
     entries = _parse_export(file.read())
-    warnings = list(_iter_flag_warnings(entries))
+    warnings = list(_iter_consul_flag_warnings(entries))
     for warning in warnings:
         click.echo(f"Warning: {warning}.", err=True)
     if not dry_run:
@@ -118,7 +118,7 @@ def _reject_duplicate_keys(entries: Sequence[ExportEntry]) -> None:
 
 
 def _parse_consul_entry(fields: Any) -> ExportEntry:
-    key = _encode_string_field(fields, "key")
+    key = _get_field_as_utf8(fields, "key")
     # Many plain words are also valid base64, so only the "flags" field distinguishes a Consul export from an
     # array with plain-text values.
     if "flags" not in fields:
@@ -126,16 +126,14 @@ def _parse_consul_entry(fields: Any) -> ExportEntry:
             "an array must be from consul kv export, whose entries have flags, and values in base64. For "
             'plain text, write one object on each line, without an array: {"key": "color", "value": "blue"}'
         )
-    value = (
-        b"" if fields["value"] is None else b64decode(_encode_string_field(fields, "value"), validate=True)
-    )
+    value = b"" if fields["value"] is None else b64decode(_get_field_as_utf8(fields, "value"), validate=True)
     return ExportEntry(key, value, flags=int(fields["flags"]))
 
 
 def _decode_text_or_base64_field(fields: Any, name: str) -> bytes:
     if f"{name}_base64" in fields:
         return b64decode(fields[f"{name}_base64"], validate=True)
-    return _encode_string_field(fields, name)
+    return _get_field_as_utf8(fields, name)
 
 
 def _parse_raftkv_entry(fields: Any) -> ExportEntry:
@@ -150,7 +148,7 @@ def _parse_raftkv_entry(fields: Any) -> ExportEntry:
     return ExportEntry(key, value, fields.get("content_type"))
 
 
-def _encode_string_field(fields: Any, name: str) -> bytes:
+def _get_field_as_utf8(fields: Any, name: str) -> bytes:
     """Return the string ``fields[name]`` as UTF-8. Raises ``KeyError`` or ``TypeError``."""
     if not isinstance(fields, dict):
         raise TypeError("it must be a JSON object")
@@ -167,7 +165,7 @@ def _validate_entry(entry: ExportEntry) -> ExportEntry:
     return entry
 
 
-def _iter_flag_warnings(entries: Sequence[ExportEntry]) -> Iterator[str]:
+def _iter_consul_flag_warnings(entries: Sequence[ExportEntry]) -> Iterator[str]:
     if locks := [entry.key for entry in entries if entry.flags in _CONSUL_LOCK_FLAGS]:
         key_list = _format_key_list(locks)
         yield f"Consul's locks and semaphores become permanent keys, without their sessions: {key_list}"
@@ -211,7 +209,7 @@ def _split_into_batches(entries: Sequence[ExportEntry]) -> Iterator[list[Put]]:
     for key, value, content_type, _ in entries:
         put = Put(key, value, content_type)
         put_bytes = len(encode_json(put.document()))
-        if puts and (len(puts) == _BATCH_KEYS or size_bytes + put_bytes > _BATCH_BYTES):
+        if puts and (len(puts) == _MAX_BATCH_KEYS or size_bytes + put_bytes > _MAX_BATCH_BYTES):
             yield puts
             puts = []
             size_bytes = 0

@@ -19,7 +19,7 @@ from raftkv.cli.admin.cluster_observer import (
     ObservedNode,
     compute_apply_lag,
     find_leader,
-    find_unpolled_leader,
+    find_unpolled_leader_id,
 )
 from raftkv.cli.output import format_columns
 
@@ -83,7 +83,7 @@ def render_rich_table(nodes: Sequence[ObservedNode], now_s: float, width: int) -
             Text(cells[column] or "-", style=_choose_cell_style(column, cells, node)) for column in columns
         ]
         # The last column, LINKS, has a separate color for each peer.
-        row[-1] = _render_links(node)
+        row[-1] = _render_peer_links(node)
         table.add_row(*row)
     return table
 
@@ -105,20 +105,18 @@ def render_summary(nodes: Sequence[ObservedNode]) -> Text:
     """Return a line with the leader, how many nodes are up, and how many more failures are tolerated."""
     leader = find_leader(nodes)
     responding_count = sum(1 for node in nodes if node.is_reachable)
-    if leader is None and (name := find_unpolled_leader(nodes)):
+    if leader is None and (name := find_unpolled_leader_id(nodes)):
         return Text(f"Leader {name}, which was not queried. To see all nodes, add --discover")
     if leader is None:
         return Text(f"No leader. {responding_count} of {len(nodes)} nodes respond", style="bold red")
-    members = {leader.name, *(link.peer_id for link in leader.links)}
-    connected = {leader.name, *(link.peer_id for link in leader.links if link.is_connected)}
+    members = {leader.name, *(link.peer_id for link in leader.peer_links)}
+    connected = {leader.name, *(link.peer_id for link in leader.peer_links if link.is_connected)}
     disconnected = members - connected
 
     # During a membership change, there are two voter sets, and each needs a majority.
     voter_sets = leader.voter_sets or [members]
     spare_voters = min(_count_voters_beyond_majority(voters, connected) for voters in voter_sets)
-    text = (
-        f"Leader {leader.name}, term {leader.get_int('term')}. {len(connected)} of {len(members)} nodes up. "
-    )
+    text = f"Leader {leader.name}, term {leader.get_reported_int('term')}. {len(connected)} of {len(members)} nodes up. "
     advice = f" Start or reconnect {', '.join(sorted(disconnected))}." if disconnected else ""
     if spare_voters < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")
@@ -142,7 +140,7 @@ def render_plain_footer(nodes: Sequence[ObservedNode]) -> list[Text]:
     They contain the warnings, preceded by the summary if the leader is disconnected from a peer.
     """
     leader = find_leader(nodes)
-    is_node_down = leader is not None and not all(link.is_connected for link in leader.links)
+    is_node_down = leader is not None and not all(link.is_connected for link in leader.peer_links)
     return [render_summary(nodes), *render_warnings(nodes)] if is_node_down else render_warnings(nodes)
 
 
@@ -171,7 +169,7 @@ def _render_event(event: ClusterEvent, now_s: float) -> Text:
 
 def _sort_by_name(nodes: Sequence[ObservedNode]) -> list[ObservedNode]:
     """Sort by name, with unidentified nodes last."""
-    return sorted(nodes, key=lambda node: (node.node is None, node.name))
+    return sorted(nodes, key=lambda node: (node.node_id is None, node.name))
 
 
 def _format_node_row(node: ObservedNode, leader: ObservedNode | None, now_s: float) -> list[str]:
@@ -180,20 +178,20 @@ def _format_node_row(node: ObservedNode, leader: ObservedNode | None, now_s: flo
         # Only NODE and ROLE are known. The reason goes in the last column.
         blanks = ["" for _ in COLUMNS[2:-1]]
         return [node.name, "unreachable", *blanks, _format_unreachable_reason(node, now_s)]
-    log_indexes = [node.get_int(name) for name in ("commit_index", "last_applied", "last_index")]
+    log_indexes = [node.get_reported_int(name) for name in ("commit_index", "last_applied", "last_index")]
     lag = compute_apply_lag(node, leader)
     return [
         node.name,
         _format_role(node, leader),
-        _format_number(node.get_int("term")),
+        _format_optional_int(node.get_reported_int("term")),
         str(node.report.get("leader") or ""),
-        *map(_format_number, log_indexes),
-        _format_number(lag),
-        _format_number(node.get_int("revision")),
+        *map(_format_optional_int, log_indexes),
+        _format_optional_int(lag),
+        _format_optional_int(node.get_reported_int("revision")),
         str(node.report.get("consensus") or ""),
         _format_history_age(node.report.get("archive")),
         str(node.report.get("version") or ""),
-        ", ".join(f"{peer_id} {'up' if is_up else 'DOWN'}" for peer_id, is_up in node.links),
+        ", ".join(f"{peer_id} {'up' if is_up else 'DOWN'}" for peer_id, is_up in node.peer_links),
     ]
 
 
@@ -204,7 +202,7 @@ def _format_history_age(archive: object) -> str:
 
 
 def _format_unreachable_reason(node: ObservedNode, now_s: float) -> str:
-    return f"{node.error}, {_format_age(now_s - node.since_s)}" if node.error else ""
+    return f"{node.error}, {_format_age(now_s - node.reachability_changed_at_s)}" if node.error else ""
 
 
 def _format_role(node: ObservedNode, leader: ObservedNode | None) -> str:
@@ -225,15 +223,15 @@ def _choose_cell_style(column: str, cells: dict[str, str], node: ObservedNode) -
     return "bold" if cells["ROLE"] == "leader" else ""
 
 
-def _render_links(node: ObservedNode) -> Text:
+def _render_peer_links(node: ObservedNode) -> Text:
     parts = [
         Text(f"{peer_id} {'up' if is_up else 'DOWN'}", style="green" if is_up else "bold red")
-        for peer_id, is_up in node.links
+        for peer_id, is_up in node.peer_links
     ]
     return Text(", ").join(parts) if parts else Text("-")
 
 
-def _format_number(number: int | None) -> str:
+def _format_optional_int(number: int | None) -> str:
     return "" if number is None else str(number)
 
 

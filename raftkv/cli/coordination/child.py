@@ -55,7 +55,7 @@ SIGKILL_TTL_FRACTION = 1 / 20
 EXIT_TIMED_OUT = 124
 
 # Delay between SIGTERM and SIGKILL for a job that has already used up its grace period.
-_KILL_DELAY_S = 1.0
+_JOB_KILL_DELAY_S = 1.0
 
 _MAX_START_ERROR_BYTES = 1024
 
@@ -72,7 +72,7 @@ _ZOMBIE = b"Z"
 # -I and -S make the interpreter ignore its environment variables and site-packages.
 _WATCHDOG_COMMAND = (sys.executable, "-I", "-S", watchdog.__file__)
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-_OTHER_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
+_PASS_THROUGH_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 _TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 
 
@@ -84,23 +84,23 @@ class Watchdog:
 
     The watchdog and this process may be killed together, for example by ``pkill -9 -f raftkv``. To cover that
     case, they hold the only write ends of a *liveness pipe*, and Linux kills the group when both ends are
-    closed (see ``watchdog.kill_group_when_closed``).
+    closed (see ``watchdog.kill_group_on_pipe_close``).
     """
 
     def __init__(self, sigterm_lead_s: float, sigkill_lead_s: float) -> None:
-        self._timing_args = str(sigterm_lead_s), str(sigkill_lead_s)
+        self._lead_time_args = str(sigterm_lead_s), str(sigkill_lead_s)
         self._has_fired = False
         with ExitStack() as pipes:
             self._liveness_reader, self._liveness_writer = pipes.enter_context(_open_pipe())
-            self._errors_reader, self._errors_writer = pipes.enter_context(_open_pipe())
-            os.set_blocking(self._errors_reader, False)
+            self._start_error_reader, self._start_error_writer = pipes.enter_context(_open_pipe())
+            os.set_blocking(self._start_error_reader, False)
             self._spawn_watchdog()
             self._pipes = pipes.pop_all()
 
     def _spawn_watchdog(self) -> None:
         self._process = spawn_tracked_process(
             lambda: subprocess.Popen(
-                [*_WATCHDOG_COMMAND, "watch", *self._timing_args],
+                [*_WATCHDOG_COMMAND, "watch", *self._lead_time_args],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 bufsize=0,
@@ -110,9 +110,9 @@ class Watchdog:
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._input = self._process.stdin
-        self._output = self._process.stdout
-        os.set_blocking(self._output.fileno(), False)
+        self._watchdog_stdin = self._process.stdin
+        self._watchdog_stdout = self._process.stdout
+        os.set_blocking(self._watchdog_stdout.fileno(), False)
 
     def spawn_command(
         self, command: tuple[str, ...], env: Mapping[str, str], until_s: float, stdin: IO[bytes] | None
@@ -124,8 +124,8 @@ class Watchdog:
         """
         # Send the first deadline from here. If the child sent it, it could arrive late and overwrite a newer
         # deadline.
-        self._input.write(_encode_deadline(until_s))
-        fds = self._input.fileno(), self._liveness_reader, self._errors_writer
+        self._watchdog_stdin.write(_encode_deadline(until_s))
+        fds = self._watchdog_stdin.fileno(), self._liveness_reader, self._start_error_writer
         argv = [*_WATCHDOG_COMMAND, "start", *map(str, fds), *command]
         return spawn_tracked_process(
             lambda: subprocess.Popen(argv, env=env, stdin=stdin, process_group=0, pass_fds=fds)
@@ -137,7 +137,7 @@ class Watchdog:
         The exit code can't show this, because the command itself may exit with 126 or 127.
         """
         try:
-            return os.read(self._errors_reader, _MAX_START_ERROR_BYTES).decode(errors="replace")
+            return os.read(self._start_error_reader, _MAX_START_ERROR_BYTES).decode(errors="replace")
         except BlockingIOError:
             return None
 
@@ -145,13 +145,13 @@ class Watchdog:
         """Allow the process group to run until ``until_s``, restarting the watchdog if it has exited."""
         message = f"group {group_id}\n".encode() + _encode_deadline(until_s)
         try:
-            self._input.write(message)
+            self._watchdog_stdin.write(message)
         except BrokenPipeError:
             # The watchdog was killed, or exited after killing the group. Read its stdout before replacing it.
             self._read_fired_notification()
             self._kill_watchdog()
             self._spawn_watchdog()
-            self._input.write(message)
+            self._watchdog_stdin.write(message)
 
     def has_fired(self) -> bool:
         """Return whether the watchdog has started to stop the group."""
@@ -160,10 +160,10 @@ class Watchdog:
 
     def _read_fired_notification(self) -> None:
         """Set ``_has_fired`` if the watchdog has written anything to its stdout."""
-        if not self._output.closed and self._output.read():
+        if not self._watchdog_stdout.closed and self._watchdog_stdout.read():
             self._has_fired = True
 
-    def reap(self) -> None:
+    def reap_if_exited(self) -> None:
         """Reap the watchdog if it was killed, because its zombie would block the reaper in ``orphans.py``."""
         self._process.poll()
 
@@ -177,8 +177,8 @@ class Watchdog:
     def _kill_watchdog(self) -> None:
         self._process.kill()
         self._process.wait()
-        self._input.close()
-        self._output.close()
+        self._watchdog_stdin.close()
+        self._watchdog_stdout.close()
 
 
 @contextmanager
@@ -201,15 +201,15 @@ class ProcessGroup:
     """Polling and signaling of a command's process group. ``ChildProcess`` decides when to send signals."""
 
     def __init__(self, process: subprocess.Popen[bytes], watchdog: Watchdog, until_s: float) -> None:
-        self._process = process
+        self._group_leader = process
         self._watchdog = watchdog
-        self._terminal = TerminalJobControl(process.pid)
-        self._deadline_s = until_s
+        self._job_control = TerminalJobControl(process.pid)
+        self._lease_deadline_s = until_s
 
     def set_deadline(self, until_s: float) -> None:
-        if until_s != self._deadline_s:
-            self._deadline_s = until_s
-            self._watchdog.set_deadline(self._process.pid, until_s)
+        if until_s != self._lease_deadline_s:
+            self._lease_deadline_s = until_s
+            self._watchdog.set_deadline(self._group_leader.pid, until_s)
 
     def has_lost_lease(self) -> bool:
         """Return whether the watchdog has started to stop the group because its lease is ending."""
@@ -223,15 +223,15 @@ class ProcessGroup:
 
         This also performs terminal job control if the group leader was suspended or has exited.
         """
-        self._watchdog.reap()
-        if self._process.returncode is None:
-            pid, status = os.waitpid(self._process.pid, os.WNOHANG | os.WUNTRACED)
+        self._watchdog.reap_if_exited()
+        if self._group_leader.returncode is None:
+            pid, status = os.waitpid(self._group_leader.pid, os.WNOHANG | os.WUNTRACED)
             if pid and os.WIFSTOPPED(status):
-                self._terminal.on_command_stopped(os.WSTOPSIG(status))
+                self._job_control.on_command_suspended(os.WSTOPSIG(status))
             elif pid:
-                self._process.returncode = os.waitstatus_to_exitcode(status)
-                self._terminal.reclaim_terminal()
-        code = self._process.returncode
+                self._group_leader.returncode = os.waitstatus_to_exitcode(status)
+                self._job_control.reclaim_terminal()
+        code = self._group_leader.returncode
         if code is not None and code < 0:
             signum = -code
             return _SIGNAL_EXIT_CODE_BASE + signum
@@ -243,7 +243,7 @@ class ProcessGroup:
         Zombies count as exited, because PID 1 of a container may never reap them. If only zombies are found,
         the group gets a final SIGKILL.
         """
-        group_exists = watchdog.signal_group(self._process.pid, _NULL_SIGNAL)
+        group_exists = watchdog.signal_group(self._group_leader.pid, _NULL_SIGNAL)
         if not group_exists:
             return True
         has_only_zombies = set(self._read_process_states()) == {_ZOMBIE}
@@ -257,7 +257,7 @@ class ProcessGroup:
         """Yield the state of each process in the group, such as ``Z`` for a zombie. Linux only."""
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                if os.getpgid(int(path.name)) == self._process.pid:
+                if os.getpgid(int(path.name)) == self._group_leader.pid:
                     # A process whose main thread has exited looks like a zombie, even if other threads run.
                     thread_count = len(list((path / "task").iterdir()))
                     if thread_count > 1:
@@ -268,12 +268,12 @@ class ProcessGroup:
                         yield after_name[:1]
 
     def signal_group_leader(self, signum: int) -> None:
-        if self._process.returncode is None:
+        if self._group_leader.returncode is None:
             with suppress(ProcessLookupError, PermissionError):
-                os.kill(self._process.pid, signum)
+                os.kill(self._group_leader.pid, signum)
 
     def signal_all(self, signum: int) -> None:
-        watchdog.signal_group(self._process.pid, signum)
+        watchdog.signal_group(self._group_leader.pid, signum)
 
 
 class ChildProcess:
@@ -289,10 +289,10 @@ class ChildProcess:
         self._grace_s = grace_s
         self._time_limit_s = time_limit_s
         self._on_stop = on_stop
-        self._limit_at_s = time.monotonic() + time_limit_s
+        self._times_out_at_s = time.monotonic() + time_limit_s
 
         # When to interrupt a job that was allowed to finish after SIGTERM. ``inf`` means not scheduled.
-        self._interrupt_at_s = inf
+        self._job_grace_ends_at_s = inf
 
         # When to send SIGKILL to the group. ``inf`` means not scheduled.
         self._kill_at_s = inf
@@ -333,7 +333,7 @@ class ChildProcess:
         """Wait for the whole group to exit. Return ``exit_code``, or None if ``timeout_s`` elapses first."""
         deadline_s = time.monotonic() + timeout_s
         poll_interval_s = _INITIAL_POLL_S if self.exit_code is None else POLL_S
-        while not self._poll_exit():
+        while not self._supervise_once():
             remaining_s = deadline_s - time.monotonic()
             if remaining_s <= 0:
                 return None
@@ -344,15 +344,15 @@ class ChildProcess:
     def stop(self) -> None:
         """Send SIGTERM and start the grace period, unless the command is already stopping."""
         if not self.is_stopping:
-            self._signal_with_grace(signal.SIGTERM, self._grace_s)
+            self._signal_and_schedule_kill(signal.SIGTERM, self._grace_s)
 
-    def _poll_exit(self) -> bool:
+    def _supervise_once(self) -> bool:
         """Send any signals that are due, and return whether the whole group has exited."""
         if self._has_group_exited:
             return True
         if self.exit_code is None:
             if (code := self._group.poll()) is None:
-                self._enforce_limits()
+                self._stop_if_overdue()
             else:
                 self.exit_code = EXIT_TIMED_OUT if self.timed_out else code
                 self.start_error = self._group.read_start_error()
@@ -362,12 +362,12 @@ class ChildProcess:
         self._has_group_exited = self.exit_code is not None and self._group.has_exited()
         return self._has_group_exited
 
-    def _enforce_limits(self) -> None:
+    def _stop_if_overdue(self) -> None:
         now_s = time.monotonic()
-        if now_s >= self._interrupt_at_s and not self.is_stopping:
+        if now_s >= self._job_grace_ends_at_s and not self.is_stopping:
             self.was_interrupted = True
-            self._signal_with_grace(signal.SIGTERM, _KILL_DELAY_S)
-        elif now_s >= self._limit_at_s and not self.is_stopping:
+            self._signal_and_schedule_kill(signal.SIGTERM, _JOB_KILL_DELAY_S)
+        elif now_s >= self._times_out_at_s and not self.is_stopping:
             self.timed_out = True
             self.stop()
             with suppress(OSError):
@@ -381,7 +381,7 @@ class ChildProcess:
             self._group.signal_all(signal.SIGTERM)
             self._group.signal_all(signal.SIGCONT)
 
-    def _signal_with_grace(self, signum: int, grace_s: float) -> None:
+    def _signal_and_schedule_kill(self, signum: int, grace_s: float) -> None:
         self._schedule_kill(grace_s)
         self._send_signal(signum)
 
@@ -391,7 +391,7 @@ class ChildProcess:
     def _schedule_kill(self, grace_s: float) -> None:
         """Schedule SIGKILL for at most ``grace_s`` from now. An earlier deadline is never postponed."""
         # A job whose grace period is already running must not get a second one.
-        job_kill_at_s = self._interrupt_at_s + _KILL_DELAY_S
+        job_kill_at_s = self._job_grace_ends_at_s + _JOB_KILL_DELAY_S
         self._kill_at_s = min(self._kill_at_s, time.monotonic() + grace_s, job_kill_at_s)
 
     # -- signals to this process ---------------------------------------------------------------------------
@@ -417,13 +417,13 @@ class ChildProcess:
             self._on_stop()
             if signum == signal.SIGTERM:
                 # Give the job the grace period to finish before interrupting it.
-                self._interrupt_at_s = time.monotonic() + self._grace_s
+                self._job_grace_ends_at_s = time.monotonic() + self._grace_s
                 return
         if self.exit_code is None:
             self.was_interrupted = True
-        self._signal_with_grace(signum, self._grace_s)
+        self._signal_and_schedule_kill(signum, self._grace_s)
 
-    def suspend(self, signum: int, frame: FrameType | None = None) -> None:
+    def handle_sigtstp(self, signum: int, frame: FrameType | None = None) -> None:
         """Suspend both the command and this process on Ctrl-Z. ``fg`` and ``bg`` resume both."""
         self._group.signal_all(signum)
         previous_handler = signal.signal(signum, signal.SIG_DFL)
@@ -472,7 +472,9 @@ def supervise_command(
         child = ChildProcess(group, grace_s, time_limit_s, on_stop)
         try:
             for signum in handled_signals:
-                signal.signal(signum, child.suspend if signum == signal.SIGTSTP else child.forward_signal)
+                signal.signal(
+                    signum, child.handle_sigtstp if signum == signal.SIGTSTP else child.forward_signal
+                )
             for signum in buffered_signals:
                 child.forward_signal(signum)
             yield child
@@ -517,7 +519,8 @@ def _buffer_signals() -> Iterator[tuple[list[int], list[int]]]:
     """
     buffered_signals: list[int] = []
     handlers = {
-        signum: signal.getsignal(signum) for signum in (*_STOP_SIGNALS, *_OTHER_SIGNALS, signal.SIGTSTP)
+        signum: signal.getsignal(signum)
+        for signum in (*_STOP_SIGNALS, *_PASS_THROUGH_SIGNALS, signal.SIGTSTP)
     }
     previous_handlers = {signum: handler for signum, handler in handlers.items() if handler != signal.SIG_IGN}
     for signum in previous_handlers:

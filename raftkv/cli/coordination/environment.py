@@ -14,7 +14,7 @@ import click
 
 from raftkv import Client, Item, View
 from raftkv.base.text import format_over_limit
-from raftkv.cli.client_log import show_client_warnings, warn
+from raftkv.cli.client_log import print_to_stderr, show_client_warnings
 from raftkv.cli.coordination.supervision import SupervisionLimits, init_supervisor, supervision_options
 from raftkv.cli.data.changes import is_sync_message
 from raftkv.cli.options import SubprocessCommand, parse_wait_time, read_options
@@ -95,7 +95,7 @@ def exec_command(
                 while (code := child.wait(POLL_S)) is None:
                     environment.update()
                     if environment.variables != variables and not child.is_stopping:
-                        warn("The keys have changed: restarting the command")
+                        print_to_stderr("The keys have changed: restarting the command")
                         should_restart = True
                         child.stop()
             if child.stop_requested or not should_restart:
@@ -110,7 +110,7 @@ class _WatchedPrefix:
         self._view = view
         self.items = view.copy()
         if not self.items:
-            warn(f"Warning: there are no keys below {prefix!r}")
+            print_to_stderr(f"Warning: there are no keys below {prefix!r}")
 
     def refresh(self) -> bool:
         """Update ``items`` from the view, and return whether they changed."""
@@ -132,7 +132,7 @@ class _DebouncedEnvironment:
         # Pending changes take effect at the earlier of these times. With --settle 1s, these are 1 s after the
         # latest change, and 10 s after the first. Both are ``inf`` while no change is pending.
         self._settles_at_s = inf
-        self._overdue_at_s = inf
+        self._max_delay_ends_at_s = inf
         self.variables = self._build_variables()
 
     def update(self) -> None:
@@ -140,15 +140,15 @@ class _DebouncedEnvironment:
         for watched_prefix in self._prefixes:
             if watched_prefix.refresh():
                 self._settles_at_s = time.monotonic() + self._settle_s
-                self._overdue_at_s = min(
-                    self._overdue_at_s, time.monotonic() + _MAX_DELAY_FACTOR * self._settle_s
+                self._max_delay_ends_at_s = min(
+                    self._max_delay_ends_at_s, time.monotonic() + _MAX_DELAY_FACTOR * self._settle_s
                 )
-        if time.monotonic() >= min(self._settles_at_s, self._overdue_at_s):
-            self._settles_at_s = self._overdue_at_s = inf
+        if time.monotonic() >= min(self._settles_at_s, self._max_delay_ends_at_s):
+            self._settles_at_s = self._max_delay_ends_at_s = inf
             try:
                 self.variables = self._build_variables()
             except CliError as failure:
-                warn(f"The command keeps its variables: {failure.message}")
+                print_to_stderr(f"The command keeps its variables: {failure.message}")
 
     def _build_variables(self) -> dict[str, str]:
         values: dict[str, bytes] = {}

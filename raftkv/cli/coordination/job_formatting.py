@@ -18,12 +18,12 @@ from raftkv.client.encoding import encode_field
 
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
 DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
-GROUP_COLUMNS = ("jobs", "task", "error type", "example")
+DEAD_LETTER_GROUP_COLUMNS = ("jobs", "task", "error type", "example")
 _PREVIEW_CHARACTERS = 60
 _TASK_ID_PATTERN = re.compile(r"(?P<queue>.+)\.(?P<job_id>[0-9a-f]{24})", re.DOTALL)
 
 
-def list_candidate_ids(queue_name: str, job_or_task_id: str) -> list[str]:
+def list_possible_job_ids(queue_name: str, job_or_task_id: str) -> list[str]:
     """Return the job ids that a user-supplied id may refer to, in lookup order.
 
     A Django task id has the form ``<queue>.<job id>``, where ``<queue>`` is Django's name for the queue.
@@ -55,7 +55,7 @@ def format_job_row(job: JobInfo) -> list[str]:
         time,
         _escape_text(job.worker),
         _escape_text(job.error),
-        _format_preview(job),
+        _format_value_preview(job),
     ]
 
 
@@ -66,11 +66,11 @@ def format_dead_letter_row(letter: DeadLetter) -> list[str]:
         _format_time(letter.time),
         str(letter.attempts),
         _escape_text(letter.error),
-        _format_preview(letter),
+        _format_value_preview(letter),
     ]
 
 
-def format_group_row(group: DeadLetterGroup) -> list[str]:
+def format_dead_letter_group_row(group: DeadLetterGroup) -> list[str]:
     """Return the cells for ``DEAD_LETTER_GROUP_COLUMNS``."""
     return [
         str(group.count),
@@ -90,7 +90,7 @@ def format_job_details(job: JobInfo) -> str:
     return f"{format_columns(list(fields.items()))}\n\n{traceback}".rstrip()
 
 
-def _format_preview(job: JobInfo | DeadLetter) -> str:
+def _format_value_preview(job: JobInfo | DeadLetter) -> str:
     return _format_task_call(job) or escape_bytes(job.value[:_PREVIEW_CHARACTERS])
 
 

@@ -6,7 +6,7 @@ import click
 
 from raftkv import Client
 from raftkv.base.text import format_count, format_duration, format_exact_duration
-from raftkv.cli.options import normalize_duration, parse_bytes, read_options, write_options
+from raftkv.cli.options import parse_duration_for_api, parse_raw_bytes, read_options, write_options
 from raftkv.cli.output import escape_bytes, print_result, print_result_rows
 from raftkv.client.encoding import encode_key
 from raftkv.client.results import LeaseInfo
@@ -20,7 +20,7 @@ def lease() -> None:
 
 
 @lease.command()
-@click.argument("ttl", callback=normalize_duration)
+@click.argument("ttl", callback=parse_duration_for_api)
 @click.option(
     "--id",
     "requested_id",
@@ -30,7 +30,7 @@ def lease() -> None:
 )
 @click.option(
     "--key",
-    callback=parse_bytes,
+    callback=parse_raw_bytes,
     metavar="KEY",
     help="Only for a sharded store: create the lease in the shard of this key.",
 )

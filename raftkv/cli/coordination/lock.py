@@ -49,7 +49,7 @@ def lock(
 
     Returns the exit code of COMMAND, 124 after --time-limit, or 1 if the lock wasn't acquired or was lost.
     """
-    target = LockTarget(api=client.locks, label="lock", name=name, limit=limit)
+    target = LockTarget(api=client.locks, label="lock", name=name, max_holders=limit)
     if [bool(command), show].count(True) != 1:
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:

@@ -19,7 +19,7 @@ import click
 
 from raftkv import Client, LockHeld, LockLost, NoSuchLease, RaftkvError
 from raftkv.base.threads import run_in_daemon_thread
-from raftkv.cli.client_log import show_client_warnings, warn
+from raftkv.cli.client_log import print_to_stderr, show_client_warnings
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandAborted,
@@ -58,11 +58,11 @@ class LockTarget:
     api: Locks | Elections
     label: str
     name: str
-    limit: int | None = None
+    max_holders: int | None = None
 
     def acquire(self, lease: int, value: bytes, wait_s: float) -> Holder:
         timeout_s = None if wait_s == inf else wait_s
-        return self.api.acquire(self.name, lease, value=value, wait=timeout_s, limit=self.limit)
+        return self.api.acquire(self.name, lease, value=value, wait=timeout_s, limit=self.max_holders)
 
     def __str__(self) -> str:
         return f"the {self.label} {escape_bytes(encode_key(self.name))}"
@@ -166,11 +166,11 @@ def run_under_lock(
                 lease.end(client.timeout_s)
             except RaftkvError as error:
                 if not lost_while_running:
-                    warn(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
-        waiter.sleep_or_raise(retry_error)
+                    print_to_stderr(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
+        waiter.wait_for_retry_or_raise(retry_error)
 
 
-def acquire_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
+def acquire_with_existing_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
     """Acquire ``target`` with an existing lease.
 
     The lease outlives this process, so on a timeout or interrupt it must leave the wait queue explicitly.
@@ -200,8 +200,8 @@ class _LockWaiter:
 
     def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
         self._target = target
-        self._value = value
-        self._wait_s = wait_s
+        self._holder_value = value
+        self._max_wait_s = wait_s
         self._retry_state = RetryState(str(target), time.monotonic, background_errors={})
         self._retry_state.deadline = time.monotonic() + wait_s
 
@@ -209,15 +209,15 @@ class _LockWaiter:
         """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""
         # A lease was granted, so enter retry stage 2.
         self._retry_state.retries_at_startup = True
-        if self._wait_s and sys.stderr.isatty():
+        if self._max_wait_s and sys.stderr.isatty():
             # Try without waiting first, so that the notice appears only if the lock is held.
             with suppress(LockHeld):
-                return self._target.acquire(lease.id, self._value, wait_s=0)
-            limit_text = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
-            warn(f"Waiting for {self._target}{limit_text}")
+                return self._target.acquire(lease.id, self._holder_value, wait_s=0)
+            limit_text = "" if self._max_wait_s == inf else f", for up to {self._max_wait_s:g} s"
+            print_to_stderr(f"Waiting for {self._target}{limit_text}")
         remaining_s = max(0.0, self._retry_state.deadline - time.monotonic())
         # The request blocks, so it runs in another thread while this one checks the lease.
-        future = run_in_daemon_thread(self._target.acquire, lease.id, self._value, remaining_s)
+        future = run_in_daemon_thread(self._target.acquire, lease.id, self._holder_value, remaining_s)
         while not (future.done() or lease.lost):
             wait([future], _POLL_S)
 
@@ -228,7 +228,7 @@ class _LockWaiter:
                 raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
         return future.result()
 
-    def sleep_or_raise(self, error: RaftkvError) -> None:
+    def wait_for_retry_or_raise(self, error: RaftkvError) -> None:
         """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
         # Enter retry stage 3: the cluster accepted an earlier request, so the configuration is valid.
         if isinstance(error, LockLost | NoSuchLease):

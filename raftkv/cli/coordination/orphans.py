@@ -61,11 +61,11 @@ def _is_init_or_subreaper() -> bool:
 
 def _reap_forever() -> None:
     while True:
-        if not _maybe_reap_one():
+        if not _maybe_reap_orphan():
             time.sleep(_POLL_S)
 
 
-def _maybe_reap_one() -> bool:
+def _maybe_reap_orphan() -> bool:
     """Reap the next exited child unless it is tracked, and return whether a child was reaped."""
     with _spawn_lock, suppress(ChildProcessError):
         # WNOWAIT only peeks, which leaves a tracked process's exit status for its owner.

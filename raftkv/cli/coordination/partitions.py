@@ -17,9 +17,9 @@ import click
 from raftkv import Client
 from raftkv.base.text import format_ranges
 from raftkv.cli.client_log import show_client_warnings
-from raftkv.cli.options import limit_option, parse_bytes, read_options
+from raftkv.cli.options import limit_option, parse_raw_bytes, read_options
 from raftkv.cli.output import CliError, escape_bytes, print_json, print_result_rows, print_rows
-from raftkv.cli.signals import run_until_interrupted
+from raftkv.cli.signals import stop_quietly_on_interrupt
 from raftkv.client.encoding import encode_field
 from raftkv.client.recipes.base import build_recipe_prefix
 from raftkv.client.recipes.partition_table import PartitionTable
@@ -31,7 +31,7 @@ STYLES = {"worker": "green"}
 COLOURS = {"gained": "green", "lost": "red"}
 
 
-def validate_partitions_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+def validate_partition_set_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     try:
         build_recipe_prefix("partitions", value)
     except ValueError as error:
@@ -40,8 +40,8 @@ def validate_partitions_name(ctx: click.Context, parameter: click.Parameter, val
 
 
 @click.command()
-@click.argument("name", callback=validate_partitions_name)
-@click.argument("key", callback=parse_bytes, required=False)
+@click.argument("name", callback=validate_partition_set_name)
+@click.argument("key", callback=parse_raw_bytes, required=False)
 @click.option(
     "--watch", is_flag=True, help="Print each partition that a worker gains or loses, until Ctrl-C."
 )
@@ -138,7 +138,7 @@ def _partition_to_json(partition: int, owner: Holder | None) -> dict[str, Any]:
 
 def _watch_partitions(client: Client, name: str, limit: int | None, output: str) -> None:
     with (
-        run_until_interrupted(limit),
+        stop_quietly_on_interrupt(limit),
         show_client_warnings(),
         client.view(build_recipe_prefix("partitions", name)) as view,
         view.changes() as states,

@@ -9,7 +9,7 @@ import re
 from difflib import get_close_matches
 
 from raftkv import Client, RaftkvError
-from raftkv.cli.client_log import warn
+from raftkv.cli.client_log import print_to_stderr
 from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import encode_key
 
@@ -19,7 +19,7 @@ _MIN_SIMILARITY = 0.75
 _MAX_SUGGESTIONS = 3
 
 
-def warn_if_unknown(client: Client, name: str, *, may_be_new: bool = False) -> None:
+def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False) -> None:
     """Warn if the queue has no jobs or workers. With ``may_be_new``, warn only if a similar name exists."""
     timeout_s = min(_TIMEOUT_S, client.timeout_s)
     try:
@@ -35,15 +35,15 @@ def warn_if_unknown(client: Client, name: str, *, may_be_new: bool = False) -> N
     # doesn't, because ``queue pause`` may have been run with the same typo.
     if name in queues and not stats.paused:
         return
-    similar = [escape_bytes(encode_key(other)) for other in queues if _is_similar(name, other)]
+    similar = [escape_bytes(encode_key(other)) for other in queues if _is_similar_name(name, other)]
     problem = f"Warning: the queue {escape_bytes(encode_key(name))} is unknown or empty."
     if similar:
-        warn(f"{problem} Did you mean {' or '.join(similar[:_MAX_SUGGESTIONS])}?")
+        print_to_stderr(f"{problem} Did you mean {' or '.join(similar[:_MAX_SUGGESTIONS])}?")
     elif not may_be_new:
-        warn(f"{problem} To see all queues, run: raftkv queue list")
+        print_to_stderr(f"{problem} To see all queues, run: raftkv queue list")
 
 
-def _is_similar(name: str, other: str) -> bool:
+def _is_similar_name(name: str, other: str) -> bool:
     """Check whether ``name`` could be ``other`` with a typo, or without a namespace such as ``django.``."""
     # Numbered queues, such as mail-1 and mail-2, are distinct on purpose.
     if re.split(r"\d+", name) == re.split(r"\d+", other):

@@ -164,7 +164,7 @@ def run_under_lease(
         return child
 
 
-def run_job(
+def run_job_command(
     lease: LeasedResource,
     command: tuple[str, ...],
     variables: Mapping[str, str],

@@ -29,13 +29,13 @@ class TerminalJobControl:
     """Job control that moves the command's process group ``group`` to the foreground on demand."""
 
     def __init__(self, group: int) -> None:
-        self._group = group
+        self._command_pgid = group
         self._is_command_in_foreground = False
 
-    def on_command_stopped(self, signum: int) -> None:
+    def on_command_suspended(self, signum: int) -> None:
         """Handle the suspension of the command by the signal ``signum``."""
         if signum in (signal.SIGTTIN, signal.SIGTTOU):
-            self._is_command_in_foreground = self._set_foreground_group(os.getpgrp(), self._group)
+            self._is_command_in_foreground = self._try_transfer_terminal(os.getpgrp(), self._command_pgid)
             if not self._is_command_in_foreground:
                 # This process is in the background, so suspend its group too, until the user runs ``fg``.
                 os.killpg(_OWN_GROUP, signum)
@@ -49,15 +49,15 @@ class TerminalJobControl:
 
         # Resume the command. If this process suspended itself above, it gets here after ``fg`` or ``bg``.
         with suppress(ProcessLookupError):
-            os.killpg(self._group, signal.SIGCONT)
+            os.killpg(self._command_pgid, signal.SIGCONT)
 
     def reclaim_terminal(self) -> None:
         """Take the terminal back if the command is in the foreground."""
         if self._is_command_in_foreground:
             self._is_command_in_foreground = False
-            self._set_foreground_group(self._group, os.getpgrp())
+            self._try_transfer_terminal(self._command_pgid, os.getpgrp())
 
-    def _set_foreground_group(self, from_pgid: int, to_pgid: int) -> bool:
+    def _try_transfer_terminal(self, from_pgid: int, to_pgid: int) -> bool:
         """Make ``to_pgid`` the foreground group if ``from_pgid`` is now, and return whether that worked."""
         try:
             terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)

@@ -44,7 +44,7 @@ EXIT_NOT_EXECUTABLE = 126
 KILL_TIMEOUT_S = 1.0
 
 # A file descriptor number high enough that scripts won't reuse it.
-UNUSED_FD = 100
+MIN_LIVENESS_FD = 100
 
 STDIN_FD = 0
 STDOUT_FD = 1
@@ -160,7 +160,7 @@ def signal_group_leader(group: int, signum: int) -> bool:
     return True
 
 
-def kill_group_when_closed(pipe: int) -> None:
+def kill_group_on_pipe_close(pipe: int) -> None:
     """Make the kernel kill this process group when the last writer closes ``pipe``.
 
     This works as long as any process keeps the read end open. See "Managing signals" in fcntl(2).
@@ -172,11 +172,11 @@ def kill_group_when_closed(pipe: int) -> None:
         fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
 
         # The command inherits this duplicate, which keeps the read end open.
-        fcntl.fcntl(pipe, fcntl.F_DUPFD, UNUSED_FD)
+        fcntl.fcntl(pipe, fcntl.F_DUPFD, MIN_LIVENESS_FD)
     os.close(pipe)
 
 
-def exec_command(watchdog_fd: int, errors_fd: int, command: list[str]) -> None:
+def register_group_and_exec(watchdog_fd: int, errors_fd: int, command: list[str]) -> None:
     """Register this process group with the watchdog, and replace this process with ``command``."""
     os.set_inheritable(errors_fd, False)
     os.set_inheritable(watchdog_fd, False)
@@ -198,8 +198,8 @@ def main() -> None:
     mode, *arguments = sys.argv[1:]
     if mode == "start":
         watchdog_fd, liveness_fd, errors_fd, *command = arguments
-        kill_group_when_closed(int(liveness_fd))
-        exec_command(int(watchdog_fd), int(errors_fd), command)
+        kill_group_on_pipe_close(int(liveness_fd))
+        register_group_and_exec(int(watchdog_fd), int(errors_fd), command)
     else:
         for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(signum, signal.SIG_IGN)

@@ -21,7 +21,7 @@ from raftkv.errors import CrossShard, PermissionDenied
 
 SYNC_MESSAGE_TYPE = "text/x-sync-message"
 
-_PAGE_VERSIONS = 100
+_VERSIONS_PER_PAGE = 100
 
 
 class _TransactionId(NamedTuple):
@@ -56,12 +56,14 @@ class AnnotatedChange:
 
     key: str
     version: KeyVersion
-    message: bytes | None
+    sync_message: bytes | None
 
     @property
     def document(self) -> dict[str, Any]:
         """The change as a JSON object."""
-        message = {"message": None} if self.message is None else encode_field("message", self.message)
+        message = (
+            {"message": None} if self.sync_message is None else encode_field("message", self.sync_message)
+        )
         return {**encode_field("key", encode_key(self.key)), **self.version.document, **message}
 
 
@@ -74,7 +76,7 @@ class ChangeHistoryReader:
     def __init__(self, client: Client) -> None:
         self._client = client
         # The message texts, by directory and transaction.
-        self._messages: dict[str, dict[_TransactionId, bytes]] = {}
+        self._sync_message_cache: dict[str, dict[_TransactionId, bytes]] = {}
 
     def annotate_version(self, key: str, version: KeyVersion) -> AnnotatedChange:
         """Attach the sync message that the same transaction wrote to a parent directory of ``key``."""
@@ -85,7 +87,7 @@ class ChangeHistoryReader:
                 return AnnotatedChange(key, version, message)
         return AnnotatedChange(key, version, None)
 
-    def list_for_prefix(self, prefix: bytes, limit: int) -> list[AnnotatedChange]:
+    def list_changes_under_prefix(self, prefix: bytes, limit: int) -> list[AnnotatedChange]:
         """Return the newest ``limit`` changes to keys that start with ``prefix``."""
         last_revisions = self._read_last_revisions(prefix)
 
@@ -122,7 +124,9 @@ class ChangeHistoryReader:
         changes.sort(key=newest_first)
         return [self.annotate_version(change.key, change.version) for change in changes[:limit]]
 
-    def list_for_diff(self, difference: Difference, limit: int, *, until_now: bool) -> list[AnnotatedChange]:
+    def list_changes_in_diff(
+        self, difference: Difference, limit: int, *, until_now: bool
+    ) -> list[AnnotatedChange]:
         """Return up to ``limit`` changes that led to ``difference``, newest first.
 
         For example, a key was written at revisions 3, 5, 8 and 12. For its difference between revisions 4 and
@@ -176,21 +180,21 @@ class ChangeHistoryReader:
         """Yield all retained versions of ``key``, newest first."""
         cursor = None
         while True:
-            page = self._client.history.versions(key, limit=_PAGE_VERSIONS, cursor=cursor)
+            page = self._client.history.versions(key, limit=_VERSIONS_PER_PAGE, cursor=cursor)
             yield from page.versions
             if (cursor := page.cursor) is None:
                 return
 
     def _load_sync_messages(self, directory: str) -> dict[_TransactionId, bytes]:
-        if directory not in self._messages:
-            messages = self._messages[directory] = {}
+        if directory not in self._sync_message_cache:
+            messages = self._sync_message_cache[directory] = {}
 
             # A user may have permission to read a key, but not its parent directories.
             with suppress(PermissionDenied):
                 for version in self._iter_versions(directory):
                     if version.item is not None and is_sync_message(version.item):
                         messages[_get_transaction_id(version)] = version.item.value
-        return self._messages[directory]
+        return self._sync_message_cache[directory]
 
 
 def _get_transaction_id(version: KeyVersion) -> _TransactionId:

@@ -48,7 +48,7 @@ _ALIAS_OR_TAG = re.compile(r"""(alias|tag|tag handle) ['"].*""")
 _ONE_LINE = re.compile(r"\ufeff?([^\0\r\n\udc80-\udcff]*)(\r?\n)?")
 
 
-def read_source(path: Path) -> dict[bytes, StoredSetting]:
+def read_sync_source(path: Path) -> dict[bytes, StoredSetting]:
     """Return the values of a source by name. Raises ``CliError`` if it is missing, invalid or empty."""
     try:
         root = path.resolve(strict=True)
@@ -56,7 +56,7 @@ def read_source(path: Path) -> dict[bytes, StoredSetting]:
             pairs = _read_directory(root, name_prefix=b"", ancestors=(root,))
         else:
             pairs = _flatten_settings(_parse_file(path))
-        values = _build_unique_dict(pairs)
+        values = _to_dict_rejecting_duplicates(pairs)
     except OSError as error:
         raise CliError(f"{error.filename or path}: {error.strerror}. Nothing was changed") from error
     except (ValueError, TypeError, LookupError, RuntimeError, YAMLError) as error:
@@ -85,7 +85,7 @@ def is_hidden(name: bytes) -> bool:
     return any(segment.startswith(b".") for segment in name.split(b"/"))
 
 
-def _build_unique_dict(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+def _to_dict_rejecting_duplicates(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
     items = list(pairs)
     _require_unique_names(name for name, _ in items)
     return dict(items)
@@ -157,7 +157,7 @@ class _VerbatimScalar(str):
     __slots__ = ()
 
 
-def _parse_float(text: str) -> _NumberLiteral:
+def _parse_float_literal(text: str) -> _NumberLiteral:
     return _NumberLiteral(text, float(text))
 
 
@@ -167,9 +167,11 @@ def _parse_file(path: Path) -> Any:
         raise ValueError("a source is a directory, or a file that ends with .yaml, .yml, .toml or .json")
     text = decode_text(path.read_bytes())
     if suffix == ".toml":
-        return tomllib.loads(text, parse_float=_parse_float)
+        return tomllib.loads(text, parse_float=_parse_float_literal)
     if suffix == ".json":
-        return json.loads(text, parse_float=_parse_float, object_pairs_hook=_build_unique_dict)
+        return json.loads(
+            text, parse_float=_parse_float_literal, object_pairs_hook=_to_dict_rejecting_duplicates
+        )
     return _load_yaml(text)
 
 
@@ -233,7 +235,7 @@ def _stringify_keys(mapping: dict[Any, Any]) -> dict[str, Any]:
     for name in mapping:
         if not isinstance(name, str | _NumberLiteral):
             raise ValueError(f"the name {name!r} isn't text: put it in quotes")
-    return _build_unique_dict(
+    return _to_dict_rejecting_duplicates(
         (name.source_text if isinstance(name, _NumberLiteral) else name, value)
         for name, value in mapping.items()
     )

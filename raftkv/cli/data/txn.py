@@ -31,7 +31,7 @@ def txn(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
 
     All operations take effect atomically. Exits with 1 if "else" ran.
     """
-    response = _submit_request(client.commit, file, options)
+    response = _submit_request_from_file(client.commit, file, options)
     if output == "json":
         print_json(response)
     else:
@@ -57,7 +57,7 @@ def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
 
     Exits with 1 if an operation failed.
     """
-    response = _submit_request(client.batch, file, options)
+    response = _submit_request_from_file(client.batch, file, options)
     if output == "json":
         print_json(response)
     else:
@@ -114,7 +114,7 @@ def _get_result_items(result: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return [result["item"]] if result.get("item") else []
 
 
-def _submit_request(
+def _submit_request_from_file(
     call: Callable[..., Result], file: BinaryIO, options: Mapping[str, Any]
 ) -> Mapping[str, Any]:
     """Send the request in ``file``, and return the node's response.

@@ -7,7 +7,7 @@ from collections import Counter
 import click
 
 from raftkv import Client
-from raftkv.cli.options import parse_bytes, point_in_time_option, read_options
+from raftkv.cli.options import parse_raw_bytes, point_in_time_option, read_options
 from raftkv.cli.output import escape_bytes, print_result_rows
 from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
 from raftkv.cli.progress import show_progress_bar
@@ -15,7 +15,7 @@ from raftkv.client.encoding import encode_field, encode_key
 
 
 @click.command("du", cls=KeyPrefixCommand)
-@click.argument("prefix", callback=parse_bytes, required=False)
+@click.argument("prefix", callback=parse_raw_bytes, required=False)
 @prefix_option("Count the keys that begin with PREFIX. Default: all keys.")
 @click.option(
     "--depth",
@@ -26,7 +26,7 @@ from raftkv.client.encoding import encode_field, encode_key
 )
 @click.option(
     "--delimiter",
-    callback=parse_bytes,
+    callback=parse_raw_bytes,
     default="/",
     metavar="TEXT",
     help="The text that separates the levels of a key.",

@@ -10,10 +10,10 @@ import click
 
 from raftkv import Client, Event
 from raftkv.cli.client_log import show_client_warnings
-from raftkv.cli.options import limit_option, parse_bytes, point_in_time_option, read_options
+from raftkv.cli.options import limit_option, parse_raw_bytes, point_in_time_option, read_options
 from raftkv.cli.output import CliError, escape_bytes, is_stdout_terminal, print_json
 from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
-from raftkv.cli.signals import run_until_interrupted
+from raftkv.cli.signals import stop_quietly_on_interrupt
 from raftkv.client.encoding import encode_key
 from raftkv.errors import RevisionCompacted
 
@@ -30,9 +30,11 @@ STREAM_OPTIONS: dict[str, Any] = {"on_moved": _report_failover}
 
 
 @click.command(cls=KeyPrefixCommand)
-@click.argument("prefix", callback=parse_bytes, required=False)
+@click.argument("prefix", callback=parse_raw_bytes, required=False)
 @prefix_option("Watch the keys that begin with PREFIX. Default: all keys.")
-@click.option("--key", callback=parse_bytes, metavar="KEY", help="Watch a single key, instead of --prefix.")
+@click.option(
+    "--key", callback=parse_raw_bytes, metavar="KEY", help="Watch a single key, instead of --prefix."
+)
 @point_in_time_option(
     "--from", "since", help_text="Start with the changes since this moment, instead of only new ones"
 )
@@ -64,7 +66,7 @@ def watch(
         previous=prev,
         **STREAM_OPTIONS,
     )
-    with run_until_interrupted(limit), show_client_warnings(), closing(changes):
+    with stop_quietly_on_interrupt(limit), show_client_warnings(), closing(changes):
         try:
             for event in islice(changes, limit):
                 _print_event(event, output)

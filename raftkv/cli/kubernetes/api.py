@@ -42,7 +42,7 @@ class InClusterClient:
             self._port = int(os.environ["KUBERNETES_SERVICE_PORT"])
             self._namespace = (_SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
             self._token = (_SERVICE_ACCOUNT_DIR / "token").read_text().strip()
-            self._tls = create_tls_context(ssl.SSLContext, _SERVICE_ACCOUNT_DIR / "ca.crt")
+            self._tls_context = create_tls_context(ssl.SSLContext, _SERVICE_ACCOUNT_DIR / "ca.crt")
         except (KeyError, OSError):
             raise CliError(
                 "this command must run in a pod with a service account, as in the Helm chart"
@@ -54,7 +54,7 @@ class InClusterClient:
         data = None if body is None else json.dumps(body)
         try:
             with closing(
-                HTTPSConnection(self._host, self._port, timeout=_TIMEOUT_S, context=self._tls)
+                HTTPSConnection(self._host, self._port, timeout=_TIMEOUT_S, context=self._tls_context)
             ) as connection:
                 connection.request(
                     method, f"/{api_prefix}/namespaces/{self._namespace}/{path}", data, headers

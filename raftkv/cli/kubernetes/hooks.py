@@ -73,7 +73,7 @@ def prepare(
     with translate_client_errors(endpoints, "It is safe to run the upgrade again"):
         helm_release = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
         change = ReleaseChange(
-            replicas, may_scale=scale, restore_digest=restore, is_rollback=rollback, hosts=hosts
+            replicas, may_scale=scale, restore_digest=restore, is_rollback=rollback, certificate_hosts=hosts
         )
         helm_release.prepare_change(change)
 

@@ -30,7 +30,7 @@ from raftkv.client.calls.cluster import Members
 
 # The StatefulSet annotation that holds the ``restore_digest`` of the currently deployed revision.
 _RESTORE_ANNOTATION = "raftkv/restore"
-_UNCHANGED = "Nothing was changed"
+_NOTHING_CHANGED = "Nothing was changed"
 
 # The ordinal of a member or volume that isn't part of this release. It is lower than every real ordinal.
 _EXTERNAL_ORDINAL = -1
@@ -46,7 +46,7 @@ class ReleaseChange:
     restore_digest: str = ""
     """A digest of the chart's ``restore.*`` values, or "" if unset. A new digest triggers a restore."""
     is_rollback: bool = False
-    hosts: Sequence[str] = ()
+    certificate_hosts: Sequence[str] = ()
     """Host names for a new cluster's certificate. If empty, no certificate is created."""
 
 
@@ -82,12 +82,12 @@ class HelmRelease:
                 raise self._make_rollback_error(resize_reason)
         elif change.replicas != current_replicas and not change.may_scale:
             raise CliError(
-                f"Upgrade refused: {resize_reason}. {_UNCHANGED}. Add --set members={current_replicas}"
+                f"Upgrade refused: {resize_reason}. {_NOTHING_CHANGED}. Add --set members={current_replicas}"
             )
         elif is_restore:
             if change.replicas < current_replicas:
                 raise CliError(
-                    f"Restore refused: it can't remove members. {_UNCHANGED}. "
+                    f"Restore refused: it can't remove members. {_NOTHING_CHANGED}. "
                     f"Restore with --set members={current_replicas}, and scale down afterwards"
                 )
         else:
@@ -96,7 +96,7 @@ class HelmRelease:
     def _make_rollback_error(self, reason: str) -> CliError:
         # Helm 4.2 leaves the release pending if this hook fails, and then rejects all upgrades.
         return CliError(
-            f"Rollback refused: {reason}. {_UNCHANGED}. Helm keeps this rollback pending: end it with "
+            f"Rollback refused: {reason}. {_NOTHING_CHANGED}. Helm keeps this rollback pending: end it with "
             f"'helm rollback {self._name}', without a revision. Then use helm upgrade instead"
         )
 
@@ -107,17 +107,19 @@ class HelmRelease:
         if min_replicas > change.replicas:
             raise CliError(
                 f"Installation refused: there are disks of {min_replicas} members, "
-                f"but only {change.replicas} would start. {_UNCHANGED}. "
+                f"but only {change.replicas} would start. {_NOTHING_CHANGED}. "
                 f"Use --set members={min_replicas}, or delete the disks"
             )
-        self._create_secret("root-token", {"root.token": secrets.token_hex(32)})
-        if change.hosts:
+        self._create_secret_if_missing("root-token", {"root.token": secrets.token_hex(32)})
+        if change.certificate_hosts:
             # The CA's private key is discarded, so that it can never sign anything else.
             with tempfile.TemporaryDirectory() as directory:
-                files = load_or_create_ca(Path(directory)).issue_node_cert(change.hosts, MAX_VALIDITY_DAYS)
-                self._create_secret("tls", {file.name: file.read_text() for file in files})
+                files = load_or_create_ca(Path(directory)).issue_node_cert(
+                    change.certificate_hosts, MAX_VALIDITY_DAYS
+                )
+                self._create_secret_if_missing("tls", {file.name: file.read_text() for file in files})
 
-    def _create_secret(self, suffix: str, files: dict[str, str]) -> None:
+    def _create_secret_if_missing(self, suffix: str, files: dict[str, str]) -> None:
         name = f"{self._name}-{suffix}"
         if self._kubernetes.request("POST", "secrets", {"metadata": {"name": name}, "stringData": files}):
             click.echo(f"Created the Secret {name}")
@@ -130,7 +132,7 @@ class HelmRelease:
         """
         # The pods with ordinals below this count exist both before and after the upgrade.
         retained_count = min(current_replicas, change.replicas)
-        _require_no_blockers(list(self._describe_unready_pods(range(retained_count))))
+        _require_no_upgrade_blockers(list(self._describe_unready_pods(range(retained_count))))
         with self._connect() as client:
             try:
                 membership = client.members()
@@ -150,7 +152,7 @@ class HelmRelease:
 
             # Every retained pod must also be a member.
             must_be_healthy |= {f"{self._name}-{ordinal}" for ordinal in range(retained_count)}
-            _require_no_blockers(list(_describe_unready_members(membership, sorted(must_be_healthy))))
+            _require_no_upgrade_blockers(list(_describe_unready_members(membership, sorted(must_be_healthy))))
             # Remove unhealthy members first, so that the healthy ones remain a majority.
             for node in sorted(leaving, key=lambda node: membership[node].healthy):
                 client.remove_member(node)
@@ -202,7 +204,7 @@ def _describe_unready_members(membership: Members, required: Sequence[str]) -> I
             yield f"the member {node} doesn't vote yet"
 
 
-def _require_no_blockers(blockers: Sequence[str]) -> None:
+def _require_no_upgrade_blockers(blockers: Sequence[str]) -> None:
     if blockers:
         raise _make_upgrade_error(blockers)
 
@@ -210,5 +212,5 @@ def _require_no_blockers(blockers: Sequence[str]) -> None:
 def _make_upgrade_error(blockers: Sequence[str]) -> CliError:
     return CliError(
         f"Upgrade refused: {', and '.join(blockers)}. Restarting another member could stop the store. "
-        f"{_UNCHANGED}. Try again when all members are healthy, or force the upgrade with --no-hooks"
+        f"{_NOTHING_CHANGED}. Try again when all members are healthy, or force the upgrade with --no-hooks"
     )

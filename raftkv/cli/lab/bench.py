@@ -40,7 +40,7 @@ class BenchWorkload:
     value: bytes
     consistency: Consistency
     latencies_s: dict[str, list[float]] = field(default_factory=lambda: {"put": [], "get": []})
-    errors: Counter[str] = field(default_factory=Counter)
+    error_counts: Counter[str] = field(default_factory=Counter)
     request_counter: count[int] = field(default_factory=count)
 
     async def create_keys(self, client: AsyncClient, numbers: range) -> None:
@@ -48,7 +48,7 @@ class BenchWorkload:
         for number in numbers:
             await client.put(f"{self.prefix}{number}", self.value)
 
-    async def run_client(self, client: AsyncClient, deadline_s: float) -> None:
+    async def send_requests_until(self, client: AsyncClient, deadline_s: float) -> None:
         """Send requests back to back until ``time.perf_counter()`` reaches the deadline. Record results."""
         while (started_at_s := time.perf_counter()) < deadline_s:
             number = next(self.request_counter)
@@ -60,7 +60,7 @@ class BenchWorkload:
                 else:
                     await client.put(key, self.value)
             except RaftkvError as error:
-                self.errors[error.code] += 1
+                self.error_counts[error.code] += 1
             else:
                 self.latencies_s[kind].append(time.perf_counter() - started_at_s)
 
@@ -137,16 +137,16 @@ def bench(
         if latencies_s
     }
     if output == "json":
-        print_json({"seconds": round(elapsed_s, 3), **summaries, "errors": dict(workload.errors)})
+        print_json({"seconds": round(elapsed_s, 3), **summaries, "errors": dict(workload.error_counts)})
     else:
         for kind, summary in summaries.items():
             click.echo(
                 f"{kind}  {summary['per_second']:,.0f}/s  p50 {summary['p50_ms']:.2f} ms"
                 f"  p99 {summary['p99_ms']:.2f} ms  max {summary['max_ms']:.2f} ms"
             )
-    if workload.errors:
-        codes = ", ".join(f"{number} {code}" for code, number in workload.errors.most_common())
-        raise CliError(f"{workload.errors.total()} requests failed: {codes}")
+    if workload.error_counts:
+        codes = ", ".join(f"{number} {code}" for code, number in workload.error_counts.most_common())
+        raise CliError(f"{workload.error_counts.total()} requests failed: {codes}")
 
 
 async def _run_benchmark(
@@ -176,7 +176,7 @@ async def _run_benchmark(
         )
         started_at_s = time.perf_counter()
         deadline_s = started_at_s + duration_s
-        await asyncio.gather(*(workload.run_client(client, deadline_s) for client in task_clients))
+        await asyncio.gather(*(workload.send_requests_until(client, deadline_s) for client in task_clients))
         elapsed_s = time.perf_counter() - started_at_s
         await clients[0].delete_prefix(workload.prefix)
         return elapsed_s

@@ -29,7 +29,7 @@ SLOW_SYNC_S = 0.25
 _PR_SET_PDEATHSIG = 1
 
 
-def install_faults(data_dir: Path) -> None:
+def install_disk_fault_hooks(data_dir: Path) -> None:
     """Patch the storage layer to simulate a slow or full disk while the matching marker file exists."""
     is_slow = data_dir.with_suffix(".slow").exists
     is_full = data_dir.with_suffix(".full").exists
@@ -70,5 +70,5 @@ if __name__ == "__main__":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     playground_pid = int(sys.argv.pop(1))
     threading.Thread(target=_exit_when_parent_dies, args=(playground_pid,), daemon=True).start()
-    install_faults(Path(sys.argv[sys.argv.index("--data-dir") + 1]))
+    install_disk_fault_hooks(Path(sys.argv[sys.argv.index("--data-dir") + 1]))
     main(prog_name="raftkv")

@@ -100,9 +100,9 @@ def simulate(
     )
     elapsed_s = time.perf_counter() - started_at_s
     click.echo(
-        f"{seeds} seeds, {len(totals.failed_seeds)} failed; {totals.events} events, "
+        f"{seeds} seeds, {len(totals.failed_seeds)} failed; {totals.event_count} events, "
         f"{totals.virtual_ms / 1000:.0f} virtual s in {elapsed_s:.1f} s "
-        f"({totals.events / elapsed_s:.0f} events/s); hash {totals.digest.hexdigest()}"
+        f"({totals.event_count / elapsed_s:.0f} events/s); hash {totals.digest.hexdigest()}"
     )
     if probes:
         for name in PROBES:
@@ -128,7 +128,7 @@ def _parse_fault_numbers(only: str | None) -> frozenset[int] | None:
 
 @dataclass(slots=True)
 class _SimulationTotals:
-    events: int = 0
+    event_count: int = 0
     virtual_ms: float = 0.0
     probe_hits: Counter[str] = field(default_factory=Counter)
     failed_seeds: list[int] = field(default_factory=list)
@@ -137,7 +137,7 @@ class _SimulationTotals:
     digest: blake2b = field(default_factory=partial(blake2b, digest_size=8))
 
     def add(self, report: SimulationReport) -> None:
-        self.events += report.events
+        self.event_count += report.event_count
         self.virtual_ms += report.virtual_ms
         self.probe_hits.update(report.probes)
         self.digest.update(report.digest.encode())
@@ -194,7 +194,7 @@ def _simulate_seeds(
             is_shown_failure = report.failure is not None and len(totals.failed_seeds) <= MAX_SHOWN_FAILURES
             if is_shown_failure or trace:
                 echo(report.trace)
-                echo(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
+                echo(f"seed {report.seed} ({report.node_count} nodes): {report.failure or 'passed'}")
     return totals
 
 

@@ -18,7 +18,7 @@ class SecuritySetup(NamedTuple):
     """The files and options that the nodes and the clients of a local cluster need."""
 
     # Paths of the certificate, private key and CA certificate, which all nodes share.
-    tls: tuple[Path, Path, Path] | None = None
+    tls_paths: tuple[Path, Path, Path] | None = None
 
     # Extra options for ``raftkv serve``.
     serve_options: tuple[str, ...] = ()
@@ -30,7 +30,7 @@ class SecuritySetup(NamedTuple):
     cli_options: str = ""
 
     # Environment variables for all clients, as space-separated shell assignments.
-    variables: str = ""
+    env_assignments: str = ""
 
 
 NOT_SECURED = SecuritySetup()
@@ -50,18 +50,16 @@ def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup
         token_path.write_text(f"{token_hex(32)}\n", "ascii")
     serve_options = [f"--root-token-file={token_path}"]
     env_paths = {CA_VARIABLE: ca.path, TOKEN_FILE_VARIABLE: token_path}
-    curl_options = (
-        f' --cacert {_shell_quote(ca.path)} -H "Authorization: Bearer $(cat {_shell_quote(token_path)})"'
-    )
-    cli_options = f" --ca {_shell_quote(ca.path)} --token-file {_shell_quote(token_path)}"
+    curl_options = f' --cacert {_quote_absolute_path(ca.path)} -H "Authorization: Bearer $(cat {_quote_absolute_path(token_path)})"'
+    cli_options = f" --ca {_quote_absolute_path(ca.path)} --token-file {_quote_absolute_path(token_path)}"
     if client_cert_auth:
         _, certificate, key = ca.issue_user_cert("client")
         serve_options.append("--client-cert-auth")
         env_paths |= {CERT_VARIABLE: certificate, KEY_VARIABLE: key}
-        curl_options += f" --cert {_shell_quote(certificate)} --key {_shell_quote(key)}"
-        cli_options += f" --cert {_shell_quote(certificate)} --cert-key {_shell_quote(key)}"
+        curl_options += f" --cert {_quote_absolute_path(certificate)} --key {_quote_absolute_path(key)}"
+        cli_options += f" --cert {_quote_absolute_path(certificate)} --cert-key {_quote_absolute_path(key)}"
     os.environ.update({name: str(path) for name, path in env_paths.items()})
-    variables = " ".join(f"{name}={_shell_quote(path)}" for name, path in env_paths.items())
+    variables = " ".join(f"{name}={_quote_absolute_path(path)}" for name, path in env_paths.items())
     return SecuritySetup(
         (node_cert.certificate, node_cert.key, node_cert.ca),
         tuple(serve_options),
@@ -71,5 +69,5 @@ def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup
     )
 
 
-def _shell_quote(path: Path) -> str:
+def _quote_absolute_path(path: Path) -> str:
     return shlex.quote(str(path.absolute()))

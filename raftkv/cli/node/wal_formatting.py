@@ -47,9 +47,9 @@ def record_to_json(record: Any) -> dict[str, Any]:
     if isinstance(data, bytes):
         document["data_bytes"] = len(data)
     if record.detail.get("kind") == "CONFIG":
-        document["membership"] = _format_membership(data)
+        document["membership"] = _decode_membership_lines(data)
     elif isinstance(data, bytes):
-        document["from"], document["commands"] = describe_batch(data)
+        document["from"], document["commands"] = decode_batch_for_display(data)
     return document
 
 
@@ -59,15 +59,15 @@ def format_record(detail: Mapping[str, Any]) -> str:
     data = detail.get("data")
     if not data:
         return " ".join(words)
-    if detail.get("kind") == "CONFIG" and (membership := _format_membership(data)):
+    if detail.get("kind") == "CONFIG" and (membership := _decode_membership_lines(data)):
         return " ".join([*words, "; ".join(membership)])
-    batch_id, commands = describe_batch(data)
+    batch_id, commands = decode_batch_for_display(data)
     if commands is None:
         return " ".join([*words, f"data={len(data)}B (in a form this version can't read)"])
     return " ".join([*words, f"from={batch_id}:", format_commands(commands)])
 
 
-def _format_membership(data: bytes) -> list[str] | None:
+def _decode_membership_lines(data: bytes) -> list[str] | None:
     """Return the lines of a membership entry (docs/internals/protocol.md), or None if it is undecodable."""
     try:
         # The round trip validates the data. The first line is dropped, because it only names the format.
@@ -76,7 +76,7 @@ def _format_membership(data: bytes) -> list[str] | None:
         return None
 
 
-def describe_batch(data: bytes) -> _DecodedBatch:
+def decode_batch_for_display(data: bytes) -> _DecodedBatch:
     """Decode a log entry's batch of commands. An undecodable payload doesn't raise."""
     if not data:
         return _DecodedBatch(batch_id=None, commands=[])
@@ -95,12 +95,12 @@ def command_to_json(command: memoryview) -> dict[str, Any]:
     decode gets the op ``unknown``, with its first bytes in hexadecimal.
     """
     try:
-        return _convert_bytes_fields(decode(command).describe())
+        return _bytes_fields_to_json(decode(command).describe())
     except ValueError:
         return {"op": "unknown", "command": command[:_MAX_SHOWN_BYTES].hex()}
 
 
-def _convert_bytes_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+def _bytes_fields_to_json(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Recursively replace bytes values with their JSON representation."""
     converted: dict[str, Any] = {}
     for name, value in fields.items():
@@ -108,10 +108,10 @@ def _convert_bytes_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
             converted |= encode_field(name, value)
         elif isinstance(value, list):
             converted[name] = [
-                _convert_bytes_fields(item) if isinstance(item, dict) else item for item in value
+                _bytes_fields_to_json(item) if isinstance(item, dict) else item for item in value
             ]
         else:
-            converted[name] = _convert_bytes_fields(value) if isinstance(value, dict) else value
+            converted[name] = _bytes_fields_to_json(value) if isinstance(value, dict) else value
     return converted
 
 

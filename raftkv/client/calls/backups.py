@@ -96,7 +96,7 @@ class AsyncSnapshots(ApiNamespace):
         """
         request = Request("GET", "/v1/snapshot", build_query(consistency=consistency))
         return AsyncSnapshotDownload(
-            await self._executor.download(request, stall_s=_STALL_TIMEOUT_S, timeout=timeout)
+            await self._executor.start_download(request, stall_s=_STALL_TIMEOUT_S, timeout=timeout)
         )
 
     async def read_log(self, after: int, *, timeout: Duration | None = None) -> LogExcerpt:

@@ -42,7 +42,7 @@ _RENEWALS_PER_TTL = 3
 _MIN_RETRY_DELAY_S = 0.05
 # A rejected renewal is retried less often, because a person has to fix the cause.
 _REJECTION_RETRIES_PER_TTL = 10
-_CLUSTER_SWITCHED = "the cluster was restored from a backup or recovered"
+_CLUSTER_SWITCH_REASON = "the cluster was restored from a backup or recovered"
 
 
 class LeaseClient(Protocol):
@@ -97,23 +97,23 @@ class AsyncKeptLease(BackgroundService):
     ) -> None:
         super().__init__(runtime)
         self._client = client
-        self._key = key
+        self._routing_key = key
         self._survives_outages = survives_outages
         self._get_abandon_reason = get_abandon_reason
         self.ttl_s = to_seconds(ttl)
-        self._lease: int | None = None
+        self._lease_id: int | None = None
         # Empty until the grant.
-        self._cluster_id = ""
+        self._granting_cluster_id = ""
         # The grant counts as the first renewal.
-        self._renewed_at: Instant | None = None
+        self._confirmed_renewal_sent_at: Instant | None = None
         # Whether the lease was stopped or marked as lost.
         self._has_ended = False
-        self._changed = Notifier(self._runtime)
+        self._end_notifier = Notifier(self._runtime)
         self._loss_reason = ""
         # The previous renewal's error, if it was rejected. It explains a loss better than the final timeout.
         self._last_rejection: RaftkvError | None = None
         # The fencing tokens passed to ``track_lock``.
-        self._tracked_tokens: frozenset[int] = frozenset()
+        self._tracked_fencing_tokens: frozenset[int] = frozenset()
         # A hook that service registrations set. It is called with each renewal response, except for a renewal
         # that was already in flight when the hook was set.
         self._on_renewal: Callable[[LeaseInfo], Awaitable[None]] | None = None
@@ -121,9 +121,9 @@ class AsyncKeptLease(BackgroundService):
     @property
     def id(self) -> int:
         """The id of the lease. Reading this raises ``LeaseLost`` before the lease is granted."""
-        if self._lease is None:
+        if self._lease_id is None:
             raise LeaseLost("the lease was not granted yet")
-        return self._lease
+        return self._lease_id
 
     @property
     def lost(self) -> bool:
@@ -137,7 +137,7 @@ class AsyncKeptLease(BackgroundService):
         This is normally ``renewed_until``, or ``inf`` with ``survives_outages``. It is ``-inf`` before the
         grant, and once the lease is stopped or known to be lost.
         """
-        if self._lease is None or self._has_ended or self._has_switched_cluster:
+        if self._lease_id is None or self._has_ended or self._has_switched_cluster:
             return float("-inf")
         return float("inf") if self._survives_outages else self.renewed_until
 
@@ -147,22 +147,26 @@ class AsyncKeptLease(BackgroundService):
 
         Unlike ``valid_until``, this isn't affected by a loss or by ``survives_outages``.
         """
-        return 0.0 if self._renewed_at is None else self._renewed_at.monotonic_s + self.ttl_s
+        return (
+            0.0
+            if self._confirmed_renewal_sent_at is None
+            else self._confirmed_renewal_sent_at.adjusted_monotonic_s + self.ttl_s
+        )
 
     @property
     def why_lost(self) -> str:
         """When and why the lease was lost. Only meaningful if ``lost`` is true."""
         if not self._loss_reason and self._has_switched_cluster:
-            return _CLUSTER_SWITCHED
+            return _CLUSTER_SWITCH_REASON
         return self._loss_reason or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
 
     @property
     def _has_switched_cluster(self) -> bool:
         """Whether the client now uses a different cluster than the one that granted the lease."""
-        if not self._cluster_id:
+        if not self._granting_cluster_id:
             return False
         current_cluster_id = self._client._known_cluster.id
-        return bool(current_cluster_id) and current_cluster_id != self._cluster_id
+        return bool(current_cluster_id) and current_cluster_id != self._granting_cluster_id
 
     def check(self) -> None:
         """Check that the lease is still valid, without sending a request.
@@ -181,7 +185,7 @@ class AsyncKeptLease(BackgroundService):
         Args:
             fencing_token: The token that ``locks.acquire`` or ``elections.acquire`` returned for this lease.
         """
-        self._tracked_tokens |= {fencing_token}
+        self._tracked_fencing_tokens |= {fencing_token}
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lease is lost or revoked.
@@ -194,7 +198,7 @@ class AsyncKeptLease(BackgroundService):
         """
         timeout_s = to_timeout_s(timeout)
         if self._task is None or self._runtime.owns_task(self._task):
-            return await self._changed.wait_until(lambda: self._has_ended, timeout_s)
+            return await self._end_notifier.wait_until(lambda: self._has_ended, timeout_s)
 
         # The event loop that renewed the lease has exited, so just wait for the lease to expire.
         remaining_s = max(0.0, self.renewed_until - time.monotonic())
@@ -215,7 +219,7 @@ class AsyncKeptLease(BackgroundService):
             # This is a restart. If a cluster switch ended the previous lease, its renewal task may still run.
             await super().stop()
         self._has_ended = False
-        self._tracked_tokens = frozenset()
+        self._tracked_fencing_tokens = frozenset()
 
         # Retry if the client switches clusters mid-request, because either cluster may have granted the
         # lease.
@@ -226,23 +230,23 @@ class AsyncKeptLease(BackgroundService):
             lease, sent_at = await self._grant(timeout)
             if is_first_contact or cluster.id == cluster_id_before_grant:
                 break
-        self._lease = lease
-        self._cluster_id = cluster.id if is_first_contact else cluster_id_before_grant
+        self._lease_id = lease
+        self._granting_cluster_id = cluster.id if is_first_contact else cluster_id_before_grant
 
         # A slow grant uses up much of the TTL, so renew immediately. This happens if one node hung and
         # another granted the lease later.
         if sent_at.age_s > self.ttl_s / 2:
             renewal_sent_at = Instant()
             with suppress(RaftkvError):
-                await self._client.keep_alive(self._lease, timeout=timeout or self.ttl_s)
+                await self._client.keep_alive(self._lease_id, timeout=timeout or self.ttl_s)
                 sent_at = renewal_sent_at
-        self._renewed_at = sent_at
-        self._start_renewals(self._lease)
+        self._confirmed_renewal_sent_at = sent_at
+        self._start_renewals(self._lease_id)
 
     async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
         """Request a new lease, and return its id and the time at which the request was sent."""
         sent_at = Instant()
-        lease_info = await self._client.grant(self.ttl_s, key=self._key, timeout=timeout)
+        lease_info = await self._client.grant(self.ttl_s, key=self._routing_key, timeout=timeout)
         self.ttl_s = lease_info.ttl_s
         return lease_info.lease, sent_at
 
@@ -272,30 +276,30 @@ class AsyncKeptLease(BackgroundService):
 
     async def _stop_and_revoke(self, timeout: Duration) -> None:
         await super().stop()
-        if self._lease is not None and not self._has_ended:
+        if self._lease_id is not None and not self._has_ended:
             self._mark_ended()
 
             # An earlier attempt may have revoked the lease already.
             with suppress(NoSuchLease):
                 async with self._client._limit_release_time():
-                    await self._revoke(self._lease, timeout)
+                    await self._revoke(self._lease_id, timeout)
 
     def _mark_ended(self) -> None:
         self._has_ended = True
-        self._changed.notify()
+        self._end_notifier.notify()
 
     def _mark_lost(self, reason: str) -> None:
         if self._has_ended:
             return
         self._loss_reason = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
-        key_suffix = "" if self._key is None else f" for {self._key!r}"
+        key_suffix = "" if self._routing_key is None else f" for {self._routing_key!r}"
         logger.warning("Lease %d%s is lost, along with its keys and locks: %s", self.id, key_suffix, reason)
         self._mark_ended()
 
     def _start_renewals(self, lease: int) -> None:
         """Start the periodic renewal task, and listen for cluster switches while it runs."""
         retry_state = self._client._new_retry_state(f"the renewal of lease {lease}")
-        renew = partial(self._renew, lease, retry_state)
+        renew = partial(self._attempt_renewal, lease, retry_state)
         self._last_rejection = None
         task = self._runtime.spawn_periodic(renew, self._next_renewal_delay())
         self._task = task
@@ -304,7 +308,7 @@ class AsyncKeptLease(BackgroundService):
         def mark_lost_if_switched() -> None:
             # Waiters in another event loop or in the parent process can't be woken from here.
             if self._has_switched_cluster and self._runtime.owns_task(task):
-                self._mark_lost(_CLUSTER_SWITCHED)
+                self._mark_lost(_CLUSTER_SWITCH_REASON)
 
         def clean_up(_: object) -> None:
             listeners.pop(mark_lost_if_switched, None)
@@ -336,10 +340,10 @@ class AsyncKeptLease(BackgroundService):
             delay_s=max(0.0, min(delay_s, remaining_s)), max_delay_s=remaining_s, pool_key=(group, ttl_bucket)
         )
 
-    async def _renew(self, lease: int, retry_state: RetryState) -> StepDelay | None:
+    async def _attempt_renewal(self, lease: int, retry_state: RetryState) -> StepDelay | None:
         """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
         loss_reason: str | None
-        loss_reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._get_abandon_reason()
+        loss_reason = _CLUSTER_SWITCH_REASON if self._has_switched_cluster else self._get_abandon_reason()
         if loss_reason:
             self._mark_lost(loss_reason)
             return None
@@ -347,7 +351,7 @@ class AsyncKeptLease(BackgroundService):
 
         # Capture both before sending. A lock or service registration that is added while the renewal is in
         # flight may be missing from the response, and must not be mistaken for a removed one.
-        tracked_tokens = self._tracked_tokens
+        tracked_tokens = self._tracked_fencing_tokens
         on_renewal = self._on_renewal
         try:
             renewal = await self._send_keepalive(lease)
@@ -368,7 +372,7 @@ class AsyncKeptLease(BackgroundService):
             return None
 
         retry_state.record_success()
-        self._renewed_at = sent_at
+        self._confirmed_renewal_sent_at = sent_at
         self._last_rejection = None
         if on_renewal is not None:
             await on_renewal(renewal)
@@ -377,7 +381,7 @@ class AsyncKeptLease(BackgroundService):
     def _find_loss_reason(self, renewal: LeaseInfo, tracked_tokens: frozenset[int]) -> str | None:
         """Return why the lease counts as lost although ``renewal`` succeeded, or None if it is valid."""
         if self._has_switched_cluster:
-            return _CLUSTER_SWITCHED
+            return _CLUSTER_SWITCH_REASON
         held_tokens = renewal.fencing_tokens
         if held_tokens is not None and not tracked_tokens.issubset(held_tokens):
             # The lease no longer holds a lock or leadership that was passed to ``track_lock``.
@@ -415,15 +419,15 @@ class AsyncKeptLease(BackgroundService):
         was_lost = self.lost
         await self.stop()
         if was_lost and error is None:
-            raise LeaseLost(f"lease {self._lease} was lost before its block ended: {self.why_lost}")
+            raise LeaseLost(f"lease {self._lease_id} was lost before its block ended: {self.why_lost}")
 
 
-async def run_unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
+async def run_unless_lease_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
     """Run ``call`` in this task and return its result, or abort it and return None if ``lease`` is lost."""
     # The timeout has no deadline. It expires, and so aborts ``call``, only when the lease ends.
     with suppress(TimeoutError):
         async with lease._runtime.timeout(None) as cancel_scope:
-            with lease._changed.subscribe(lambda: expire_now(cancel_scope)):
+            with lease._end_notifier.subscribe(lambda: expire_now(cancel_scope)):
                 if not lease._has_ended:
                     result = await call()
 
@@ -433,7 +437,9 @@ async def run_unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]
 
 
 @asynccontextmanager
-async def start_with_rollback(lease: AsyncKeptLease, timeout: Duration | None = None) -> AsyncIterator[None]:
+async def start_lease_and_stop_on_error(
+    lease: AsyncKeptLease, timeout: Duration | None = None
+) -> AsyncIterator[None]:
     """Start ``lease`` for a block that attaches something to it, and stop it only if the block raises."""
     await lease.start(timeout=timeout)
     try:

@@ -12,7 +12,7 @@ from raftkv.base.durations import Duration
 from raftkv.client.encoding import parse_json_object
 from raftkv.client.http.endpoints import EndpointPool, parse_endpoint
 from raftkv.client.http.executor import ApiNamespace
-from raftkv.client.http.retries import positive_timeout_s
+from raftkv.client.http.retries import parse_positive_timeout_s
 from raftkv.client.http.transport import NoResponse, RequestNotSent, TlsHandshakeFailed
 from raftkv.client.requests import Request, parse_error
 from raftkv.client.results import Document
@@ -110,7 +110,7 @@ class AsyncNodes(ApiNamespace):
         return document
 
     async def _probe(self, endpoint: str, path: str, timeout: Duration | None) -> Probe:
-        timeout_s = self._executor.timeout_s if timeout is None else positive_timeout_s(timeout)
+        timeout_s = self._executor.timeout_s if timeout is None else parse_positive_timeout_s(timeout)
 
         # A probe needs a fresh connection. A request that is marked as unsafe to repeat always gets one.
         request = Request("GET", path, repeatable=False)

@@ -23,7 +23,7 @@ class RestoreInfo:
     time: datetime | None
 
 
-def describe_restore(revision: int, now_s: float) -> RestoreInfo:
+def build_restore_info(revision: int, now_s: float) -> RestoreInfo:
     """Describe the restore whose first revision is ``revision``. ``now_s`` is the cluster's Unix time."""
     # A restored cluster's first revision normally encodes its start time. A time far in the future means that
     # the revision isn't a timestamp.

@@ -65,7 +65,7 @@ class AsyncWatch:
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
         self._runtime = executor.runtime
-        self._iterate = iterate
+        self._iterate_until_stopped = iterate
         start_query = build_query(**{"from": from_revision})
         # Whether the starting point is fixed, by ``from_revision`` or by the first batch received.
         self._has_start_revision = from_revision is not None
@@ -75,21 +75,21 @@ class AsyncWatch:
         self._open_stream = partial(
             stream_events, executor, description, "/v1/watch", query, start=start_query, **options
         )
-        self._decoded_groups = self._decode_groups(self._open_stream())
+        self._decoded_batches = self._decode_batches(self._open_stream())
 
         # Holds at most one batch: the first, if ``start`` has already received it.
-        self._prefetched: list[tuple[Event, ...]] = []
+        self._prefetched_batches: list[tuple[Event, ...]] = []
 
         # The most recently received batch. Once it is delivered, ``revision`` becomes ``_received_revision``.
-        self._latest_events: tuple[Event, ...] = ()
-        self._latest_revision = self.revision
+        self._current_batch: tuple[Event, ...] = ()
+        self._received_revision = self.revision
 
         # Whoever passes an item from these two generators to the application must call ``_mark_delivered``.
-        self._groups = self._iter_groups()
-        self._changes = self._iter_events()
+        self._batches = self._iter_batches()
+        self._events = self._iter_events()
 
         # Like ``_batches``, but calls ``_mark_delivered`` itself.
-        self._delivered_groups = self._track_delivery(self._groups)
+        self._tracked_batches = self._iter_and_mark_delivered(self._batches)
 
         # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost.
         self._poll_task: Task[Event | None] | None = None
@@ -104,16 +104,16 @@ class AsyncWatch:
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         if not self._has_start_revision:
-            await self._open(timeout)
+            await self._open_and_prefetch(timeout)
 
-    async def _open(self, timeout: Duration | None) -> None:
+    async def _open_and_prefetch(self, timeout: Duration | None) -> None:
         """Open the stream, and wait for the first batch, which shows that a node has accepted the watch."""
         if timeout is not None:
             # Generators are lazy, so the stream that this replaces hasn't connected yet.
-            self._decoded_groups = self._decode_groups(self._open_stream(timeout=timeout))
-        self._prefetched.append(await anext(self._decoded_groups))
+            self._decoded_batches = self._decode_batches(self._open_stream(timeout=timeout))
+        self._prefetched_batches.append(await anext(self._decoded_batches))
 
-    async def _decode_groups(
+    async def _decode_batches(
         self, raw_batches: AsyncGenerator[EventGroup]
     ) -> AsyncGenerator[tuple[Event, ...]]:
         """Parse each raw batch, make it the current batch, and yield it."""
@@ -128,35 +128,35 @@ class AsyncWatch:
                         await self._runtime.sleep(0)
                 batch_revision = raw_batch.events[-1].data.get("revision")
                 if isinstance(batch_revision, int):
-                    self._latest_revision = max(self._latest_revision, batch_revision)
-                self._latest_events = tuple(events)
+                    self._received_revision = max(self._received_revision, batch_revision)
+                self._current_batch = tuple(events)
 
                 # This generator resumes only after all earlier batches were delivered. So the application has
                 # seen every change before this batch, and an empty batch leaves nothing to deliver.
-                delivered_revision = events[0].revision - 1 if events else self._latest_revision
+                delivered_revision = events[0].revision - 1 if events else self._received_revision
                 self.revision = max(self.revision, delivered_revision)
-                yield self._latest_events
+                yield self._current_batch
 
     def _mark_delivered(self, item: object) -> None:
         """Advance ``revision`` if ``item`` is the whole current batch, or its last event."""
-        batch = self._latest_events
+        batch = self._current_batch
         if batch and (item is batch or item is batch[-1]):
-            self.revision = self._latest_revision
+            self.revision = self._received_revision
 
-    async def _track_delivery(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    async def _iter_and_mark_delivered(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         async for item in items:
             self._mark_delivered(item)
             yield item
 
-    async def _iter_groups(self) -> AsyncGenerator[tuple[Event, ...]]:
-        if self._prefetched:
-            yield self._prefetched.pop()
-        async with aclosing(self._decoded_groups):
-            async for events in self._decoded_groups:
+    async def _iter_batches(self) -> AsyncGenerator[tuple[Event, ...]]:
+        if self._prefetched_batches:
+            yield self._prefetched_batches.pop()
+        async with aclosing(self._decoded_batches):
+            async for events in self._decoded_batches:
                 yield events
 
     async def _iter_events(self) -> AsyncGenerator[Event]:
-        async for events in self._groups:
+        async for events in self._batches:
             for count, event in enumerate(events, start=1):
                 yield event
                 if count % _EVENTS_PER_YIELD == 0:
@@ -168,12 +168,12 @@ class AsyncWatch:
         Raises ``RevisionCompacted`` if some of them were compacted. The error's ``extra`` has the ``oldest``
         revision that can still be read.
         """
-        return self._iterate(self._next_event)
+        return self._iterate_until_stopped(self._next_event)
 
     async def _next_event(self) -> Event:
         """Deliver the next event. If ``poll`` has started a task to read it, take that task's result."""
         if self._poll_task is None:
-            event = await anext(self._changes, None)
+            event = await anext(self._events, None)
         else:
             poll_task = self._poll_task
             await wait_for_task(self._runtime, poll_task)
@@ -199,7 +199,7 @@ class AsyncWatch:
         """
 
         async def receive() -> Event | None:
-            return await anext(self._changes, None)
+            return await anext(self._events, None)
 
         timeout_s = to_timeout_s(timeout)
         poll_task = self._poll_task or self._runtime.spawn(receive())
@@ -219,7 +219,7 @@ class AsyncWatch:
             An endless iterator that yields a tuple of changes for each revision. An empty tuple reports that
             the watch has reached its ``revision``. The first one arrives immediately.
         """
-        return self._iterate(self._delivered_groups.__anext__)
+        return self._iterate_until_stopped(self._tracked_batches.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
@@ -236,7 +236,7 @@ class AsyncWatch:
         await self._close_stream()
 
     async def _close_stream(self) -> None:
-        for generator in (self._delivered_groups, self._changes, self._groups, self._decoded_groups):
+        for generator in (self._tracked_batches, self._events, self._batches, self._decoded_batches):
             await generator.aclose()
 
     async def __aenter__(self) -> Self:

@@ -38,10 +38,10 @@ class AvailabilityTracker:
         # The latest error of each long-running operation, such as a watch, that is currently failing. The
         # operations add and remove their own entries.
         self.background_errors: dict[RetryState, RaftkvError] = {}
-        self._reason = ""
+        self._unavailable_reason = ""
         # Whether the credentials were ever accepted, and whether they have stopped working since.
-        self._was_accepted = False
-        self._is_rejected = False
+        self._has_authenticated = False
+        self._is_auth_failing = False
         # Only acquired without blocking, so a listener can use the client without deadlocking.
         self._notify_lock = threading.Lock()
         register_fork_listener(self)
@@ -57,9 +57,9 @@ class AvailabilityTracker:
 
     def record_success(self) -> None:
         """Record a successful call, which also shows that the credentials are valid."""
-        if self._is_rejected:
+        if self._is_auth_failing:
             logger.info("The client's credentials are accepted again")
-        self._was_accepted, self._is_rejected = True, False
+        self._has_authenticated, self._is_auth_failing = True, False
         self.record_response()
 
     def record_auth_failure(self, error: Unauthenticated) -> None:
@@ -67,8 +67,8 @@ class AvailabilityTracker:
 
         Nothing is logged if they were never accepted, because the call's error is enough in that case.
         """
-        if self._was_accepted and not self._is_rejected:
-            self._is_rejected = True
+        if self._has_authenticated and not self._is_auth_failing:
+            self._is_auth_failing = True
             logger.warning(
                 "The client's credentials are no longer accepted: %s. Watches and views wait for new ones, "
                 "and leases can't be renewed. Replace the token in its file, or restart the program",
@@ -83,7 +83,7 @@ class AvailabilityTracker:
         case, either only part of the store is unavailable, or only this request is too slow.
         """
         if response_count_at_failure == self.response_count:
-            self._reason = reason
+            self._unavailable_reason = reason
             self._set_state(ConnectionState.DISCONNECTED)
 
     def _set_state(self, state: ConnectionState) -> None:
@@ -94,13 +94,13 @@ class AvailabilityTracker:
             try:
                 previous, self._notified_state = self._notified_state, self.state
                 if previous != self._notified_state:
-                    self._notify_listeners(previous, self._notified_state)
+                    self._announce_state_change(previous, self._notified_state)
             finally:
                 lock.release()
 
-    def _notify_listeners(self, previous: ConnectionState, state: ConnectionState) -> None:
+    def _announce_state_change(self, previous: ConnectionState, state: ConnectionState) -> None:
         if state == ConnectionState.DISCONNECTED:
-            logger.warning("The cluster is unavailable: %s", self._reason)
+            logger.warning("The cluster is unavailable: %s", self._unavailable_reason)
         elif previous == ConnectionState.DISCONNECTED:
             logger.info("The cluster is available again")
         for listener in self.listeners.copy():

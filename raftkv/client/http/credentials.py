@@ -51,24 +51,24 @@ class Credentials:
         self._tokens: Sequence[str] = ()
         self._previous_tokens: Sequence[str] = ()
         # Empty if there are no static credentials.
-        self._headers: Mapping[str, str] = {}
+        self._static_headers: Mapping[str, str] = {}
         if token is None and user is None:
             token_file = os.environ.get(TOKEN_FILE_VARIABLE, "")
             token = os.environ.get(TOKEN_VARIABLE) or (Path(token_file) if token_file else "")
         if user is not None:
-            self._headers = {HEADER: f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
+            self._static_headers = {HEADER: f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
         elif isinstance(token, os.PathLike):
             self._token_source = _TokenFile(Path(token)).load_tokens
         elif callable(token):
             self._token_source = token
         elif token:
             # Strip the trailing newline of a token that the application read from a file.
-            self._headers = _build_bearer_header(token.strip())
+            self._static_headers = _build_bearer_header(token.strip())
 
     def get_headers(self) -> Mapping[str, str]:
         """Return the headers for a request. Raises ``BadRequest`` if the token file can't be read."""
         if self._token_source is None:
-            return self._headers
+            return self._static_headers
         tokens = self._token_source()
         cached_tokens = self._tokens
         if tokens != cached_tokens:

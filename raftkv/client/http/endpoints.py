@@ -48,7 +48,7 @@ def parse_endpoint(text: str) -> str:
 
 
 @lru_cache(maxsize=256)
-def split_endpoint(endpoint: str) -> tuple[str, str]:
+def split_origin_and_prefix(endpoint: str) -> tuple[str, str]:
     """Split an endpoint into its origin and its reverse proxy path prefix, which may be empty."""
     # The origin ends before the third slash: "http://host:port/prefix".
     origin = "/".join(endpoint.split("/")[:3])
@@ -78,14 +78,14 @@ class EndpointPool:
         self.all = self.configured
         self.current = self.all[0]
         # The endpoints at which a node has ever responded.
-        self._responded: set[str] = set()
+        self._ever_responded: set[str] = set()
         self._failures: dict[str, _Failure] = {}
 
     def __len__(self) -> int:
         return len(self.all)
 
     def record_response(self, endpoint: str) -> None:
-        self._responded.add(endpoint)
+        self._ever_responded.add(endpoint)
         self._failures.pop(endpoint, None)
 
     def record_failure(self, endpoint: str, error: RequestNotSent | NoResponse) -> None:
@@ -93,9 +93,9 @@ class EndpointPool:
 
     def is_confirmed_node(self, endpoint: str) -> bool:
         """Return whether a raftkv node responded to the last request to ``endpoint``."""
-        return endpoint in self._responded and endpoint not in self._failures
+        return endpoint in self._ever_responded and endpoint not in self._failures
 
-    def is_non_node(self, endpoint: str) -> bool:
+    def is_non_raftkv_server(self, endpoint: str) -> bool:
         """Return whether the last response from ``endpoint`` came from a server other than a raftkv node."""
         failure = self._failures.get(endpoint)
         return failure is not None and failure.error_type is NonNodeResponse
@@ -121,7 +121,7 @@ class EndpointPool:
         bad_endpoints = [
             endpoint for endpoint, failure in failures.items() if issubclass(failure.error_type, BadEndpoint)
         ]
-        return not self._responded and {*bad_endpoints, *non_node_endpoints}.issuperset(self.all)
+        return not self._ever_responded and {*bad_endpoints, *non_node_endpoints}.issuperset(self.all)
 
     @property
     def failure_summary(self) -> str:
@@ -149,18 +149,18 @@ class EndpointPool:
 
         Configured endpoints are always retained, because a node may not be reachable at its advertised URL.
         """
-        self.all = tuple(dict.fromkeys([*self.configured, *self._drop_insecure(members)]))
+        self.all = tuple(dict.fromkeys([*self.configured, *self._exclude_tls_downgrades(members)]))
         if self.current not in self.all:
             self.current = self.all[0]
 
-    def with_preferred(self, members: Iterable[str]) -> EndpointPool:
+    def copy_with_members_first(self, members: Iterable[str]) -> EndpointPool:
         """Return a copy of the pool with ``members`` first. The copy shares this pool's failure records."""
         pool = copy(self)
-        pool.all = tuple(dict.fromkeys([*self._drop_insecure(members), *self.all]))
+        pool.all = tuple(dict.fromkeys([*self._exclude_tls_downgrades(members), *self.all]))
         pool.current = pool.all[0]
         return pool
 
-    def _drop_insecure(self, members: Iterable[str]) -> Iterable[str]:
+    def _exclude_tls_downgrades(self, members: Iterable[str]) -> Iterable[str]:
         """Drop plain HTTP members if any configured endpoint uses TLS, so that credentials stay encrypted."""
         has_tls = any(endpoint.startswith("https:") for endpoint in self.configured)
         return [endpoint for endpoint in members if not has_tls or endpoint.startswith("https:")]

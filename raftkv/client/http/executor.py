@@ -26,7 +26,7 @@ from raftkv.client.http.attempts import RequestAttempt, SendAttempt
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.http.failures import is_unavailable
-from raftkv.client.http.retries import RetryingCall, positive_timeout_s, send_with_retries
+from raftkv.client.http.retries import RetryingCall, parse_positive_timeout_s, send_with_retries
 from raftkv.client.http.sender import RequestSender
 from raftkv.client.http.tls import TlsSettings
 from raftkv.client.http.transport import StreamingResponse
@@ -77,7 +77,7 @@ class RequestExecutor:
         """
         self.runtime = runtime
         self.endpoints = endpoints
-        self.timeout_s = positive_timeout_s(timeout)
+        self.timeout_s = parse_positive_timeout_s(timeout)
         self.tls = tls
         self.sender = RequestSender(
             runtime,
@@ -91,7 +91,7 @@ class RequestExecutor:
         self.availability = self.sender.availability
         self.discovery = self.sender.discovery
         self.limits = self.sender.limits
-        self.sockets = self.sender.sockets
+        self.websockets = self.sender.websockets
         self._admission = AdmissionController(runtime, self.discovery.get_group_name, websocket=websocket)
         self._key_generator = _create_key_generator() if idempotent else None
 
@@ -102,15 +102,15 @@ class RequestExecutor:
         await self.sender.close()
 
     @property
-    def cluster(self) -> ClusterIdTracker:
-        return self.sender.cluster
+    def cluster_tracker(self) -> ClusterIdTracker:
+        return self.sender.cluster_tracker
 
     @property
     def credentials(self) -> Credentials:
         return self.sender.credentials
 
     @property
-    def idempotent(self) -> bool:
+    def generates_idempotency_keys(self) -> bool:
         """Whether the client generates idempotency keys for writes."""
         return self._key_generator is not None
 
@@ -124,7 +124,7 @@ class RequestExecutor:
         Success means status 2xx or 304, or 404 if ``request.not_found_ok`` is set.
         """
         reset_if_forked()
-        timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
+        timeout_s = self.timeout_s if timeout is None else parse_positive_timeout_s(timeout)
         limiter = self._admission.get_limiter(request)
         # Identifies this call to the limiter.
         ticket = object()
@@ -146,7 +146,7 @@ class RequestExecutor:
             limiter.release(ticket)
 
     def _send(self, request: Request, timeout_s: float) -> Awaitable[BufferedResponse]:
-        if request.is_write and request.idempotency_key is None:
+        if request.accepts_idempotency_key and request.idempotency_key is None:
             if self._key_generator is not None:
                 return self._send_with_idempotency_key(request, timeout_s, self._key_generator)
             # Without an idempotency key, sending the write twice could apply it twice.
@@ -197,7 +197,7 @@ class RequestExecutor:
         timeout_s: float,
         send: SendAttempt[T],
         *,
-        retry_s: float = inf,
+        resend_window_s: float = inf,
         discard: Callable[[T], None] = lambda result: None,
     ) -> T:
         """Call ``send`` for each attempt, and return the first successful result.
@@ -206,12 +206,14 @@ class RequestExecutor:
         retried only within ``resend_window_s`` of the first attempt. ``discard`` cleans up results that
         arrive too late, and may be called twice for the same result.
         """
-        call = RetryingCall(self.sender, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard)
+        call = RetryingCall(
+            self.sender, request, send, timeout_s=timeout_s, resend_window_s=resend_window_s, discard=discard
+        )
         result = await call.run()
         self.discovery.ensure_started()
         return result
 
-    async def download(
+    async def start_download(
         self, request: Request, *, stall_s: float, timeout: Duration | None = None
     ) -> StreamingDownload:
         """Start a download, and return the first successful response. The caller must close it.
@@ -223,7 +225,7 @@ class RequestExecutor:
             endpoint = attempt.endpoint
             try:
                 response = await self.sender.open_stream(
-                    endpoint, attempt.request, headers_timeout_s=attempt.limit_s, stall_s=stall_s
+                    endpoint, attempt.request, headers_timeout_s=attempt.timeout_s, stall_s=stall_s
                 )
             except RaftkvError as error:
                 return error
@@ -235,7 +237,7 @@ class RequestExecutor:
                     return error
                 raise
 
-        timeout_s = self.timeout_s if timeout is None else positive_timeout_s(timeout)
+        timeout_s = self.timeout_s if timeout is None else parse_positive_timeout_s(timeout)
         return await self.run_with_retries(
             request, timeout_s, attempt_download, discard=lambda download: download.response.close()
         )

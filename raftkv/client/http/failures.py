@@ -50,7 +50,7 @@ _MAX_REJECTED_ROUNDS = 4
 _RETRYABLE_STATUSES = frozenset({WRONG_CLUSTER_STATUS, 408, 429, 502, 503, 504})
 
 # Errors with these statuses normally come from executing the write, such as a failed condition.
-_RESULT_STATUSES = frozenset({404, 409, 410, 412, 422})
+_STATE_MACHINE_STATUSES = frozenset({404, 409, 410, 412, 422})
 
 # These errors have a retryable status, but every node would return them.
 _CLUSTER_WIDE_ERRORS = (TooManyIdempotencyKeys, TooManyLeases, TooManyLogins, NoSuccessor)
@@ -75,12 +75,12 @@ class FailureTracker:
         self._unknown_outcome_error: RaftkvError | None = None
         # The most informative error response so far. It is more useful than a later connection failure.
         self._best_response_error: RaftkvError | None = None
-        self._reasons = ""
-        self._other_clusters: set[str] = set()
+        self._failure_summary = ""
+        self._wrong_cluster_endpoints: set[str] = set()
         # The non-retryable statuses returned by servers that aren't raftkv nodes, by endpoint.
         self._non_node_statuses: dict[str, int] = {}
 
-    def record_outcome(self, error: RaftkvError) -> RaftkvError:
+    def normalize_and_record_outcome(self, error: RaftkvError) -> RaftkvError:
         """Record an attempt's outcome, and return the error as the application should see it.
 
         The error is raised instead if the write was applied.
@@ -97,7 +97,7 @@ class FailureTracker:
             self._unknown_outcome_error = error
         return error
 
-    def record_or_raise(
+    def record_or_raise_if_final(
         self, endpoint: str, error: RaftkvError, endpoints: EndpointPool, inflight_count: int
     ) -> None:
         """Record an error from ``endpoint``, or raise the call's final error if no retry can succeed."""
@@ -105,12 +105,12 @@ class FailureTracker:
             if error.status < 500 and error.status not in _RETRYABLE_STATUSES:
                 self._non_node_statuses[endpoint] = error.status
         elif is_from_other_cluster(error):
-            self._other_clusters.add(endpoint)
-            if self._other_clusters.issuperset(endpoints.all):
+            self._wrong_cluster_endpoints.add(endpoint)
+            if self._wrong_cluster_endpoints.issuperset(endpoints.all):
                 if self.may_be_applied(inflight_count):
                     error.outcome = Outcome.UNKNOWN
                 raise self._unknown_outcome_error or error
-        elif _is_cluster_wide(error):
+        elif _is_same_on_every_node(error):
             if self.may_be_applied(inflight_count) and not _proves_no_attempt_succeeded(error, self._request):
                 error.outcome = Outcome.UNKNOWN
             raise error
@@ -121,11 +121,11 @@ class FailureTracker:
         if _rank_error(error) >= min_rank:
             self._best_response_error = error
 
-    def record_reasons(self, endpoints: EndpointPool, *, is_near_deadline: bool) -> None:
+    def save_failure_summary(self, endpoints: EndpointPool, *, is_near_deadline: bool) -> None:
         """Save the endpoints' failure reasons, to report them if no node responds."""
         # An attempt just before the deadline may have simply run out of time, so keep the earlier reasons.
-        if not (is_near_deadline and self._reasons):
-            self._reasons = endpoints.failure_summary
+        if not (is_near_deadline and self._failure_summary):
+            self._failure_summary = endpoints.failure_summary
 
     def may_be_applied(self, inflight_count: int) -> bool:
         """Return whether a failed or still running attempt may have applied the write."""
@@ -161,7 +161,7 @@ class FailureTracker:
         ):
             # A proxy's error says little, so add the reason that a node gave.
             unknown_outcome_error.detail += f". A node responded: {response_error.detail}"
-        return unknown_outcome_error or response_error or Unreachable(self._reasons)
+        return unknown_outcome_error or response_error or Unreachable(self._failure_summary)
 
 
 def is_from_other_cluster(error: RaftkvError) -> bool:
@@ -174,7 +174,7 @@ def is_unavailable(error: RaftkvError) -> bool:
     return isinstance(error, _UNAVAILABLE_ERRORS) or error.code == InvalidResponse.code
 
 
-def _is_cluster_wide(error: RaftkvError) -> bool:
+def _is_same_on_every_node(error: RaftkvError) -> bool:
     """Return whether every node would respond with this error, which makes failover pointless."""
     if isinstance(error, Unreachable):
         return False
@@ -202,4 +202,4 @@ def _proves_no_attempt_succeeded(error: RaftkvError, request: Request) -> bool:
     if isinstance(error, NotFound | IdempotencyKeyReleased):
         # These can occur without the write being executed.
         return False
-    return error.status in _RESULT_STATUSES or isinstance(error, WorkBudgetExceeded)
+    return error.status in _STATE_MACHINE_STATUSES or isinstance(error, WorkBudgetExceeded)

@@ -50,11 +50,11 @@ _MIN_ID_RESET_INTERVAL_S = 60.0
 _INFINITELY_LONG_AGO = -inf
 
 
-def _random_gap() -> int:
+def _random_sequence_gap() -> int:
     return secrets.randbits(_GAP_BITS)
 
 
-def _now_s() -> float:
+def _wall_clock_s() -> float:
     """Return wall clock time, because the monotonic clock may stop while a process is in a snapshot."""
     return time.time()
 
@@ -69,8 +69,8 @@ class IdempotencyKeyGenerator:
     def __init__(
         self,
         draw_id: Callable[[], str] = _random_client_id,
-        draw_gap: Callable[[], int] = _random_gap,
-        now_s: Callable[[], float] = _now_s,
+        draw_gap: Callable[[], int] = _random_sequence_gap,
+        now_s: Callable[[], float] = _wall_clock_s,
     ) -> None:
         """``draw_id`` returns 32 random hexadecimal digits, and ``draw_gap`` how many numbers to skip."""
         self.max_retry_s = MAX_RETRY_S

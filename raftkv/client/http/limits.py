@@ -52,7 +52,7 @@ _MAX_POLLS_PER_S = 200
 
 
 def classify_request(request: Request) -> RequestKind:
-    if request.is_urgent:
+    if request.is_lease_renewal:
         return "urgent"
     if request.is_release:
         return "release"
@@ -102,7 +102,7 @@ class Permit:
         return self in semaphore.permits[: semaphore.size]
 
     @property
-    def is_available(self) -> bool:
+    def would_be_admitted(self) -> bool:
         """Whether the permit would be admitted immediately if it joined the queue now."""
         return len(self._semaphore.permits) < self._semaphore.size
 
@@ -126,7 +126,7 @@ class LongPollPermit(Permit):
 
     __slots__ = ("_is_short_poll",)
 
-    def limit_wait(self, request: Request) -> Request:
+    def choose_long_or_short_poll(self, request: Request) -> Request:
         """Return the request, converted from a long poll to a short poll if the permit isn't admitted.
 
         The choice is recorded for ``wait_for_next_poll``, so call this method first.
@@ -148,7 +148,7 @@ class ConcurrencyLimits:
 
     def __init__(self, runtime: Runtime, get_group: Callable[[Request], str]) -> None:
         self._runtime = runtime
-        self._get_group = get_group
+        self._get_group_name = get_group
         self._semaphores: dict[Hashable, FifoSemaphore] = {}
         register_fork_listener(self)
 
@@ -157,12 +157,14 @@ class ConcurrencyLimits:
 
     def new_request_permit(self, request: Request, endpoint: str) -> Permit:
         kind = classify_request(request)
-        return Permit(self._get_semaphore((endpoint, self._get_group(request), kind), MAX_REQUESTS[kind]))
+        return Permit(
+            self._get_semaphore((endpoint, self._get_group_name(request), kind), MAX_REQUESTS[kind])
+        )
 
     def new_hedge_permit(self, request: Request) -> Permit:
         # Calls that are meant to wait, as for a lock, get a separate limit, because they may hold threads for
         # hours during an outage.
-        key = "hedges", self._get_group(request), classify_request(request), request.wait_s > 0
+        key = "hedges", self._get_group_name(request), classify_request(request), request.wait_s > 0
         return Permit(self._get_semaphore(key, MAX_HEDGED_CALLS))
 
     def new_poll_permit(self) -> LongPollPermit:

@@ -41,10 +41,10 @@ class PendingConnections(Generic[T]):
         """``is_usable`` checks whether the connection from an abandoned attempt can still be used."""
         self._runtime = runtime
         self._is_usable = is_usable
-        self._close = close
+        self._close_connection = close
         self._semaphore = FifoSemaphore(runtime, MAX_ATTEMPTS)
-        self._running: set[Task[T]] = set()
-        self._abandoned: deque[Task[T]] = deque()
+        self._running_attempts: set[Task[T]] = set()
+        self._abandoned_attempts: deque[Task[T]] = deque()
         self._is_closed = False
 
     async def get_connection(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -53,14 +53,14 @@ class PendingConnections(Generic[T]):
             await permit.wait()
             if self._is_closed:
                 raise ConnectionAbortedError(_CLOSED_MESSAGE)
-            attempt = self._adopt_abandoned_attempt() or self._start_attempt(connect)
+            attempt = self._pop_reusable_attempt() or self._start_attempt(connect)
             if attempt is None:
                 # No task could be started, so connect in the caller's task.
                 return await connect()
             try:
                 await wait_for_task(self._runtime, attempt)
             except BaseException:
-                self._abandoned.append(attempt)
+                self._abandoned_attempts.append(attempt)
                 attempt.add_done_callback(_mark_exception_retrieved)
                 raise
             if attempt.cancelled():
@@ -70,12 +70,12 @@ class PendingConnections(Generic[T]):
     async def close(self) -> None:
         """Cancel all attempts, and close the connections that no caller is waiting for."""
         self._is_closed = True
-        for attempt in self._running.copy():
+        for attempt in self._running_attempts.copy():
             await self._runtime.cancel_and_wait(attempt)
-        while (unused := self._adopt_abandoned_attempt()) is not None:
+        while (unused := self._pop_reusable_attempt()) is not None:
             # In a forked child, attempts inherited from the parent never finish.
             if unused.done():
-                self._close(unused.result())
+                self._close_connection(unused.result())
 
     def _start_attempt(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> Task[T] | None:
         """Start an attempt in a new task. Return None if the process is exiting or has too many threads."""
@@ -85,22 +85,22 @@ class PendingConnections(Generic[T]):
         except RuntimeError:
             coroutine.close()
             return None
-        self._running.add(attempt)
-        attempt.add_done_callback(self._running.discard)
+        self._running_attempts.add(attempt)
+        attempt.add_done_callback(self._running_attempts.discard)
         return attempt
 
-    def _adopt_abandoned_attempt(self) -> Task[T] | None:
+    def _pop_reusable_attempt(self) -> Task[T] | None:
         """Pop the oldest abandoned attempt that is still running or has a usable connection, if any."""
         with suppress(IndexError):
             while True:
-                attempt = self._abandoned.popleft()
+                attempt = self._abandoned_attempts.popleft()
                 if not attempt.done():
                     return attempt
                 # Skip failed attempts, because an old failure says nothing about the node's current state.
                 if _has_connected(attempt):
                     if self._is_usable(attempt.result()):
                         return attempt
-                    self._close(attempt.result())
+                    self._close_connection(attempt.result())
         return None
 
 

@@ -75,12 +75,12 @@ class RequestSender:
         self.runtime = runtime
         self.endpoints = endpoints
         self.credentials = credentials
-        self.cluster = ClusterIdTracker()
+        self.cluster_tracker = ClusterIdTracker()
         self.availability = AvailabilityTracker()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.send_once, enabled=discover)
         self.limits = ConcurrencyLimits(runtime, self.discovery.get_group_name)
         get_tls_context = TlsContextLoader(tls).get_context
-        self.sockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)
+        self.websockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)
         self._session = HttpSession(runtime, transport, get_tls_context, only_nodes=True, limits=self.limits)
 
     def reopen(self) -> None:
@@ -88,15 +88,15 @@ class RequestSender:
 
         The cluster id is reset, because the calls may reach a new cluster, as in a test suite's next test.
         """
-        self.cluster = ClusterIdTracker()
+        self.cluster_tracker = ClusterIdTracker()
         self.discovery.reopen()
         self._session.reopen()
-        self.sockets.reopen()
+        self.websockets.reopen()
 
     async def close(self) -> None:
         await self.discovery.close()
         await self._session.close()
-        await self.sockets.close()
+        await self.websockets.close()
 
     async def send_attempt(self, attempt: RequestAttempt) -> BufferedResponse | RaftkvError:
         """Send an attempt over REST, and return the successful response or the error.
@@ -105,13 +105,13 @@ class RequestSender:
         """
         request = attempt.request
         endpoint = attempt.endpoint
-        expected_cluster_id = self.cluster.id
-        if not request.repeatable and (error := await self._probe_endpoint(attempt)):
+        expected_cluster_id = self.cluster_tracker.id
+        if not request.repeatable and (error := await self._probe_if_unconfirmed(attempt)):
             return error
         started_at = self.runtime.time()
-        attempt.after_wait = partial(self._try_switch_to_websocket, request, endpoint)
+        attempt.after_permit_wait = partial(self._try_switch_to_websocket, request, endpoint)
         try:
-            response = await self.send_once(request, endpoint, attempt.limit_s, attempt)
+            response = await self.send_once(request, endpoint, attempt.timeout_s, attempt)
         except _SwitchedToWebSocket as switched:
             with closing(switched.call):
                 return await self.finish_websocket_attempt(switched.call, started_at, attempt)
@@ -122,26 +122,26 @@ class RequestSender:
         if (
             not expected_cluster_id
             and response.status < 500
-            and not self.cluster.pin_or_verify(response.headers.get(_CLUSTER_HEADER, ""))
+            and not self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, ""))
         ):
             outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
             return WrongCluster(
                 f"{endpoint} belongs to a different cluster than the first node that responded",
                 outcome=outcome,
             )
-        if not self.process_response(request, response):
+        if not self.record_and_check_success(request, response):
             return parse_error(response)
         self.discovery.ensure_started()
         # The response may offer a WebSocket for later requests.
-        self.sockets.on_rest_response(request, response)
+        self.websockets.on_rest_response(request, response)
         return response
 
     def _try_switch_to_websocket(self, request: Request, endpoint: str) -> None:
         """If a WebSocket has become ready, send the request on it and raise ``_SwitchedToWebSocket``."""
-        if not self.sockets.can_send(request):
+        if not self.websockets.should_try_websocket(request):
             return
         # No timeout parameters are passed, because the request already contains them.
-        call = self.sockets.send(request, (), endpoint, self.credentials, self.cluster.id)
+        call = self.websockets.try_send(request, (), endpoint, self.credentials, self.cluster_tracker.id)
         if call is not None:
             raise _SwitchedToWebSocket(call)
 
@@ -155,7 +155,7 @@ class RequestSender:
         """
         request = attempt.request
         endpoint = attempt.endpoint
-        deadline = sent_at + attempt.limit_s
+        deadline = sent_at + attempt.timeout_s
         if call.result is None:
             with suppress(TimeoutError):
                 async with self.runtime.timeout(deadline - self.runtime.time()):
@@ -170,20 +170,20 @@ class RequestSender:
             # Cancel the call, because a call that is reported as unsent must not be sent later.
             call.close()
         if isinstance(result, RestFallbackRequired):
-            attempt.limit_s = deadline - self.runtime.time()
+            attempt.timeout_s = deadline - self.runtime.time()
             attempt.request = request._replace(allows_websocket=False)
             return await self.send_attempt(attempt)
         if not isinstance(result, BufferedResponse):
             self.endpoints.record_failure(endpoint, result)
             return _to_client_error(result, request, endpoint)
-        if self.process_response(request, result):
+        if self.record_and_check_success(request, result):
             return result
         if isinstance(error := parse_error(result), NoQuorum | TimedOut):
             # Stop using this node's WebSockets, so that a load balancer can pick a healthier node.
-            self.sockets.retire_and_back_off(endpoint)
+            self.websockets.retire_and_back_off(endpoint)
         return error
 
-    def process_response(self, request: Request, response: BufferedResponse) -> bool:
+    def record_and_check_success(self, request: Request, response: BufferedResponse) -> bool:
         """Update the endpoint and discovery state from a response, and return whether it is a success."""
         endpoint, status, headers, _ = response
         self.endpoints.record_response(endpoint)
@@ -195,7 +195,7 @@ class RequestSender:
             return True
         return False
 
-    async def _probe_endpoint(self, attempt: RequestAttempt) -> RaftkvError | None:
+    async def _probe_if_unconfirmed(self, attempt: RequestAttempt) -> RaftkvError | None:
         """Check that a node responds at the attempt's endpoint, and return an error if not.
 
         This protects requests that aren't safe to send twice. If one reached a hung node, or a server that
@@ -213,7 +213,7 @@ class RequestSender:
             error = _to_client_error(failure, _PROBE_REQUEST, endpoint)
             error.outcome = Outcome.NOT_APPLIED
             return error
-        attempt.limit_s -= self.runtime.time() - started_at
+        attempt.timeout_s -= self.runtime.time() - started_at
         return None
 
     async def send_once(
@@ -242,9 +242,9 @@ class RequestSender:
         headers = {**self.credentials.get_headers(), **request.headers, PREFER_HEADER: PACKED_PREFERENCE}
         if request.idempotency_key is not None:
             headers[IDEMPOTENCY_KEY_HEADER] = request.idempotency_key
-        if self.cluster.id:
-            headers[CLUSTER_HEADER] = self.cluster.id
-        if self.endpoints.is_non_node(endpoint):
+        if self.cluster_tracker.id:
+            headers[CLUSTER_HEADER] = self.cluster_tracker.id
+        if self.endpoints.is_non_raftkv_server(endpoint):
             # Behind a TCP load balancer, only a new connection can reach another server.
             headers["Connection"] = "close"
         return request._replace(headers=headers)
@@ -280,7 +280,7 @@ class RequestSender:
                 raise parse_error(
                     BufferedResponse(endpoint, response.status, response.headers, await response.read())
                 )
-        if self.cluster.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
+        if self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
             self.discovery.on_members_checksum(endpoint, response.headers.get(_MEMBERS_HEADER))
         return response
 

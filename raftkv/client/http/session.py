@@ -18,7 +18,7 @@ from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
 from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.credentials import HEADER as AUTHORIZATION_HEADER
-from raftkv.client.http.endpoints import split_endpoint
+from raftkv.client.http.endpoints import split_origin_and_prefix
 from raftkv.client.http.limits import ConcurrencyLimits
 from raftkv.client.http.tls import TlsContextProvider
 from raftkv.client.http.transport import (
@@ -78,14 +78,14 @@ class HttpSession:
         With ``limits``, a request may have to wait for a permit, which counts against its connect timeout.
         """
         self._limits = limits
-        self._only_nodes = only_nodes
+        self._requires_node_response = only_nodes
         self._runtime = runtime
         self._transport = transport
         self._get_tls_context = tls
         # The most recent TLS context with which a node responded.
         self._last_accepted_context: ssl.SSLContext | None = None
         # For each endpoint that rejected the new certificate, the time at which to try it again.
-        self._rejected_until: dict[str, float] = {}
+        self._use_old_cert_until: dict[str, float] = {}
         self._is_closed = False
 
     async def fetch(
@@ -110,7 +110,7 @@ class HttpSession:
             return response.status, response.headers, b"".join(chunks)
 
         connect_s = inf if attempt is None else attempt.connect_timeout_s
-        after_wait = None if attempt is None else attempt.after_wait
+        after_wait = None if attempt is None else attempt.after_permit_wait
         return await self._request(
             request, endpoint, read_response, timeout_s, connect_s, after_wait=after_wait
         )
@@ -160,8 +160,8 @@ class HttpSession:
         The connection must be established within ``connect_s``. If the request has to wait for a permit,
         ``after_wait`` is called before sending, and may raise to prevent that.
         """
-        _check_headers(request.headers)
-        endpoint, path_prefix = split_endpoint(endpoint)
+        _check_headers_printable(request.headers)
+        endpoint, path_prefix = split_origin_and_prefix(endpoint)
         permit_context = (
             nullcontext() if self._limits is None else self._limits.new_request_permit(request, endpoint)
         )
@@ -194,7 +194,7 @@ class HttpSession:
                     else:
                         response = await self._transport.send(request, endpoint, None, progress)
                     needs_body_check = (
-                        self._only_nodes
+                        self._requires_node_response
                         and _PACKED_HEADER not in response.headers
                         and _CLUSTER_HEADER not in response.headers
                     )
@@ -233,7 +233,7 @@ class HttpSession:
             removed_cas = _get_trusted_cas(fallback_context) - _get_trusted_cas(current_context)
             if removed_cas:
                 fallback_context = None
-            elif self._runtime.time() < self._rejected_until.get(endpoint, -inf):
+            elif self._runtime.time() < self._use_old_cert_until.get(endpoint, -inf):
                 return await self._transport.send(request, endpoint, fallback_context, progress)
 
         try:
@@ -246,7 +246,7 @@ class HttpSession:
             return response
 
         # The node rejected the new certificate, so it never saw the request.
-        self._rejected_until[endpoint] = self._runtime.time() + _CERT_FALLBACK_S
+        self._use_old_cert_until[endpoint] = self._runtime.time() + _CERT_FALLBACK_S
         progress.is_connected = False
         return await self._transport.send(request, endpoint, fallback_context, progress)
 
@@ -285,7 +285,7 @@ async def _require_node_response(response: StreamingResponse) -> StreamingRespon
     return response._replace(chunks=replay_body())
 
 
-def _check_headers(headers: Mapping[str, str]) -> None:
+def _check_headers_printable(headers: Mapping[str, str]) -> None:
     """Reject headers with control characters before the HTTP library does, whose error leaks credentials."""
     for name, value in headers.items():
         if not value.isprintable():

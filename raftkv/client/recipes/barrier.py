@@ -111,14 +111,14 @@ class AsyncBarrier:
         self.name = name
         self.parties = check_positive_int("parties", parties, MAX_PARTIES)
         self._runtime = runtime
-        self._calls = client
+        self._client = client
         self._ttl_s = to_seconds(ttl)
         self._prefix = build_recipe_prefix("barriers", name)
         self._state_key = f"{self._prefix}state"
         # The party has a lease only while it is a member.
         self._kept_lease: AsyncKeptLease | None = None
         # Whether the party is inside its ``async with`` block, and so stays a member between rounds.
-        self._in_block = False
+        self._is_in_with_block = False
         self._is_waiting = False
 
     async def wait(self, timeout: Duration | None = None) -> int:
@@ -145,7 +145,7 @@ class AsyncBarrier:
         try:
             with annotate_permission_error(ALL_ACTIONS, self._prefix):
                 round_number = await self._arrive_and_wait(timeout_s)
-            if not self._in_block:
+            if not self._is_in_with_block:
                 await self._leave()
         except BaseException:
             await self._runtime.run_cleanup(self._release_lease())
@@ -155,7 +155,7 @@ class AsyncBarrier:
         return round_number
 
     async def __aenter__(self) -> Self:
-        self._in_block = True
+        self._is_in_with_block = True
         return self
 
     async def __aexit__(
@@ -164,7 +164,7 @@ class AsyncBarrier:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._in_block = False
+        self._is_in_with_block = False
         try:
             if error is None:
                 await self._leave()
@@ -195,11 +195,11 @@ class AsyncBarrier:
         """Record this party's arrival, and return its round number and the resulting state."""
         was_member = self._kept_lease is not None
         if self._kept_lease is None:
-            self._kept_lease = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, key=self._state_key)
+            self._kept_lease = AsyncKeptLease(self._runtime, self._client, self._ttl_s, key=self._state_key)
             await self._kept_lease.start()
         lease_id = self._kept_lease.id
         while True:
-            snapshot = await self._read_and_break_if_dead()
+            snapshot = await self._break_round_if_member_died()
             state = snapshot.state
             if was_member and lease_id not in state.members:
                 raise BarrierBroken(f"{self} was broken since this party's last round")
@@ -216,13 +216,13 @@ class AsyncBarrier:
     async def _wait_for_round_end(self, round_number: int) -> _BarrierState:
         """Watch the barrier until the round ends, and return the resulting state."""
         async with (
-            AsyncView(self._runtime, self._calls, self._prefix) as view,
+            AsyncView(self._runtime, self._client, self._prefix) as view,
             aclosing(view._iter_states()) as changes,
         ):
             async for items in changes:
                 snapshot = self._parse_snapshot(items)
                 if snapshot.has_dead_member:
-                    snapshot = await self._read_and_break_if_dead()
+                    snapshot = await self._break_round_if_member_died()
                 if snapshot.state.round > round_number:
                     return snapshot.state
                 if self._kept_lease is None or self._kept_lease.id not in snapshot.state.members:
@@ -251,7 +251,7 @@ class AsyncBarrier:
         if lease is not None:
             await lease.stop()
 
-    async def _read_and_break_if_dead(self) -> _BarrierSnapshot:
+    async def _break_round_if_member_died(self) -> _BarrierSnapshot:
         """Break the round if a member has died, and return a fresh snapshot without dead members."""
         while (snapshot := await self._read_snapshot()).has_dead_member:
             await self._compare_and_set_state(
@@ -260,7 +260,7 @@ class AsyncBarrier:
         return snapshot
 
     async def _read_snapshot(self) -> _BarrierSnapshot:
-        return self._parse_snapshot({item.key: item async for item in self._calls.scan(self._prefix)})
+        return self._parse_snapshot({item.key: item async for item in self._client.scan(self._prefix)})
 
     def _parse_snapshot(self, items: dict[str, Item]) -> _BarrierSnapshot:
         state_item = items.pop(self._state_key, None)
@@ -274,7 +274,7 @@ class AsyncBarrier:
     ) -> bool:
         """Write ``state``, or return False if another party has changed it since ``expected`` was read."""
         put = Put(self._state_key, json.dumps(asdict(state)), "application/json")
-        result = await self._calls.commit(
+        result = await self._client.commit(
             Txn(when=(ModRevision(self._state_key) == expected.revision,), then=(put, *extra_operations))
         )
         return result.succeeded

@@ -36,7 +36,7 @@ class ClusterClock:
         self._offset_s: float | None = None
         self._created_at = Instant()
         self._refreshed_at_s = -inf
-        self._has_warned = False
+        self._has_warned_of_skew = False
 
     async def read(self, timeout: Duration | None = None) -> float:
         """Return the current time, querying a node if ``REFRESH_INTERVAL_S`` has passed.
@@ -44,21 +44,21 @@ class ClusterClock:
         During an outage, the time is extrapolated from the last response. If there has been no response yet,
         this raises ``RaftkvError``.
         """
-        if self._local_time_s() >= self._refreshed_at_s + REFRESH_INTERVAL_S:
+        if self._monotonic_time_s() >= self._refreshed_at_s + REFRESH_INTERVAL_S:
             try:
                 await self._refresh_offset(timeout)
             except RaftkvError as error:
                 if self._offset_s is None or not is_transient(error):
                     raise
-            self._refreshed_at_s = self._local_time_s()
+            self._refreshed_at_s = self._monotonic_time_s()
         return self.now()
 
     def now(self) -> float:
         """Return the current time without a request. Requires an earlier successful ``read``."""
         assert self._offset_s is not None
-        return self._offset_s + self._local_time_s()
+        return self._offset_s + self._monotonic_time_s()
 
-    def _local_time_s(self) -> float:
+    def _monotonic_time_s(self) -> float:
         """Return the monotonic time, including the time for which the host was suspended."""
         return self._runtime.time() + self._created_at.suspended_s
 
@@ -68,10 +68,10 @@ class ClusterClock:
         wall_ms = (await self._fetch_status(timeout=timeout)).get("wall_ms", time.time() * 1000)
         if wall_ms is None:
             raise NoQuorum("the node doesn't know the time yet: it hasn't heard from a majority. Try again")
-        self._offset_s = wall_ms / 1000 - self._local_time_s()
+        self._offset_s = wall_ms / 1000 - self._monotonic_time_s()
         ahead_s = time.time() - wall_ms / 1000
-        if abs(ahead_s) > _SKEW_WARNING_S and not self._has_warned:
-            self._has_warned = True
+        if abs(ahead_s) > _SKEW_WARNING_S and not self._has_warned_of_skew:
+            self._has_warned_of_skew = True
             logger.warning(
                 "This host's clock is %.0f s %s the cluster's, whose time is used instead",
                 abs(ahead_s),

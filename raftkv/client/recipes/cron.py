@@ -83,7 +83,7 @@ class CronExpression:
         whole_instant = floor(instant)
         local_time = self.to_local_time(whole_instant).replace(tzinfo=None)
         due_at = self._find_first_due(local_time, whole_instant)
-        last_occurrence = self._resolve_local_time(local_time).last
+        last_occurrence = self._find_occurrences(local_time).last
         if last_occurrence > whole_instant:
             # The clocks are about to go back, so earlier local times will occur again. For example, at the
             # first 02:45, the search above finds 03:30 for ``30 * * * *``, and misses the second 02:30.
@@ -115,7 +115,7 @@ class CronExpression:
         for candidate in CronSim(self.expression, after_local_time):
             if candidate.year > after_local_time.year + _MAX_SEARCH_YEARS:
                 break
-            occurrences = self._resolve_local_time(candidate)
+            occurrences = self._find_occurrences(candidate)
             if occurrences.is_skipped:
                 if not self._is_interval:
                     return self._find_dst_transition(before=occurrences.last, after=occurrences.first)
@@ -125,7 +125,7 @@ class CronExpression:
                 return occurrences.last
         raise ValueError(f"the cron expression {self.expression!r} is never due")
 
-    def _resolve_local_time(self, local_time: datetime) -> _Occurrences:
+    def _find_occurrences(self, local_time: datetime) -> _Occurrences:
         # ``fold`` selects the UTC offset from before (0) or after (1) a transition (PEP 495).
         first = local_time.replace(tzinfo=self._zone, fold=0).timestamp()
         last = local_time.replace(tzinfo=self._zone, fold=1).timestamp()

@@ -36,7 +36,7 @@ _INITIAL_FAILURE_BACKOFF_S = 2 * _RETRY_DELAY_S
 _HEALTHY_AFTER_S = 60.0
 
 
-async def run_campaign(
+async def campaign_until_stopped(
     runtime: Runtime,
     activity: StoppableActivity,
     leadership: AsyncLeadership,
@@ -140,7 +140,7 @@ async def run_as_leader(
             runtime.cancel(signal_task)
 
     with lifecycle.track_activity(grace) as activity:
-        await run_campaign(runtime, activity, leadership, partial(work, activity))
+        await campaign_until_stopped(runtime, activity, leadership, partial(work, activity))
 
 
 def check_not_coroutine(result: object) -> None:
@@ -150,7 +150,7 @@ def check_not_coroutine(result: object) -> None:
         raise TypeError("the function has returned a coroutine, which Client can't run: use AsyncClient")
 
 
-def accepts_arguments(function: Callable[..., object], count: int) -> bool:
+def accepts_argument_count(function: Callable[..., object], count: int) -> bool:
     """Return whether ``function`` can be called with ``count`` positional arguments."""
     try:
         get_signature(function).bind(*range(count))

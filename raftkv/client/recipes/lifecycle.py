@@ -57,7 +57,7 @@ _EXIT_TIMEOUT_S = 5.0
 
 # How many activities one task may start after a stop. A pool thread may legitimately start several, but only
 # an infinite loop starts this many.
-_MAX_LATE_STARTS = 100
+_MAX_STARTS_AFTER_STOP = 100
 
 
 class ActivityStopped(Exception):
@@ -85,7 +85,7 @@ class ClientLifecycle:
         self._activities: dict[StoppableActivity, bool] = {}
         self._activity_ended = Notifier(runtime)
         # For each task, how many activities it has started after a stop.
-        self._late_starts = Counter[object]()
+        self._starts_after_stop = Counter[object]()
         # During shutdown, limits how long cleanup requests, such as lease revocations, may take.
         self.release_timeout = ReleaseTimeoutPolicy(runtime)
         register_fork_listener(self)
@@ -101,14 +101,14 @@ class ClientLifecycle:
 
         Raises ``RuntimeError`` if the caller keeps starting activities after a stop.
         """
-        if self._is_stopped(is_main_loop):
-            self._count_late_start()
+        if self._is_stop_requested(is_main_loop):
+            self._limit_starts_after_stop()
         grace_s = to_timeout_s(grace)
         activity = StoppableActivity(self.runtime, self.release_timeout, inf if grace_s is None else grace_s)
         sigterm = self.stop_on_sigterm() if is_main_loop else nullcontext()
         self._activities[activity] = is_main_loop
         try:
-            if self._is_stopped(is_main_loop):
+            if self._is_stop_requested(is_main_loop):
                 activity.stop()
             with sigterm, suppress(ActivityStopped):
                 yield activity
@@ -121,13 +121,13 @@ class ClientLifecycle:
         """Return a context in which SIGTERM stops the main loops, unless the program has its own handler."""
         return stop_on_sigterm(self.runtime, self._stop_main_loops)
 
-    def _is_stopped(self, is_main_loop: bool) -> bool:
+    def _is_stop_requested(self, is_main_loop: bool) -> bool:
         return self.is_stopping if is_main_loop else self._is_stopping_all
 
-    def _count_late_start(self) -> None:
+    def _limit_starts_after_stop(self) -> None:
         task = self.runtime.current_task()
-        self._late_starts[task] += 1
-        if self._late_starts[task] > _MAX_LATE_STARTS:
+        self._starts_after_stop[task] += 1
+        if self._starts_after_stop[task] > _MAX_STARTS_AFTER_STOP:
             raise RuntimeError(
                 "this client was stopped by SIGTERM, stop() or close(), so its workers and loops exit "
                 "immediately. Instead of 'while True', use 'while not client.stopping'"
@@ -177,12 +177,12 @@ class ClientLifecycle:
         self.release_timeout.begin_shutdown()
 
     @property
-    def is_running(self) -> bool:
+    def has_running_activities(self) -> bool:
         """Whether any activity is still running."""
         return bool(self._activities)
 
     @property
-    def is_within_activity(self) -> bool:
+    def is_caller_in_activity(self) -> bool:
         """Whether the current task or thread runs an activity, and so can't wait for it to finish."""
         return any(activity.is_run_by(self.runtime.current_task()) for activity in self._activities.copy())
 
@@ -205,7 +205,7 @@ class ClientLifecycle:
         """Allow activities to run again, and discard any that an earlier event loop left behind."""
         self.is_stopping = self._is_stopping_all = False
         self._activities = {}
-        self._late_starts.clear()
+        self._starts_after_stop.clear()
         self.release_timeout = ReleaseTimeoutPolicy(self.runtime)
 
     def after_fork(self) -> None:
@@ -227,11 +227,11 @@ class _MonitoredBlock:
 
         # Whether the monitor task has finished handling this block.
         self.is_handled = False
-        self._finish_permits = AtomicCounter(1)
+        self._outcome_claims_left = AtomicCounter(1)
 
-    def try_finish(self) -> bool:
+    def try_claim_outcome(self) -> bool:
         """Return True for the first caller only."""
-        return self._finish_permits.try_decrement()
+        return self._outcome_claims_left.try_decrement()
 
 
 class StoppableActivity:
@@ -246,7 +246,7 @@ class StoppableActivity:
         self.worker_tasks: set[object] = set()
         self._owner_task = runtime.current_task()
         self._runtime = runtime
-        self._release_timeout = release_timeout
+        self._release_timeout_policy = release_timeout
         # The end of the grace period; ``inf`` until a stop, or if the period is unlimited.
         self._grace_deadline = inf
         self._schedule_grace_period = runtime.make_threadsafe(self._start_grace_period)
@@ -257,7 +257,7 @@ class StoppableActivity:
         # sleeps until the latest job's deadline.
         self._monitor_task: Task[None] | None = None
         self._latest_block: _MonitoredBlock | None = None
-        self._next_check_at = inf
+        self._monitor_wakes_at = inf
 
     def stop(self) -> None:
         """Stop accepting work, and start the grace period. This is non-blocking and idempotent."""
@@ -278,13 +278,13 @@ class StoppableActivity:
         self._grace_deadline = self._runtime.time() + self.grace_s
         self.changed.notify()
 
-    def shutdown_timeout(self) -> AbstractAsyncContextManager[None]:
+    def timeout_during_shutdown(self) -> AbstractAsyncContextManager[None]:
         """Return a timeout that applies only during shutdown, for requests such as a job's acknowledgement.
 
         After a stop, the request gets the rest of the grace period (if finite), but at least
         ``RELEASE_TIMEOUT_S``. When that time is up, the block raises ``Unreachable``.
         """
-        return self._release_timeout.apply_timeout(
+        return self._release_timeout_policy.timeout_on_shutdown(
             not_before=lambda: self._grace_deadline if self._grace_deadline < inf else -inf
         )
 
@@ -342,7 +342,7 @@ class StoppableActivity:
                 await runtime.cancel_and_wait(task)
             self.worker_tasks.discard(task)
         error = None if task.cancelled() else task.result()
-        if error is not None and not is_function_failure(error):
+        if error is not None and not is_user_function_failure(error):
             raise error
         if overdue_reason is not None and error is not None:
             # The cancellation's traceback shows where the function was waiting.
@@ -367,7 +367,7 @@ class StoppableActivity:
             yield block
         finally:
             self.worker_tasks.discard(worker)
-            finished_in_time = block.try_finish()
+            finished_in_time = block.try_claim_outcome()
         if not finished_in_time:
             await self.changed.wait_until(lambda: block.is_handled)
 
@@ -378,7 +378,7 @@ class StoppableActivity:
         monitor = self._monitor_task
         if monitor is None or monitor.done() or not self._runtime.owns_task(monitor):
             self._monitor_task = self._runtime.spawn(self._run_monitor())
-        elif self._get_deadline(block) < self._next_check_at:
+        elif self._get_deadline(block) < self._monitor_wakes_at:
             self.changed.notify()
 
     def _get_deadline(self, block: _MonitoredBlock | None) -> float:
@@ -389,20 +389,20 @@ class StoppableActivity:
         """Sleep until the latest block's deadline and handle it, repeating until the activity finishes."""
 
         def should_wake_early() -> bool:
-            return self._is_finished or self._get_deadline(self._latest_block) < self._next_check_at
+            return self._is_finished or self._get_deadline(self._latest_block) < self._monitor_wakes_at
 
         while not self._is_finished:
             block = self._latest_block
-            self._next_check_at = self._get_deadline(block)
-            sleep_s = max(0.0, self._next_check_at - self._runtime.time())
+            self._monitor_wakes_at = self._get_deadline(block)
+            sleep_s = max(0.0, self._monitor_wakes_at - self._runtime.time())
             woke_early = await self.changed.wait_until(should_wake_early, sleep_s)
             if block is not None and not woke_early:
-                await self._handle_overdue_block(block)
+                await self._on_block_deadline(block)
 
-    async def _handle_overdue_block(self, block: _MonitoredBlock) -> None:
+    async def _on_block_deadline(self, block: _MonitoredBlock) -> None:
         """Report a block as overdue, unless it has already finished."""
         try:
-            if block.try_finish():
+            if block.try_claim_outcome():
                 reason = self._make_overdue_error(block.deadline, block.time_limit_s)
                 block.overdue_reason = reason
                 if block.on_overdue is not None:
@@ -438,10 +438,10 @@ def parse_time_limit(time_limit: Duration | None) -> float | None:
     return limit_s
 
 
-def is_function_failure(error: BaseException) -> bool:
+def is_user_function_failure(error: BaseException) -> bool:
     """Return whether an exception is a failure of the user's function, rather than a request to exit."""
     if isinstance(error, BaseExceptionGroup):
-        return all(is_function_failure(inner_error) for inner_error in error.exceptions)
+        return all(is_user_function_failure(inner_error) for inner_error in error.exceptions)
     if isinstance(error, SystemExit):
         return threading.current_thread() is not threading.main_thread()
 
@@ -471,7 +471,7 @@ async def _capture_error(function: Callable[[], Awaitable[object]]) -> BaseExcep
             await result
             return None
     except BaseException as error:
-        if not is_function_failure(error):
+        if not is_user_function_failure(error):
             raise
         return error
     raise TypeError("AsyncClient needs a function defined with async def. For a blocking one, use Client")

@@ -21,8 +21,8 @@ from types import TracebackType
 from typing import Self
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, run_unless_lost
-from raftkv.client.calls.locks import build_proclaim_request, wait_until_acquired
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, run_unless_lease_lost
+from raftkv.client.calls.locks import build_proclaim_request, poll_until_acquired
 from raftkv.client.encoding import Data, build_path, decode_field, encode_field, encode_value
 from raftkv.client.errors import LockLost
 from raftkv.client.http.executor import RequestExecutor
@@ -37,8 +37,8 @@ class BaseLock:
     """The base class of locks and leaderships. Only one task at a time may use an instance."""
 
     # Set by subclasses: the path of the REST resource, and the words that precede the name in messages.
-    _path: str
-    _description: str
+    _resource_path: str
+    _message_label: str
 
     def __init__(
         self,
@@ -60,17 +60,17 @@ class BaseLock:
         self.name = name
         self._sharing_fields = sharing or {}
         self._executor = executor
-        self._calls = calls
+        self._lease_client = calls
         # Using a spare lease appends a random suffix to the entry's value. A value that the user supplied
         # must stay unchanged, so such a lock uses no spare leases.
         self._spare_leases = spare_leases if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
-        self._value = None if value is None else encode_value(value)
+        self._entry_value = None if value is None else encode_value(value)
         # The lease is set from the start of an acquisition, but the token only once it has succeeded.
         self._kept_lease: AsyncKeptLease | None = None
         self._fencing_token: int | None = None
-        # Set by ``leader.run_campaign``, so that all acquisitions of one campaign share a retry state.
+        # Set by ``leader.campaign_until_stopped``, so that all acquisitions of one campaign share a retry state.
         self._campaign_retry_state: RetryState | None = None
         self._entry_key = b""
         # Why the lock was last lost, or "" if it wasn't.
@@ -131,17 +131,17 @@ class BaseLock:
 
     def _make_lost_error(self) -> LockLost:
         """Return an error that explains why the lock isn't held."""
-        self._record_loss_reason()
+        self._record_reason_if_lost()
         if self._loss_reason:
             return LockLost(f"{self} was lost, and others may hold it now: {self._loss_reason}")
         return LockLost(f"{self} is not held: acquire it first")
 
-    def _record_loss_reason(self) -> None:
+    def _record_reason_if_lost(self) -> None:
         if self._fencing_token is not None and self._kept_lease is not None and self._kept_lease.lost:
             self._loss_reason = self._kept_lease.why_lost
 
     def __str__(self) -> str:
-        return f"the {self._description} {self.name!r}"
+        return f"the {self._message_label} {self.name!r}"
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is lost or released.
@@ -208,7 +208,7 @@ class BaseLock:
         """Acquire the lock with a spare lease (see ``spare_leases``) if possible, or else a new lease."""
         spare = None
         if self._spare_leases is not None:
-            spare = self._spare_leases.pop(self.name, to_seconds(self._ttl))
+            spare = self._spare_leases.pop_usable(self.name, to_seconds(self._ttl))
         if spare is not None:
             started_at = self._executor.runtime.time()
             try:
@@ -230,22 +230,22 @@ class BaseLock:
     ) -> int:
         """Queue for the lock with ``spare``, or with a new lease if it is None. Return the fencing token."""
         lease = self._kept_lease = LockLease(
-            self._executor, self._calls, self._spare_leases, self.name, self._ttl, spare=spare
+            self._executor, self._lease_client, self._spare_leases, self.name, self._ttl, spare=spare
         )
         try:
             await lease.start(timeout=timeout)
             # Now that there is a lease, retry transient errors instead of raising them.
             retry_state.retries_at_startup = True
-            value = describe_process() if self._value is None else self._value
+            value = describe_process() if self._entry_value is None else self._entry_value
             if spare is not None:
                 # Processes cloned from a memory snapshot, for example of a VM, share their spare leases. The
                 # random suffix identifies which process created the entry.
                 value += f" ({secrets.token_hex(6)})".encode()
-            path = build_path(self._path, self.name)
+            path = build_path(self._resource_path, self.name)
             fields = {**encode_field("value", value), **self._sharing_fields}
-            entry = await run_unless_lost(
+            entry = await run_unless_lease_lost(
                 lease,
-                lambda: wait_until_acquired(
+                lambda: poll_until_acquired(
                     self._executor, path, lease.id, wait_s, fields, timeout=timeout, retry_state=retry_state
                 ),
             )
@@ -269,7 +269,7 @@ class BaseLock:
         Args:
             timeout: The time limit in seconds. None means the TTL.
         """
-        self._record_loss_reason()
+        self._record_reason_if_lost()
         lease, self._kept_lease, self._fencing_token = self._kept_lease, None, None
         if lease is not None:
             await lease.stop(timeout=timeout)
@@ -325,8 +325,8 @@ class AsyncLock(BaseLock):
     Use it in an ``async with`` block. If the lock is lost, the block is cancelled and raises ``LockLost``.
     """
 
-    _path = "/v1/locks"
-    _description = "lock"
+    _resource_path = "/v1/locks"
+    _message_label = "lock"
 
 
 class AsyncReadWriteLock:
@@ -351,8 +351,8 @@ class AsyncLeadership(BaseLock):
     and raises ``LockLost``.
     """
 
-    _path = "/v1/elections"
-    _description = "leadership of"
+    _resource_path = "/v1/elections"
+    _message_label = "leadership of"
 
     async def proclaim(self, value: Data, *, timeout: Duration | None = None) -> None:
         """Change the value that other clients see, and remain the leader.
@@ -369,5 +369,7 @@ class AsyncLeadership(BaseLock):
                 applied.
         """
         self.check()
-        request = build_proclaim_request(build_path(self._path, self.name), self.lease, encode_value(value))
+        request = build_proclaim_request(
+            build_path(self._resource_path, self.name), self.lease, encode_value(value)
+        )
         await self._executor.call(request, timeout)

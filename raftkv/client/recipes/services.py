@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from raftkv.base.durations import Duration
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, start_with_rollback
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, start_lease_and_stop_on_error
 from raftkv.client.encoding import Key, build_path
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.logs import logger
@@ -62,7 +62,7 @@ class AsyncInstanceEntry:
         """
         document = {**instance, "lease": lease.id}
         if self.is_missing:
-            await self._register_if_absent(document, timeout)
+            await self._register_if_id_free(document, timeout)
         else:
             await self._executor.call(build_register_request(self._service, document), timeout)
         description = f"the instance {instance['id']!r} of {self._service!r}"
@@ -70,9 +70,9 @@ class AsyncInstanceEntry:
         # When the lease's renewal task ends, stop reporting this entry's last error.
         assert lease._task is not None
         lease._task.add_done_callback(lambda _: retry_state.clear())
-        lease._on_renewal = partial(self._restore_if_missing, document, retry_state)
+        lease._on_renewal = partial(self._reregister_if_missing, document, retry_state)
 
-    async def _restore_if_missing(
+    async def _reregister_if_missing(
         self, document: Document, retry_state: RetryState, renewal: LeaseInfo
     ) -> None:
         """Register the instance again if ``renewal`` shows that its entry is gone.
@@ -94,7 +94,7 @@ class AsyncInstanceEntry:
             self.is_missing = True
         try:
             # Limit the request to a third of the TTL, to leave time for the next renewal, which tries again.
-            await self._register_if_absent(document, timeout=renewal.ttl_s / 3)
+            await self._register_if_id_free(document, timeout=renewal.ttl_s / 3)
         except RaftkvError as error:
             retry_state.record_failure(error)
         except RuntimeError:
@@ -103,7 +103,7 @@ class AsyncInstanceEntry:
         else:
             retry_state.record_success()
 
-    async def _register_if_absent(self, document: Document, timeout: Duration | None) -> None:
+    async def _register_if_id_free(self, document: Document, timeout: Duration | None) -> None:
         with suppress(ConditionFailed):
             await self._executor.call(
                 build_register_request(self._service, {**document, "if_absent": True}), timeout
@@ -135,7 +135,7 @@ class AsyncRegistration(BackgroundService):
         self._configured_id = id
         self.meta = meta
         self._executor = executor
-        self._calls = calls
+        self._lease_client = calls
         self._ttl = ttl
         self._entry = AsyncInstanceEntry(executor, service)
         self._kept_lease: AsyncKeptLease | None = None
@@ -162,7 +162,7 @@ class AsyncRegistration(BackgroundService):
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         self._entry = AsyncInstanceEntry(self._executor, self.service)
-        await self._register(timeout)
+        await self._register_with_new_lease(timeout)
         self._task = self._runtime.spawn(self._maintain_registration())
 
     async def stop(self, *, timeout: Duration | None = None) -> None:
@@ -179,10 +179,10 @@ class AsyncRegistration(BackgroundService):
         if lease is not None:
             await lease.stop(timeout=timeout)
 
-    async def _register(self, timeout: Duration | None = None) -> None:
-        lease = AsyncKeptLease(self._runtime, self._calls, self._ttl, key=self.service)
+    async def _register_with_new_lease(self, timeout: Duration | None = None) -> None:
+        lease = AsyncKeptLease(self._runtime, self._lease_client, self._ttl, key=self.service)
         # Start the lease, and revoke it if the registration fails.
-        async with start_with_rollback(lease, timeout):
+        async with start_lease_and_stop_on_error(lease, timeout):
             instance = {"id": self.id, "address": self.address, "meta": self.meta}
             await self._entry.register(lease, instance, timeout)
         self._kept_lease = lease
@@ -195,7 +195,7 @@ class AsyncRegistration(BackgroundService):
                 while self._kept_lease.lost:
                     try:
                         await self._kept_lease.stop()
-                        await self._register()
+                        await self._register_with_new_lease()
                     except RaftkvError as error:
                         backoff_s = retry_state.record_failure(error)
                         await self._runtime.sleep(backoff_s)

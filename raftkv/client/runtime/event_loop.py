@@ -34,7 +34,7 @@ class EventLoopRuntime:
     def __init__(self) -> None:
         self._cleanups: set[asyncio.Task[None]] = set()
         # Maps a task to its latest cleanup, while that cleanup is running.
-        self._latest_cleanups: dict[object, asyncio.Task[None]] = {}
+        self._latest_cleanup_by_task: dict[object, asyncio.Task[None]] = {}
 
     def time(self) -> float:
         return asyncio.get_running_loop().time()
@@ -124,7 +124,7 @@ class EventLoopRuntime:
             # The caller is being garbage-collected, after its event loop has ended.
             work.close()
             raise
-        previous_cleanup = self._latest_cleanups.get(calling_task)
+        previous_cleanup = self._latest_cleanup_by_task.get(calling_task)
 
         async def run() -> None:
             # The order matters. For example, a cron schedule must record its run before it resigns as leader.
@@ -134,15 +134,15 @@ class EventLoopRuntime:
 
         def on_done(task: asyncio.Task[None]) -> None:
             self._cleanups.discard(task)
-            if self._latest_cleanups.get(calling_task) is task:
-                del self._latest_cleanups[calling_task]
+            if self._latest_cleanup_by_task.get(calling_task) is task:
+                del self._latest_cleanup_by_task[calling_task]
 
             # Avoid Python's warnings about a coroutine never awaited or an exception never retrieved.
             work.close()
             if not task.cancelled():
                 task.exception()
 
-        task = self._latest_cleanups[calling_task] = asyncio.create_task(run())
+        task = self._latest_cleanup_by_task[calling_task] = asyncio.create_task(run())
         self._cleanups.add(task)
         task.add_done_callback(on_done)
         return task

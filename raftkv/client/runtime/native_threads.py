@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, Protocol
 from weakref import WeakSet
 
-from raftkv.client.forks import call_after_fork
+from raftkv.client.forks import register_fork_callback
 from raftkv.client.native import get_gevent_monkey, get_unpatched
 
 # How long an exiting thread waits for its sockets to close, and an exiting program waits for such threads.
@@ -44,8 +44,8 @@ class TaskOwner(Protocol):
 _runtimes: WeakSet[TaskOwner] = WeakSet()
 
 # The work queues of the threads that were told to exit, but haven't destroyed their event loops yet.
-_exiting_threads: set[object] = set()
-call_after_fork(_exiting_threads.clear)
+_exiting_thread_queues: set[object] = set()
+register_fork_callback(_exiting_thread_queues.clear)
 
 
 def start_thread(run: Callable[[], object]) -> None:
@@ -61,11 +61,11 @@ def start_thread(run: Callable[[], object]) -> None:
     if get_gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
     else:
-        _load_gevent_settings()
-        get_unpatched("_thread", "start_new_thread")(_run_with_event_loop, (run,))
+        _trigger_gevent_imports()
+        get_unpatched("_thread", "start_new_thread")(_run_with_gevent_loop, (run,))
 
 
-def _load_gevent_settings() -> None:
+def _trigger_gevent_imports() -> None:
     """Trigger the lazy imports that gevent would perform when creating its first event loop.
 
     A thread must not wait for another thread's import while it creates its event loop: once gevent has
@@ -84,7 +84,7 @@ def _ensure_gevent_loop() -> None:
     time.sleep(0)
 
 
-def _run_with_event_loop(run: Callable[[], object]) -> None:
+def _run_with_gevent_loop(run: Callable[[], object]) -> None:
     """Call ``run`` with a gevent event loop for this thread, and destroy the loop afterwards.
 
     For a pool thread, ``run`` returns its work queue, so that the thread can be marked as exited once the
@@ -100,7 +100,7 @@ def _run_with_event_loop(run: Callable[[], object]) -> None:
             if get_gevent_monkey().is_anything_patched():
                 sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         finally:
-            _exiting_threads.discard(work_queue)
+            _exiting_thread_queues.discard(work_queue)
 
 
 class NativeThreadPool:
@@ -135,13 +135,13 @@ class NativeThreadPool:
     @property
     def is_terminated(self) -> bool:
         """Whether all of this pool's threads have exited, and no thread of any pool is still exiting."""
-        return not self._all_queues and not _exiting_threads
+        return not self._all_queues and not _exiting_thread_queues
 
     def _stop_idle_threads(self) -> None:
         with suppress(IndexError):
             while True:
                 queue = self._idle_queues.pop()
-                _exiting_threads.add(queue)
+                _exiting_thread_queues.add(queue)
                 self._all_queues.discard(queue)
                 queue.put(None)
 
@@ -185,4 +185,4 @@ def _stop_gevent_tasks_at_exit() -> None:
         runtime.interrupt_tasks()
     for runtime in runtimes:
         runtime.join()
-    poll_until(lambda: not _exiting_threads, time.monotonic() + _EXIT_TIMEOUT_S)
+    poll_until(lambda: not _exiting_thread_queues, time.monotonic() + _EXIT_TIMEOUT_S)

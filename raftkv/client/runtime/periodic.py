@@ -33,7 +33,7 @@ MAX_THREADS_PER_POOL = 16
 _OVERDUE_POOL = object()
 
 # Scans are rate-limited, because there may be thousands of tasks.
-_MIN_WAIT_S = 0.01
+_MIN_SCAN_INTERVAL_S = 0.01
 
 
 class PeriodicTask(Protocol):
@@ -45,14 +45,14 @@ class _ScheduledStep(NamedTuple):
     """When and in which pool a task's next step runs. Times are ``time_since_boot_s`` values."""
 
     due_at: float
-    deadline: float
+    overdue_at: float
     pool_key: Hashable
 
 
 def _get_urgency_key(scheduled: tuple[PeriodicTask, _ScheduledStep]) -> tuple[float, float]:
     """Return a sort key that is smallest for the most urgent step."""
     _, step = scheduled
-    return step.deadline, step.due_at
+    return step.overdue_at, step.due_at
 
 
 class PeriodicScheduler:
@@ -62,95 +62,95 @@ class PeriodicScheduler:
         self._runtime = runtime
         self._start_thread = start_thread
         # The thread that removes a task from this dict owns the task, and either runs or cancels it.
-        self._scheduled: dict[PeriodicTask, _ScheduledStep] = {}
+        self._next_steps: dict[PeriodicTask, _ScheduledStep] = {}
         # The due tasks of each pool, most urgent last.
-        self._ready: dict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]] = {}
+        self._due_by_pool: dict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]] = {}
         # Maps each worker thread's token (a unique object that stands for the thread) to its pool key.
-        self._workers: dict[object, Hashable] = {}
+        self._pool_by_worker: dict[object, Hashable] = {}
         # Tokens of the timer threads. A race may start a second timer thread, which is harmless.
-        self._timer_threads: set[object] = set()
+        self._timer_thread_tokens: set[object] = set()
         # When the timer thread will next scan the tasks, and whether a step was added that is due earlier.
-        self._next_check_at = inf
-        self._is_check_needed = False
-        self._task_added = Notifier(runtime)
+        self._next_scan_at = inf
+        self._is_early_scan_needed = False
+        self._scan_notifier = Notifier(runtime)
 
     @property
-    def has_unneeded_thread(self) -> bool:
+    def has_idle_timer_thread(self) -> bool:
         """Whether the timer thread is still running although all tasks have finished."""
-        return bool(self._timer_threads) and not self._scheduled and not self._workers
+        return bool(self._timer_thread_tokens) and not self._next_steps and not self._pool_by_worker
 
     def add(self, task: PeriodicTask, delay: StepDelay) -> None:
         """Schedule the task's next step after ``delay``. Raises ``RuntimeError`` if no thread can start."""
         now = time_since_boot_s()
         step = _ScheduledStep(now + delay.delay_s, now + delay.max_delay_s, delay.pool_key)
-        self._scheduled[task] = step
-        if step.due_at < self._next_check_at:
-            self._is_check_needed = True
-            self._task_added.notify()
-        if not self._timer_threads:
+        self._next_steps[task] = step
+        if step.due_at < self._next_scan_at:
+            self._is_early_scan_needed = True
+            self._scan_notifier.notify()
+        if not self._timer_thread_tokens:
             thread_token = object()
             try:
-                self._timer_threads.add(thread_token)
+                self._timer_thread_tokens.add(thread_token)
                 self._runtime.spawn(self._run_timer_loop(thread_token))
             except BaseException:
-                self._timer_threads.discard(thread_token)
+                self._timer_thread_tokens.discard(thread_token)
                 self.remove(task)
                 raise
 
     def remove(self, task: PeriodicTask) -> bool:
         """Unschedule the task's next step. Return False if no step was scheduled."""
-        return self._scheduled.pop(task, None) is not None
+        return self._next_steps.pop(task, None) is not None
 
     async def _run_timer_loop(self, thread_token: object) -> None:
         while True:
             try:
-                while self._scheduled or self._workers:
-                    self._start_workers()
-                    await self._wait_until_due()
+                while self._next_steps or self._pool_by_worker:
+                    self._dispatch_due_tasks()
+                    await self._wait_for_next_scan()
             finally:
-                self._timer_threads.discard(thread_token)
+                self._timer_thread_tokens.discard(thread_token)
 
             # NB: In a race, either this check sees the new task, or ``add`` sees that no timer thread runs.
-            if not self._scheduled:
+            if not self._next_steps:
                 return
-            self._timer_threads.add(thread_token)
+            self._timer_thread_tokens.add(thread_token)
 
-    async def _wait_until_due(self) -> None:
+    async def _wait_for_next_scan(self) -> None:
         """Wait until a step may be due."""
-        await self._runtime.sleep(_MIN_WAIT_S)
+        await self._runtime.sleep(_MIN_SCAN_INTERVAL_S)
         # Until the next scan time is known, make every ``add`` request an early scan, so that no step is
         # missed.
-        self._next_check_at, self._is_check_needed = inf, False
+        self._next_scan_at, self._is_early_scan_needed = inf, False
         now = time_since_boot_s()
 
         # Cap the wait, because timers don't advance during a system suspend.
         latest_scan_at = now + SUSPEND_CHECK_INTERVAL_S
-        due_times = [step.due_at for step in self._scheduled.copy().values()]
+        due_times = [step.due_at for step in self._next_steps.copy().values()]
         scan_at = min([latest_scan_at, *due_times])
-        self._next_check_at = scan_at
-        await self._task_added.wait_until(lambda: self._is_check_needed, max(0.0, scan_at - now))
+        self._next_scan_at = scan_at
+        await self._scan_notifier.wait_until(lambda: self._is_early_scan_needed, max(0.0, scan_at - now))
 
-    def _start_workers(self) -> None:
+    def _dispatch_due_tasks(self) -> None:
         """Rebuild ``_due_by_pool``, and start a worker thread for each due step, up to each pool's limit."""
         now = time_since_boot_s()
-        due_tasks = [(task, step) for task, step in self._scheduled.copy().items() if step.due_at <= now]
+        due_tasks = [(task, step) for task, step in self._next_steps.copy().items() if step.due_at <= now]
         due_by_pool = defaultdict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]](list)
         for task, step in sorted(due_tasks, key=_get_urgency_key, reverse=True):
-            pool_key = _OVERDUE_POOL if step.deadline <= now else step.pool_key
+            pool_key = _OVERDUE_POOL if step.overdue_at <= now else step.pool_key
             due_by_pool[pool_key].append((task, step))
-        self._ready = dict(due_by_pool)
-        worker_counts = Counter(self._workers.copy().values())
+        self._due_by_pool = dict(due_by_pool)
+        worker_counts = Counter(self._pool_by_worker.copy().values())
         for pool_key, tasks in due_by_pool.items():
             free_threads = MAX_THREADS_PER_POOL - worker_counts[pool_key]
             for _ in range(min(len(tasks), free_threads)):
-                self._start_worker(pool_key)
+                self._dispatch_next_task(pool_key)
 
-    def _start_worker(self, pool_key: Hashable) -> None:
+    def _dispatch_next_task(self, pool_key: Hashable) -> None:
         """Start a worker thread for the pool's most urgent due task, if any."""
         if (first_task := self._pop_due_task(pool_key)) is None:
             return
         thread_token = object()
-        self._workers[thread_token] = pool_key
+        self._pool_by_worker[thread_token] = pool_key
         with suppress(RuntimeError):
             self._start_thread(partial(self._run_worker, thread_token, pool_key, first_task))
             return
@@ -164,14 +164,14 @@ class PeriodicScheduler:
                 task.run_step()
                 task = self._pop_due_task(pool_key)
         finally:
-            del self._workers[thread_token]
+            del self._pool_by_worker[thread_token]
 
     def _pop_due_task(self, pool_key: Hashable) -> PeriodicTask | None:
         """Remove and return the pool's most urgent due task, if any."""
         with suppress(IndexError):
             while True:
-                task, step = self._ready.get(pool_key, []).pop()
+                task, step = self._due_by_pool.get(pool_key, []).pop()
                 # Skip tasks that were removed or rescheduled since ``_due_by_pool`` was built.
-                if self._scheduled.get(task) is step and self.remove(task):
+                if self._next_steps.get(task) is step and self.remove(task):
                     return task
         return None

@@ -28,7 +28,7 @@ class ReleaseTimeoutPolicy:
         self._runtime = runtime
         self._is_stopping = False
         # An ordered set, with one callback per active ``timeout_on_shutdown`` block.
-        self._stop_callbacks: dict[Callable[[], object], None] = {}
+        self._start_timeout_callbacks: dict[Callable[[], object], None] = {}
         # When the failing cleanup's timeout started, and when its latest request failed; initially ``-inf``.
         self._shared_timeout_started_at = -inf
         self._last_failure_at = -inf
@@ -36,7 +36,7 @@ class ReleaseTimeoutPolicy:
     def begin_shutdown(self) -> None:
         """Apply the timeout to in-flight and future requests. Safe in any thread or signal handler."""
         self._is_stopping = True
-        for callback in self._stop_callbacks.copy():
+        for callback in self._start_timeout_callbacks.copy():
             callback()
 
     @property
@@ -48,7 +48,9 @@ class ReleaseTimeoutPolicy:
         self._shared_timeout_started_at, self._last_failure_at = timeout_started_at, self._runtime.time()
 
     @asynccontextmanager
-    async def apply_timeout(self, not_before: Callable[[], float] = lambda: -inf) -> AsyncIterator[None]:
+    async def timeout_on_shutdown(
+        self, not_before: Callable[[], float] = lambda: -inf
+    ) -> AsyncIterator[None]:
         """Apply a timeout to the block's requests once the client is shutting down.
 
         The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``. Consecutive failing blocks share
@@ -75,7 +77,7 @@ class ReleaseTimeoutPolicy:
         callback = self._runtime.make_threadsafe(start_timeout)
         try:
             async with self._runtime.timeout(None) as timeout:
-                self._stop_callbacks[callback] = None
+                self._start_timeout_callbacks[callback] = None
                 if self._is_stopping:
                     start_timeout()
                 yield
@@ -93,4 +95,4 @@ class ReleaseTimeoutPolicy:
             raise
         finally:
             is_block_active = False
-            self._stop_callbacks.pop(callback, None)
+            self._start_timeout_callbacks.pop(callback, None)

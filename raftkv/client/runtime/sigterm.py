@@ -19,15 +19,15 @@ class _SigtermHandler:
 
     def __init__(self) -> None:
         self.stop_callbacks: list[Callable[[], None]] = []
-        self.was_called = False
-        self._pid = os.getpid()
+        self.has_received_signal = False
+        self._installer_pid = os.getpid()
 
     def __call__(self, *_: object) -> None:
         # A child forked by C code inherits the handler but not the activities, so use the default action.
         if self.is_inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             _raise_sigterm()
-        self.was_called = True
+        self.has_received_signal = True
         for stop in self.stop_callbacks.copy():
             stop()
 
@@ -38,7 +38,7 @@ class _SigtermHandler:
     @property
     def is_inherited(self) -> bool:
         """Whether this process is a forked child of the process that installed the handler."""
-        return self._pid != os.getpid()
+        return self._installer_pid != os.getpid()
 
 
 @contextmanager
@@ -52,7 +52,7 @@ def stop_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None
         yield
         return
     handler.stop_callbacks.append(stop)
-    if handler.was_called:
+    if handler.has_received_signal:
         stop()
     try:
         yield
@@ -67,7 +67,7 @@ def stop_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None
                 # Raise the signal again later, because the activities may have been background tasks of a
                 # program that relies on SIGTERM to terminate.
                 uses_event_loop = not runtime.has_threads
-                if handler.was_called and uses_event_loop:
+                if handler.has_received_signal and uses_event_loop:
                     runtime.call_at(runtime.time() + LINGER_S, _raise_sigterm)
 
 

@@ -51,14 +51,14 @@ class Instant:
         return elapsed_s - awake_s if elapsed_s - awake_s >= _MIN_SUSPEND_S else 0.0
 
     @property
-    def monotonic_s(self) -> float:
+    def adjusted_monotonic_s(self) -> float:
         """This instant as a ``time.monotonic()`` value, moved back by the duration of later suspends."""
         return self._monotonic_s - self.suspended_s
 
     @property
     def age_s(self) -> float:
         """The time elapsed since this instant, including suspends."""
-        return time.monotonic() - self.monotonic_s
+        return time.monotonic() - self.adjusted_monotonic_s
 
 
 @asynccontextmanager

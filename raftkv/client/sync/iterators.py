@@ -52,7 +52,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
 
     def __next__(self) -> T:
         try:
-            return self._next_item()
+            return self._wait_for_next_item()
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -72,7 +72,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         try:
             if not self._wait_for_fetch(timeout).done():
                 return None
-            return self._next_item()
+            return self._wait_for_next_item()
         except StopAsyncIteration:
             raise RuntimeError("this iterator has ended: it was closed, or raised an error earlier") from None
 
@@ -83,7 +83,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         task = self._fetch_task or ThreadTask(await_next(self._inner))
         self._fetch_task = task
         # NB: Store the task before starting it, because Ctrl-C may arrive while its thread starts.
-        runtime.start_task(task)
+        runtime.ensure_task_started(task)
         return task
 
     def _wait_for_fetch(self, timeout: Duration | None) -> Task[T]:
@@ -92,7 +92,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         self._runner.run(wait_for_task(self._runner.runtime, task, to_timeout_s(timeout)))
         return task
 
-    def _next_item(self) -> T:
+    def _wait_for_next_item(self) -> T:
         """Block until the next item arrives. Raises ``RuntimeError`` if the iterator is closed meanwhile."""
         task = self._wait_for_fetch(None)
         self._fetch_task = None
@@ -111,12 +111,12 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
     def close(self) -> None:
         """End the iteration, and close its connection if it has one."""
         # A forked child must not close its parent process's stream.
-        if self._belongs_to_parent:
+        if self._is_forked_copy:
             return
         task, self._fetch_task = self._fetch_task, None
         if task is not None:
             # Ctrl-C may have left the task without a thread, in which case it would never finish.
-            self._runner.runtime.start_task(task)
+            self._runner.runtime.ensure_task_started(task)
             self._runner.run_cleanup(self._runner.runtime.cancel_and_wait(task))
         was_started = self._owner_pid is not None
         if was_started and isinstance(self._inner, AsyncGenerator):
@@ -142,7 +142,7 @@ class Watch(BlockingIterator[Event]):
     """
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncWatch) -> None:
-        super().__init__(runner, inner._changes, on_delivery=inner._mark_delivered)
+        super().__init__(runner, inner._events, on_delivery=inner._mark_delivered)
         self._watch = inner
 
     def start(self, *, timeout: Duration | None = None) -> None:
@@ -166,13 +166,13 @@ class Watch(BlockingIterator[Event]):
         return self._watch.revision
 
     def together(self) -> BlockingIterator[tuple[Event, ...]]:
-        # ``_groups`` yields all events of one revision as a tuple.
-        return BlockingIterator(self._runner, self._watch._groups, on_delivery=self._watch._mark_delivered)
+        # ``_batches`` yields all events of one revision as a tuple.
+        return BlockingIterator(self._runner, self._watch._batches, on_delivery=self._watch._mark_delivered)
 
     together.__doc__ = AsyncWatch.together.__doc__
 
     def close(self) -> None:
         """End the watch, and close its connection."""
         super().close()
-        if not self._belongs_to_parent:
+        if not self._is_forked_copy:
             self._runner.run_cleanup(self._watch.aclose())

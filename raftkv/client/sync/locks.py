@@ -26,7 +26,7 @@ class _LeaseBackedWrapper(BlockingContextWrapper[LockOrLeaseT]):
     @property
     def lost(self) -> bool:
         """Whether the lock or lease isn't held, as far as this process knows."""
-        return self._belongs_to_parent or self._inner.lost
+        return self._is_forked_copy or self._inner.lost
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock or lease is lost or released.
@@ -37,7 +37,7 @@ class _LeaseBackedWrapper(BlockingContextWrapper[LockOrLeaseT]):
         Returns:
             True if it is lost or released, and False on timeout.
         """
-        return self._belongs_to_parent or self._runner.run(self._inner.wait_lost(timeout))
+        return self._is_forked_copy or self._runner.run(self._inner.wait_lost(timeout))
 
 
 class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
@@ -119,7 +119,7 @@ class _BaseBlockingLock(_LeaseBackedWrapper[LockT]):
     @property
     def valid_until(self) -> float:
         """The ``time.monotonic()`` until which the lock is guaranteed. Each renewal extends it."""
-        return float("-inf") if self._belongs_to_parent else self._inner.valid_until
+        return float("-inf") if self._is_forked_copy else self._inner.valid_until
 
     check = make_blocking(BaseLock.check)
     held = make_blocking(BaseLock.held)

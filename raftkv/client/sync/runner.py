@@ -50,7 +50,7 @@ class CoroutineRunner:
     def close(self) -> None:
         """Interrupt all calls, close the connections, and wait briefly for the threads. Idempotent."""
         try:
-            self.runtime.interrupt_calls()
+            self.runtime.reject_and_cancel_calls()
         finally:
             _close_resources(self.runtime, self.transport)
         self.runtime.join()
@@ -63,5 +63,5 @@ async def await_next(items: AsyncIterator[T]) -> T:
 
 def _close_resources(runtime: ThreadRuntime, transport: Urllib3Transport) -> None:
     runtime.close()
-    transport.close_now()
+    transport.close_sync()
     runtime.shutdown_thread_pool()

@@ -14,13 +14,13 @@ from typing import Self, TypeVar, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
-from raftkv.client.forks import call_after_fork, reset_if_forked
+from raftkv.client.forks import register_fork_callback, reset_if_forked
 from raftkv.client.lifetimes import retain
 from raftkv.client.logs import logger
 from raftkv.client.recipes.live_mapping import LiveMapping
 from raftkv.client.recipes.view import AsyncView, ChangeCallback
 from raftkv.client.results import Item
-from raftkv.client.runtime.threads import join_tasks
+from raftkv.client.runtime.threads import join_tasks_briefly
 from raftkv.client.sync.iterators import BlockingIterator
 from raftkv.client.sync.runner import CoroutineRunner
 from raftkv.client.sync.wrapper import BlockingWrapper, make_blocking
@@ -53,7 +53,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         reset_if_forked()
         super().__init__(runner, inner)
         # False once the view is running, and after ``close``.
-        self._must_start = True
+        self._starts_on_next_use = True
         self._is_closed = False
         _views[id(self)] = self
         weakref.finalize(self, inner._cancel_tasks).atexit = False
@@ -62,19 +62,19 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     def _inner(self) -> AsyncView:
         """The async view, started first if necessary. ``_inner_unchecked`` doesn't start it."""
         reset_if_forked()
-        if self._must_start:
+        if self._starts_on_next_use:
             self.start()
         return self._inner_unchecked
 
     def start(self, *, timeout: Duration | None = None) -> None:
         self._runner.run(self._inner_unchecked.start(timeout=timeout))
-        self._must_start = self._is_closed = False
+        self._starts_on_next_use = self._is_closed = False
 
     start.__doc__ = AsyncView.start.__doc__
 
     def close(self) -> None:
         """Stop updating the view, like leaving its ``with`` block. The view keeps its last state."""
-        self._must_start, self._is_closed = False, True
+        self._starts_on_next_use, self._is_closed = False, True
         _views_with_callbacks.pop(id(self), None)
         self._runner.run_cleanup(self._inner_unchecked.stop())
 
@@ -94,13 +94,13 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
 
     def _after_fork(self) -> None:
         self._inner_unchecked._after_fork()
-        self._restart()
+        self._schedule_restart()
 
-    def _restart(self) -> None:
+    def _schedule_restart(self) -> None:
         """After a fork or a reopening of the client, make the view start on its next use, unless closed."""
-        self._must_start = not self._is_closed and not self._runner.runtime.is_closed
+        self._starts_on_next_use = not self._is_closed and not self._runner.runtime.is_closed
         # Start a view with callbacks immediately, because this process may never read from it.
-        if self._must_start and self._inner_unchecked._callbacks:
+        if self._starts_on_next_use and self._inner_unchecked._callbacks:
             # If no thread can be started, fall back to starting on first use. Raising would prevent the
             # remaining views from being reset.
             with suppress(RuntimeError):
@@ -144,7 +144,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
 
         # In uWSGI's master process, which must avoid threads, a view is *dormant*: it has loaded its items,
         # but has no callback thread. Make the first call here, so that forked workers inherit its effects.
-        if self._inner_unchecked._is_dormant:
+        if self._inner_unchecked._is_following_deferred:
             try:
                 callback(self.copy())
             except Exception:
@@ -196,11 +196,11 @@ _views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
 _views_with_callbacks: dict[int, View] = {}
 
 
-def restart_views(runner: CoroutineRunner) -> None:
+def schedule_view_restarts(runner: CoroutineRunner) -> None:
     """Allow the views of a reopened client to restart."""
     for view in list(_views.values()):
         if view._runner is runner:
-            view._restart()
+            view._schedule_restart()
 
 
 @atexit.register
@@ -209,7 +209,9 @@ def _stop_callbacks_at_exit() -> None:
 
     Python kills daemon threads at arbitrary points during shutdown, which can crash extension modules.
     """
-    join_tasks([task for view in list(_views.values()) for task in view._inner_unchecked._stop_callbacks()])
+    join_tasks_briefly(
+        [task for view in list(_views.values()) for task in view._inner_unchecked._stop_callbacks()]
+    )
 
 
 def _restart_views_after_fork() -> None:
@@ -218,4 +220,4 @@ def _restart_views_after_fork() -> None:
 
 
 # NB: This is registered after the imported modules' handlers, so their threads and sockets are reset first.
-call_after_fork(_restart_views_after_fork)
+register_fork_callback(_restart_views_after_fork)

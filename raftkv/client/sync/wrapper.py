@@ -41,7 +41,7 @@ class BlockingWrapper(Generic[A_co]):
         return self._inner_unchecked
 
     @property
-    def _belongs_to_parent(self) -> bool:
+    def _is_forked_copy(self) -> bool:
         """Whether this process was forked after the object was started."""
         return self._owner_pid is not None and self._owner_pid != os.getpid()
 
@@ -50,7 +50,7 @@ class BlockingWrapper(Generic[A_co]):
         self._owner_pid = os.getpid()
 
     def _check_not_forked(self) -> None:
-        if self._belongs_to_parent:
+        if self._is_forked_copy:
             raise self._fork_error_type(
                 f"this {type(self).__name__} belongs to process {self._owner_pid}, the parent of this "
                 "one: create a new one here"
@@ -75,7 +75,7 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if self._belongs_to_parent:
+        if self._is_forked_copy:
             # Leave the cleanup to the parent process, and never hide the block's own error.
             if self._raises_on_forked_exit and error is None:
                 self._check_not_forked()

@@ -63,12 +63,12 @@ class EtcdTokenProvider:
                 ETCD_LOGIN_PREFIX + token_urlsafe(24), password_digest, now_s
             )
         # Replicate the token, unless it is already in the login table.
-        if not self.touch_token(issued.token):
+        if not self.validate_and_touch_token(issued.token):
             command = Etcd(EtcdLogin(_hash_secret(issued.token), user, password_digest))
             await self._executor.execute(command, deadline=deadline)
         return issued.token
 
-    def touch_token(self, token: str) -> bool:
+    def validate_and_touch_token(self, token: str) -> bool:
         """Return whether the token is known and unexpired on this node. If so, reset its idle timer."""
         logins = self._machine.etcd.logins
         digest = _hash_secret(token)

@@ -33,10 +33,10 @@ _DIGEST_BYTES = 32
 _BCRYPT_MAX_PASSWORD_BYTES = 72
 
 # The limit on pending checks, over all addresses.
-_MAX_WAITING = 100
+_MAX_PENDING_CHECKS = 100
 
 # Per-address limits on pending checks, and on logins that share another login's check.
-_MAX_WAITING_PER_ADDRESS = 50
+_MAX_PENDING_CHECKS_PER_ADDRESS = 50
 _MAX_SHARING_PER_ADDRESS = 1_000
 
 # Limits on failed logins within ``_FAILURE_WINDOW_S``: for one user from one address, and for a whole
@@ -103,7 +103,7 @@ def verify_password(password: str, stored_hash: str) -> bool:
     return compare_digest(digest, b64decode(expected)) and bool(stored_hash)
 
 
-def is_bcrypt(stored_hash: str) -> bool:
+def is_supported_bcrypt_hash(stored_hash: str) -> bool:
     """Return whether ``stored_hash`` is a bcrypt hash from etcd that can be verified within seconds."""
     # ``$VERSION$COST$``, a 22-character salt and a 31-character digest. The cost is limited to 4-15.
     return (
@@ -144,9 +144,9 @@ class PasswordVerifier:
         self._hashing_lock = asyncio.Lock()
         self._pending_checks: dict[_LoginAttempt, asyncio.Task[bool]] = {}
         # The number of checks in progress per source. Each address's total is under ``_ANY_USER``.
-        self._pending_counts = Counter[LoginSource]()
+        self._pending_count_by_source = Counter[LoginSource]()
         # The number of logins that are waiting for another login's check, per address.
-        self._sharing_counts = Counter[str]()
+        self._shared_logins_by_address = Counter[str]()
         self._failures: dict[LoginSource, _FailureWindow] = {}
 
     def check_rate_limit(self, source: LoginSource) -> None:
@@ -161,11 +161,11 @@ class PasswordVerifier:
         address, _ = source
         # Each pending check may fail, so the limit on a source's failures also limits its pending checks.
         if (
-            self._pending_counts[source] >= _MAX_FAILURES
-            or self._pending_counts[address, _ANY_USER] >= _MAX_WAITING_PER_ADDRESS
-            or self._sharing_counts[address] >= _MAX_SHARING_PER_ADDRESS
+            self._pending_count_by_source[source] >= _MAX_FAILURES
+            or self._pending_count_by_source[address, _ANY_USER] >= _MAX_PENDING_CHECKS_PER_ADDRESS
+            or self._shared_logins_by_address[address] >= _MAX_SHARING_PER_ADDRESS
         ):
-            raise _too_many_logins_error()
+            raise _make_too_many_logins_error()
 
     async def verify(self, source: LoginSource, password: str, stored_hash: str) -> bool:
         """Return whether ``password`` matches ``stored_hash``. Raises ``TooManyLogins``."""
@@ -174,17 +174,17 @@ class PasswordVerifier:
         login = _LoginAttempt(user, password, stored_hash)
         task = self._pending_checks.get(login)
         if task is not None:
-            self._sharing_counts[address] += 1
+            self._shared_logins_by_address[address] += 1
             try:
                 return await asyncio.shield(task)
             finally:
-                _decrement_count(self._sharing_counts, address)
-        if len(self._pending_checks) >= _MAX_WAITING:
+                _decrement_count(self._shared_logins_by_address, address)
+        if len(self._pending_checks) >= _MAX_PENDING_CHECKS:
             # Count this as a failed guess. The caller caches correct passwords (``sessions.py``), so even
             # this rejection can reveal that the guess was wrong.
             self._record_failed_login(source)
-            raise _too_many_logins_error()
-        self._pending_counts.update([source, _whole_address(source)])
+            raise _make_too_many_logins_error()
+        self._pending_count_by_source.update([source, _make_per_address_key(source)])
 
         # Shield the task: cancelling the request doesn't stop the thread, so the attempt must still count.
         task = self._pending_checks[login] = asyncio.create_task(
@@ -210,17 +210,20 @@ class PasswordVerifier:
             else:
                 self._record_failed_login(source)
         finally:
-            _decrement_count(self._pending_counts, source)
-            _decrement_count(self._pending_counts, _whole_address(source))
+            _decrement_count(self._pending_count_by_source, source)
+            _decrement_count(self._pending_count_by_source, _make_per_address_key(source))
         return is_correct
 
     def _record_failed_login(self, source: LoginSource) -> None:
         self._increment_failures(source)
-        self._increment_failures(_whole_address(source))
+        self._increment_failures(_make_per_address_key(source))
 
     def _check_lockout(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
-        for key, limit in ((source, _MAX_FAILURES), (_whole_address(source), _MAX_FAILURES_PER_ADDRESS)):
+        for key, limit in (
+            (source, _MAX_FAILURES),
+            (_make_per_address_key(source), _MAX_FAILURES_PER_ADDRESS),
+        ):
             failures, window_end_s = self._failures.get(key, _NO_FAILURES)
             if failures >= limit and now_s < window_end_s:
                 raise TooManyLogins(
@@ -240,13 +243,13 @@ class PasswordVerifier:
         self._failures[source] = _FailureWindow(failures + 1, window_end_s)
 
 
-def _whole_address(source: LoginSource) -> LoginSource:
+def _make_per_address_key(source: LoginSource) -> LoginSource:
     """Return the key under which all logins from the address of ``source`` are counted together."""
     address, _ = source
     return address, _ANY_USER
 
 
-def _too_many_logins_error() -> TooManyLogins:
+def _make_too_many_logins_error() -> TooManyLogins:
     return TooManyLogins("too many clients are logging in with passwords", retry_after_ms=5000)
 
 

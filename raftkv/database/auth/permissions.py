@@ -6,9 +6,9 @@ Ranges are half-open, ``[start, end)``, and an ``end`` of None means no upper bo
 - Anything that isn't granted is denied.
 - Access to a range requires permission for the whole range.
 - The reserved keys of a lock, an election or a service called NAME are governed by the permissions for the
-  key NAME. ``effective_key_range`` performs this mapping.
+  key NAME. ``to_ordinary_key_range`` performs this mapping.
 - Other reserved keys, such as those of users and tokens, are for administrators only. For these,
-  ``effective_key_range`` returns None.
+  ``to_ordinary_key_range`` returns None.
 - A write is authorized based on the command that enters the log, not on the API request that produced it. A
   command that doesn't operate on keys requires an administrator.
 """
@@ -24,7 +24,7 @@ from typing import NamedTuple
 from raftkv.errors import BadRequest
 from raftkv.state_machine.commands.base import KeylessCommandError
 from raftkv.state_machine.commands.commands import UserCommand
-from raftkv.state_machine.store.locks import effective_key_range
+from raftkv.state_machine.store.locks import to_ordinary_key_range
 from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
 from raftkv.state_machine.store.store import prefix_end
 
@@ -139,7 +139,7 @@ class PermissionSet:
         """Return whether ``action`` is permitted on all keys in ``[start, end)``."""
         if self.is_admin:
             return True
-        effective_range = effective_key_range(start, end)
+        effective_range = to_ordinary_key_range(start, end)
         return effective_range is not None and self._ranges_by_action[action].covers(*effective_range)
 
 
@@ -226,7 +226,7 @@ def range_to_selector(start: bytes, end: bytes | None) -> dict[str, bytes]:
 
 def format_missing_permission(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
     """Format a permission like ``format_permission``, but widen a range within a recipe to all its keys."""
-    effective_range = effective_key_range(start, end)
+    effective_range = to_ordinary_key_range(start, end)
     if effective_range is not None:
         effective_start, effective_end = effective_range
         if (match := _RECIPE_PREFIX_RE.match(effective_start)) is not None:
@@ -240,7 +240,7 @@ def format_missing_permission(actions: Iterable[Action], start: bytes, end: byte
 def format_permission(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
     """Format a permission in CLI syntax: ``admin``, ``read,write:app/*``, ``read:key`` or ``read:a..b``."""
     names = sorted(actions, key=list(Action).index)
-    if Action.ADMIN in names or (effective_range := effective_key_range(start, end)) is None:
+    if Action.ADMIN in names or (effective_range := to_ordinary_key_range(start, end)) is None:
         return Action.ADMIN
     match range_to_selector(*effective_range):
         case {"key": key}:

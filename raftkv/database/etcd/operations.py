@@ -18,7 +18,7 @@ from raftkv.database.large_requests import ARCHIVE_READ_BYTES, TimeSlicer
 from raftkv.database.listing import RangeView
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.state_machine.commands.commands import Etcd, UserCommand
-from raftkv.state_machine.commands.compare import compare_row
+from raftkv.state_machine.commands.compare import row_satisfies
 from raftkv.state_machine.commands.etcd import (
     EtcdAlarm,
     EtcdGrant,
@@ -40,7 +40,7 @@ from raftkv.state_machine.store.row import Item
 _MAX_SORTED_LEASES = 10_000
 # Bits that are set in every generated lease id. CoreDNS interprets the low 32 bits as a record's maximum TTL,
 # so bit 30 keeps that number large. Bit 62 keeps the id far above the sequentially assigned ids.
-_LEASE_ID_BITS = 1 << 62 | 1 << 30
+_LEASE_ID_FIXED_BITS = 1 << 62 | 1 << 30
 
 
 class AuthorizedKeyspace(Protocol):
@@ -78,12 +78,12 @@ class EtcdOperations:
     ) -> None:
         self._keyspace = keyspace
         self._session = keyspace.session
-        self._unrestricted = unrestricted
+        self._unrestricted_executor = unrestricted
         self._machine = machine
 
     def with_keyspace(self, keyspace: AuthorizedKeyspace) -> EtcdOperations:
         """Return the same operations, bound to the user of ``keyspace``."""
-        return EtcdOperations(keyspace, self._unrestricted, self._machine)
+        return EtcdOperations(keyspace, self._unrestricted_executor, self._machine)
 
     def require_admin(self) -> None:
         if self._session is not None:
@@ -108,7 +108,7 @@ class EtcdOperations:
 
     async def catch_up(self, deadline: float) -> None:
         """Wait until this node has caught up. Raises ``CrossShard`` if the store turns out to be sharded."""
-        await self._unrestricted.service.read_barrier(deadline)
+        await self._unrestricted_executor.service.read_barrier(deadline)
         if self._machine.shards is not None:
             raise CrossShard(SHARDED_STORE_MESSAGE)
 
@@ -116,12 +116,12 @@ class EtcdOperations:
         """Catch up, and advance an empty store to revision 1 as in etcd. Call before other operations."""
         await self.catch_up(deadline)
         if not self._machine.store.revision:
-            await self._unrestricted.execute(Etcd(EtcdStart()), deadline=deadline)
+            await self._unrestricted_executor.execute(Etcd(EtcdStart()), deadline=deadline)
 
     @property
     def oldest_revision(self) -> int:
         """The oldest revision that can be read; 0 if nothing was compacted."""
-        return self._unrestricted.oldest_revision
+        return self._unrestricted_executor.oldest_revision
 
     @property
     def client_compact_revision(self) -> int:
@@ -129,7 +129,7 @@ class EtcdOperations:
 
         Unlike ``oldest_revision``, it doesn't depend on how much history this node has.
         """
-        return self._machine.timeline.compacted
+        return self._machine.timeline.compacted_revision
 
     @property
     def alarms(self) -> Sequence[tuple[int, int]]:
@@ -138,7 +138,7 @@ class EtcdOperations:
 
     # -- keys ----------------------------------------------------------------------------------------------
 
-    def read_key(self, query: EtcdRange) -> EtcdResult | None:
+    def try_read_single_key(self, query: EtcdRange) -> EtcdResult | None:
         """Serve a plain single-key query from memory, or return None if the query needs ``read_range``."""
         key = query.start
         revision = query.revision
@@ -159,27 +159,31 @@ class EtcdOperations:
         ``memory`` tracks the memory that the result uses.
         """
         # Fast path for a single key. It copies the value, which is allowed only while the response is small.
-        if memory is not None and memory.can_copy_rows and (result := self.read_key(query)) is not None:
+        if (
+            memory is not None
+            and memory.can_copy_rows
+            and (result := self.try_read_single_key(query)) is not None
+        ):
             for _, item in result.items:
-                memory.add_copied_rows(1, len(item.value))
+                memory.charge_copied_rows(1, len(item.value))
             return result
         current_revision = self._machine.store.revision
         slicer = TimeSlicer()
         # In etcd's API, a revision of 0 or less means the current revision.
         view = self._keyspace.open_range(query.start, query.end, max(0, query.revision))
         if memory is not None and not view.is_in_memory:
-            memory.reserve(ARCHIVE_READ_BYTES)
+            memory.reserve_total_bytes(ARCHIVE_READ_BYTES)
         count = await view.count()
         cursor = None
         collector = RangeCollector(query)
         while row_limit := min(collector.rows_needed, PAGE_ROWS):
             is_first_read = cursor is None
-            rows, cursor = await view.read_rows(row_limit, cursor, reverse=collector.is_reversed)
+            rows, cursor = await view.read_rows(row_limit, cursor, reverse=collector.needs_reverse_scan)
             if memory is not None and is_first_read and rows:
                 memory.reserve_for_range(min(count, collector.rows_needed), rows)
             for page in map(collector.add, paginate_rows(rows)):
                 if memory is not None:
-                    memory.add_page(page, self._machine.store, view.revision)
+                    memory.charge_page(page, self._machine.store, view.revision)
                 await slicer.maybe_yield()
             if cursor is None:
                 break
@@ -229,24 +233,27 @@ class EtcdOperations:
             await slicer.maybe_yield()
             rows, cursor = await view.read_rows(PAGE_ROWS, cursor, reverse=False)
             for page in paginate_rows(rows):
-                if not all(compare_row(row, compare) for _, row in page):
+                if not all(row_satisfies(row, compare) for _, row in page):
                     return False
                 is_empty = False
                 await slicer.maybe_yield()
             if cursor is None:
                 # As in etcd, an empty range is compared like one missing key.
-                return not is_empty or compare_row(None, compare)
+                return not is_empty or row_satisfies(None, compare)
 
     async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
         """Apply ``operation``. Returns an ``EtcdResult`` or ``TxnResult``."""
         return await self._keyspace.execute(Etcd(operation), deadline=deadline, adds_bytes=adds_bytes)
 
-    def get_changes_at_compaction(self, start: bytes, end: bytes | None) -> list[Change] | None:
+    def get_changes_at_compact_revision(self, start: bytes, end: bytes | None) -> list[Change] | None:
         """Return a range's changes at ``client_compact_revision``, or None if this node doesn't have them."""
         if self._session is not None:
             self._session.require_range(Action.WATCH, start, end)
         history = self._machine.store.history
-        if history.last_compacted_changes is None or history.compacted != self.client_compact_revision:
+        if (
+            history.last_compacted_changes is None
+            or history.compacted_revision != self.client_compact_revision
+        ):
             return None
         return [
             (revision, key, old_row, new_row)
@@ -257,21 +264,25 @@ class EtcdOperations:
     async def grant_lease(self, ttl_ms: int, lease: int, deadline: float) -> LeaseResult:
         """Grant a lease with the 64-bit id ``lease``, or a random id if it is 0. Raises ``LeaseExists``."""
         if self._session is not None:
-            self._session.require_any_key(Action.WRITE)
-        lease_id = lease or (randbits(62) | _LEASE_ID_BITS)
+            self._session.require_access_to_any_key(Action.WRITE)
+        lease_id = lease or (randbits(62) | _LEASE_ID_FIXED_BITS)
         command = Etcd(EtcdGrant(lease_id, ttl_ms))
         user = self._keyspace.user
-        granted: LeaseResult = await self._unrestricted.execute(command, deadline=deadline, user=user)
+        granted: LeaseResult = await self._unrestricted_executor.execute(
+            command, deadline=deadline, user=user
+        )
         return granted
 
     async def list_lease_ids(self) -> list[int]:
         """Return all lease ids. As in etcd, they are sorted by expiry, unless there are too many to sort."""
         if self._session is not None:
-            self._session.require_any_key(Action.READ)
+            self._session.require_access_to_any_key(Action.READ)
         leases = self._machine.leases
         if len(leases) > _MAX_SORTED_LEASES:
-            return await TimeSlicer().collect(lease for lease, _ in leases.rows())
-        expiries = await TimeSlicer().collect((record.expires_ms, lease) for lease, record in leases.rows())
+            return await TimeSlicer().collect(lease for lease, _ in leases.iter_snapshot())
+        expiries = await TimeSlicer().collect(
+            (record.expires_ms, lease) for lease, record in leases.iter_snapshot()
+        )
         return [lease for _, lease in sorted(expiries)]
 
     # -- for administrators --------------------------------------------------------------------------------
@@ -279,16 +290,16 @@ class EtcdOperations:
     async def set_alarm(self, member: int, kind: int, deadline: float, *, is_raised: bool) -> None:
         await self._keyspace.execute(Etcd(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
 
-    async def collect_versions(self) -> MvccSnapshot:
+    async def open_mvcc_snapshot(self) -> MvccSnapshot:
         """Return all key versions that this node has. Raises ``TooManyRequests``."""
         self.require_admin()
         return await MvccSnapshot.from_machine(self._machine)
 
-    async def import_part(self, part: EtcdImport, size_bytes: int, deadline: float) -> EtcdResult:
+    async def apply_import_part(self, part: EtcdImport, size_bytes: int, deadline: float) -> EtcdResult:
         """Apply one part of an import from etcd. Raises ``ImportConflict``."""
         self.require_admin()
         command = Etcd(part)
-        result: EtcdResult = await self._unrestricted.execute(
+        result: EtcdResult = await self._unrestricted_executor.execute(
             command, deadline=deadline, adds_bytes=size_bytes
         )
         return result

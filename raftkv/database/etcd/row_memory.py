@@ -20,7 +20,7 @@ ChargeMemory = Callable[[int, int], None]
 _REFERENCE_BYTES = 16
 
 # Approximate amount of a large response that is encoded but not yet read by the client at any time.
-_ENCODED_BYTES = 2 << 20
+_SEND_BUFFER_BYTES = 2 << 20
 # Minimum interval between recounts.
 _RECOUNT_S = 1.0
 
@@ -46,13 +46,13 @@ class RowMemoryTracker:
     """
 
     __slots__ = (
-        "_abort",
-        "_charge",
+        "_abort_request",
+        "_charge_additional",
         "_copied_bytes",
-        "_pages",
         "_recount_task",
+        "_referenced_pages",
         "_unshared_bytes",
-        "reserve",
+        "reserve_total_bytes",
     )
 
     def __init__(
@@ -66,14 +66,14 @@ class RowMemoryTracker:
             charge: Called with the *additional* items and bytes that the response actually holds.
             abort: Fails the request. Called when ``charge`` raises during a background recount.
         """
-        self.reserve = reserve
-        self._charge = charge
-        self._abort = abort
+        self.reserve_total_bytes = reserve
+        self._charge_additional = charge
+        self._abort_request = abort
         self._copied_bytes = 0
         # Size of the referenced rows that are no longer shared with the store.
         self._unshared_bytes = 0
         # (page, revision at which the page was read)
-        self._pages: list[tuple[RowPage, int]] = []
+        self._referenced_pages: list[tuple[RowPage, int]] = []
         self._recount_task: asyncio.Task[None] | None = None
 
     @property
@@ -85,49 +85,51 @@ class RowMemoryTracker:
         """Reserve memory for a range of ``count`` keys, extrapolating from its first ``rows``."""
         sample_bytes = sum([len(key) + len(row) for key, row in rows])
         range_bytes = sample_bytes * count // len(rows)
-        buffered_bytes = min(range_bytes, _ENCODED_BYTES)
-        self.reserve(self._copied_bytes + buffered_bytes + _REFERENCE_BYTES * count)
+        buffered_bytes = min(range_bytes, _SEND_BUFFER_BYTES)
+        self.reserve_total_bytes(self._copied_bytes + buffered_bytes + _REFERENCE_BYTES * count)
 
-    def add_copied_rows(self, item_count: int, size_bytes: int) -> None:
+    def charge_copied_rows(self, item_count: int, size_bytes: int) -> None:
         self._copied_bytes += size_bytes
-        self.reserve(self._copied_bytes)
-        self._charge(item_count, size_bytes)
+        self.reserve_total_bytes(self._copied_bytes)
+        self._charge_additional(item_count, size_bytes)
 
-    def add_page(self, page: RowPage, store: Store, revision: int) -> None:
+    def charge_page(self, page: RowPage, store: Store, revision: int) -> None:
         """Charge the memory of a page that was read at ``revision``."""
         if self.can_copy_rows:
-            self.add_copied_rows(len(page.keys), sum(map(len, page.keys + page.rows)))
+            self.charge_copied_rows(len(page.keys), sum(map(len, page.keys + page.rows)))
             return
         unshared_bytes = _count_unshared_bytes(page, revision, store)
         self._unshared_bytes += unshared_bytes
         # The whole page counts as one item.
-        self._charge(1, _REFERENCE_BYTES * len(page.keys) + unshared_bytes)
-        self._pages.append((page, revision))
+        self._charge_additional(1, _REFERENCE_BYTES * len(page.keys) + unshared_bytes)
+        self._referenced_pages.append((page, revision))
         if self._recount_task is None:
             self._recount_task = asyncio.create_task(self._recount_periodically(store))
 
     async def _recount_periodically(self, store: Store) -> None:
         try:
             while True:
-                await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._pages)))
-                page_sizes = (_count_unshared_bytes(page, revision, store) for page, revision in self._pages)
+                await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._referenced_pages)))
+                page_sizes = (
+                    _count_unshared_bytes(page, revision, store) for page, revision in self._referenced_pages
+                )
                 unshared_bytes = sum(await TimeSlicer().collect(page_sizes))
                 growth_bytes = unshared_bytes - self._unshared_bytes
                 if growth_bytes > LARGE_BYTES:
-                    self._charge(0, growth_bytes)  # no new items
+                    self._charge_additional(0, growth_bytes)  # no new items
                     self._unshared_bytes = unshared_bytes
         except RaftkvError as error:
-            self._abort(error.with_traceback(None))
+            self._abort_request(error.with_traceback(None))
 
     def close(self) -> None:
-        self._pages.clear()
+        self._referenced_pages.clear()
         if self._recount_task is not None:
             self._recount_task.cancel()
 
 
 def _count_unshared_bytes(page: RowPage, revision: int, store: Store) -> int:
     """Return the size of the page's rows that aren't known to be shared with the store or its history."""
-    if revision >= store.history.compacted:
+    if revision >= store.history.compacted_revision:
         # The in-memory history still holds every row that was replaced since ``revision``.
         return 0
     rows = zip(page.keys, page.rows, strict=True)

@@ -17,7 +17,7 @@ from itertools import chain
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import TooManyRequests
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, unpack_revisions
+from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, unpack_mod_and_sub_revision
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 
 # One big sort would block the event loop, so rows are sorted in *runs* of this size, and merged when
@@ -37,16 +37,16 @@ class MvccSnapshot:
     def __init__(self, machine: KvMachine) -> None:
         history = machine.store.history
         self.revision = machine.store.revision
-        self.compact_revision = history.compacted
-        self.leases = machine.leases.rows()
+        self.compact_revision = history.compacted_revision
+        self.leases = machine.leases.iter_snapshot()
         # The changes since the compaction as (revision, key, old row, new row), in small blocks.
         self._change_blocks = [
             block for _, changes in history.export_blocks() for block in batched(changes, SLICE_ROWS)
         ]
         # The base rows as (revision, sub-revision, key, row), in sorted runs.
-        self._sorted_runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]
+        self._base_row_runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]
         # For each base row that has since been replaced or deleted, the revision of that change.
-        self._replaced_at: dict[bytes, int] = {}
+        self._replacing_revision_by_key: dict[bytes, int] = {}
 
     @classmethod
     async def from_machine(cls, machine: KvMachine) -> MvccSnapshot:
@@ -57,7 +57,7 @@ class MvccSnapshot:
         if mvcc.compact_revision:
             await mvcc._collect_unchanged_base_rows(machine, slicer)
             await mvcc._collect_replaced_base_rows(slicer)
-            unfinished_run = mvcc._sorted_runs[-1]
+            unfinished_run = mvcc._base_row_runs[-1]
             unfinished_run.sort()
         return mvcc
 
@@ -83,33 +83,33 @@ class MvccSnapshot:
         for changes in self._change_blocks:
             for revision, key, old_row, _ in changes:
                 if old_row is not None and self._maybe_add_base_row(key, old_row):
-                    self._replaced_at[key] = revision
+                    self._replacing_revision_by_key[key] = revision
             await slicer.maybe_yield()
 
     async def aclose(self) -> None:
         """Free the rows incrementally, because freeing a million in one step takes 300 ms."""
         slicer = TimeSlicer()
-        for run in self._sorted_runs:
+        for run in self._base_row_runs:
             run.clear()
             await slicer.maybe_yield()
 
     def _maybe_add_base_row(self, key: bytes, row: bytes) -> bool:
         """Add ``row`` unless it is internal or newer than the compaction. Return whether it was added."""
-        revision, sub_revision = unpack_revisions(row)
+        revision, sub_revision = unpack_mod_and_sub_revision(row)
         if revision > self.compact_revision or key < FIRST_KEY:
             return False
-        run = self._sorted_runs[-1]
+        run = self._base_row_runs[-1]
         run.append((revision, sub_revision, key, row))
         if len(run) == _SORT_RUN_ROWS:
             run.sort()
-            self._sorted_runs.append([])
+            self._base_row_runs.append([])
         return True
 
-    async def has_keys_at(self, revision: int) -> bool:
+    async def has_keys_at_revision(self, revision: int) -> bool:
         """Return whether any key existed at ``revision``, which must not be before the compaction."""
-        key_count = sum(map(len, self._sorted_runs))
+        key_count = sum(map(len, self._base_row_runs))
         slicer = TimeSlicer()
-        if key_count > len(self._replaced_at):
+        if key_count > len(self._replacing_revision_by_key):
             # At least one base row has never changed.
             return True
         for changes in self._change_blocks:
@@ -131,12 +131,16 @@ class MvccSnapshot:
         """
         previous_revision = 0
         sub_revision = 0
-        for row_revision, stored_sub_revision, key, row in merge(*self._sorted_runs):
+        for row_revision, stored_sub_revision, key, row in merge(*self._base_row_runs):
             # REST API transactions record no sub-revisions, so number their rows consecutively.
             next_sub_revision = sub_revision + 1 if row_revision == previous_revision else 0
             sub_revision = max(stored_sub_revision, next_sub_revision)
             previous_revision = row_revision
-            is_omitted = omit_replaced and key in self._replaced_at and self._replaced_at[key] <= revision
+            is_omitted = (
+                omit_replaced
+                and key in self._replacing_revision_by_key
+                and self._replacing_revision_by_key[key] <= revision
+            )
             if not is_omitted:
                 is_escaped = key[0] == _ESCAPE_BYTE
                 yield row_revision, sub_revision, to_client_key(key) if is_escaped else key, row

@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raftkv.archive.records import ChangeRecord, HistoricalRange, RangeGap
-from raftkv.database.history.point_in_time import PointInTime, make_foreign_history_error
+from raftkv.database.history.point_in_time import PointInTime, make_other_store_error
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
 from raftkv.state_machine.store.ring import shard_of_key
@@ -40,13 +40,13 @@ class KeyAtTime(NamedTuple):
     # The key's next change or, in a query for deleted keys, its last deletion.
     change: ChangeRecord | None = None
     # Set only for an unavailable state, if this much is known about it.
-    was_leased: bool = False
+    was_leased_or_absent: bool = False
 
     @property
-    def may_be_permanent(self) -> bool:
+    def may_exist_without_lease(self) -> bool:
         """Whether the key existed without a lease, or that can't be ruled out."""
         if self.is_unavailable:
-            return not self.was_leased
+            return not self.was_leased_or_absent
         return self.item is not None and not self.item.lease
 
 
@@ -78,7 +78,7 @@ def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
     first_page = pages[0]
     cluster_ids = {page.cluster_id for page in pages}
     if not all(cluster_ids.issuperset(point.pins) for point in first_page.moments):
-        raise make_foreign_history_error()
+        raise make_other_store_error()
     pinned = []
     for index, point in enumerate(first_page.moments):
         if point.revision is not None:
@@ -119,7 +119,7 @@ def merge_key_states(
     # Add one key to represent each gap.
     page_start = next_key if reverse and next_key is not None else start
     for past in past_ranges:
-        gap_keys = past.iter_first_unavailable_keys(current_rows, page_start)
+        gap_keys = past.iter_first_unavailable_key_per_gap(current_rows, page_start)
         keys.update(key for key in gap_keys if end is None or key < end)
 
     states = []
@@ -127,7 +127,7 @@ def merge_key_states(
         if next_key is not None and (key < next_key if reverse else key >= next_key):
             break
         current = _decode_optional_row(current_rows.get(key))
-        past_states = [past.resolve_key(key, current) for past in past_ranges]
+        past_states = [past.compute_key_state(key, current) for past in past_ranges]
         states.append(KeyStatesOverTime(key, current, past_states))
     return states, next_key
 
@@ -142,11 +142,13 @@ def _merge_past_ranges(pages: Sequence[HistoryPage]) -> list[_MergedPastRange]:
     ]
     if not has_point_in_time:
         # A query for deleted keys has a single range, whose changes are the deletions.
-        _drop_uncertain_deletions(past_ranges[0].changes, pages)
+        _drop_possibly_superseded_deletions(past_ranges[0].changes, pages)
     return past_ranges
 
 
-def _drop_uncertain_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]) -> None:
+def _drop_possibly_superseded_deletions(
+    deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]
+) -> None:
     """Remove the deletions that might not be their key's latest deletion.
 
     A key whose shard has moved may have been recreated and deleted again in another group. That can only be
@@ -181,7 +183,7 @@ class _MergedPastRange(NamedTuple):
             gaps=[gap for past in ranges for gap in past.range_gaps] if has_point_in_time else [],
         )
 
-    def resolve_key(self, key: bytes, current: Item | None) -> KeyAtTime:
+    def compute_key_state(self, key: bytes, current: Item | None) -> KeyAtTime:
         """Return the key's state at this point in time, given its ``current`` item."""
         gaps = [gap for gap in self.gaps if gap.contains_key(key)]
         is_prefix_evicted = any(not gap.is_leased for gap in gaps)
@@ -194,17 +196,17 @@ class _MergedPastRange(NamedTuple):
             state = KeyAtTime(_decode_optional_row(change.old), change=change)
 
         # These gaps only lack changes of leased keys, so a row without a lease is still reliable.
-        if gaps and not state.may_be_permanent:
-            return KeyAtTime(None, is_unavailable=True, was_leased=True)
+        if gaps and not state.may_exist_without_lease:
+            return KeyAtTime(None, is_unavailable=True, was_leased_or_absent=True)
         return state
 
-    def iter_first_unavailable_keys(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
+    def iter_first_unavailable_key_per_gap(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
         """Yield each gap's first unavailable key at or after ``start``."""
         for gap in self.gaps:
             key = max(start, gap.start)
             while (
                 gap.contains_key(key)
-                and not self.resolve_key(key, _decode_optional_row(rows.get(key))).is_unavailable
+                and not self.compute_key_state(key, _decode_optional_row(rows.get(key))).is_unavailable
             ):
                 # The next possible key.
                 key += b"\0"

@@ -104,7 +104,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
 NOW = PointInTime()
 
 
-def make_foreign_history_error() -> RevisionCompacted:
+def make_other_store_error() -> RevisionCompacted:
     """Create the error for a point in time that is pinned to groups other than this store's."""
     return RevisionCompacted(
         "that point in time belongs to another store, or is from before a cluster was restored or removed: "

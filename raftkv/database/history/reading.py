@@ -28,7 +28,7 @@ from raftkv.database.history.point_in_time import (
     HistoryPosition,
     PointInTime,
     Revision,
-    make_foreign_history_error,
+    make_other_store_error,
 )
 from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import CrossShard, RevisionCompacted
@@ -129,11 +129,11 @@ class HistoryReader:
     def __init__(self, machine: KvMachine, sharding: ShardLocator, archive: Archive | None) -> None:
         self._machine = machine
         self._store = machine.store
-        self._sharding = sharding
+        self._shard_locator = sharding
         self._optional_archive = archive
         if archive is not None:
             # Let the archive know up to when the history is incomplete.
-            archive.lost_until_ms = lambda: self._group_removed_at_ms
+            archive.get_group_removed_at_ms = lambda: self._group_removed_at_ms
 
     @property
     def _archive(self) -> Archive:
@@ -144,23 +144,23 @@ class HistoryReader:
     @property
     def _group_removed_at_ms(self) -> int:
         """The wall-clock time at which a group last left the store, or 0 if none has left."""
-        table = self._sharding.table
-        return 0 if table is None else table.lost_ms
+        table = self._shard_locator.table
+        return 0 if table is None else table.history_lost_wall_ms
 
     @property
     def _last_group_removal(self) -> _GroupRemoval | None:
         """The last removal of a group within this cluster's history. Always None outside the home cluster."""
-        table = self._sharding.table
-        if table is None or not self._sharding.is_home:
+        table = self._shard_locator.table
+        if table is None or not self._shard_locator.is_home:
             return None
-        predates_history = table.lost_revision < self._machine.timeline.begins_after
-        if predates_history or not table.lost_history_ms:
+        predates_history = table.history_lost_revision < self._machine.timeline.start_after_revision
+        if predates_history or not table.history_lost_timeline_ms:
             return None
-        return _GroupRemoval(table.lost_revision, table.lost_history_ms)
+        return _GroupRemoval(table.history_lost_revision, table.history_lost_timeline_ms)
 
     @property
     def _shard_epochs(self) -> list[int]:
-        shards = self._sharding.shards
+        shards = self._shard_locator.shards
         return [] if shards is None else [shard.epoch for shard in shards.local_shards]
 
     async def read_page(self, query: PageQuery, deadline: float) -> HistoryPage:
@@ -188,8 +188,8 @@ class HistoryReader:
             is_exact = position.revision is not None or await archive.is_revision_exact(revision)
             exact_revisions.append(revision if is_exact else 0)
         page = HistoryPage(
-            cluster_id=self._sharding.identity.incarnation,
-            serving=self._sharding.layout.serving,
+            cluster_id=self._shard_locator.identity.incarnation,
+            serving=self._shard_locator.layout.serving,
             epochs=self._shard_epochs,
             now_ms=now_ms,
             moments=points,
@@ -208,7 +208,7 @@ class HistoryReader:
         else:
             await self._fill_page_with_deletions(page, query, deadline, changed_only=changed_only)
         for position, past in zip(positions, page.formers, strict=False):
-            _reject_ambiguous_time(position, past)
+            _require_unambiguous_time(position, past)
         return page
 
     async def _fill_page_with_past_rows(
@@ -279,7 +279,7 @@ class HistoryReader:
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Return the first rows of a range, and the key at which it continues (None at its end)."""
         rows: list[tuple[bytes, bytes]] = []
-        is_hidden = self._sharding.make_hidden_key_filter()
+        is_hidden = self._shard_locator.make_hidden_key_filter()
         size_bytes = 0
         for count, (key, row) in enumerate(self._store.rows(start, end, reverse=reverse)):
             if count == limit or size_bytes >= _PAGE_BYTES:
@@ -305,7 +305,7 @@ class HistoryReader:
             else:
                 is_before_removal = position.revision <= removal.revision
             if is_before_removal:
-                raise self._history_lost_error()
+                raise self._make_history_lost_error()
         return position
 
     def _resolve_wall_time(self, point: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
@@ -314,30 +314,30 @@ class HistoryReader:
         An earlier request may have *pinned* ``point``, by recording each group's position in ``point.pins``.
         """
         timeline = self._machine.timeline
-        if (position := point.pins.get(self._sharding.identity.incarnation)) is not None:
+        if (position := point.pins.get(self._shard_locator.identity.incarnation)) is not None:
             return position
-        if point.pins and (self._sharding.shards is None or self._sharding.is_home):
-            raise make_foreign_history_error()
+        if point.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
+            raise make_other_store_error()
 
         # Only other groups have a position, so this group joined (or rejoined) after the pinning, and all its
         # changes are later. If it has lost history since, by leaving or being restored, the home cluster
         # rejects the query in ``_resolve_position``.
         if point.pins:
-            return HistoryPosition(timeline.begins_after)
+            return HistoryPosition(timeline.start_after_revision)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
             wall_ms, now_ms, is_age=point.age_ms is not None
         )
-        if earliest_ms >= timeline.now_ms and timeline.covers_time(earliest_ms):
+        if earliest_ms >= timeline.last_entry_ms and timeline.covers_time(earliest_ms):
             # Pin the revision, because a later write may still get the same time.
             return HistoryPosition(self._store.revision)
-        return HistoryPosition(None, earliest_ms, min(latest_ms, timeline.now_ms))
+        return HistoryPosition(None, earliest_ms, min(latest_ms, timeline.last_entry_ms))
 
     async def _position_to_revision(self, position: HistoryPosition, deadline: float) -> int:
         """Return the revision at which to read ``position``. All changes after that revision are later."""
         if (revision := position.revision) is None:
             return await self._archive.revision_at(position.earliest_ms, deadline)
         check_revision_applied(self._store, revision)
-        await self._archive.require_revision(revision, deadline)
+        await self._archive.wait_for_changes_after(revision, deadline)
         return revision
 
     def _revision_when_shard_left(self, start: bytes, end: bytes | None) -> int:
@@ -345,13 +345,13 @@ class HistoryReader:
 
         Return 0 if the shard hasn't left, or if the range isn't within a single shard.
         """
-        if (shards := self._sharding.shards) is None:
+        if (shards := self._shard_locator.shards) is None:
             return 0
         try:
             shard = shard_of_range(start, end) or 0
         except MultipleShardsError:
             return 0
-        return 0 if shards.serving[shard] else shards.local_shards[shard].frozen_revision
+        return 0 if shards.serves_shard[shard] else shards.local_shards[shard].frozen_revision
 
     def _to_local_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
         """Translate a requested revision to the revision at which this group must read the range.
@@ -360,7 +360,7 @@ class HistoryReader:
         reached revision 500 through writes to other shards. A request for revision 150 means B's revision
         150, not A's. A has no later changes to that shard, so it reads at 500.
         """
-        shards = self._sharding.shards
+        shards = self._shard_locator.shards
         if shards is None:
             return revision
         try:
@@ -370,7 +370,7 @@ class HistoryReader:
                 "these keys are in different shards, whose revisions differ: give a time or an age"
             ) from None
         local_shard = shards.local_shards[shard]
-        is_owner = shards.serving[shard]
+        is_owner = shards.serves_shard[shard]
         if not is_owner:
             was_never_here = local_shard == LocalShard()
             had_already_left = 0 < local_shard.frozen_revision <= revision
@@ -381,7 +381,7 @@ class HistoryReader:
                 revision = min(revision, self._store.revision)
         elif self._group_removed_at_ms and revision < local_shard.departure_revision:
             # The shard was still with a previous owner at ``revision``, which may be the removed group.
-            error = self._history_lost_error()
+            error = self._make_history_lost_error()
             error.extra["oldest"] = local_shard.departure_revision
             raise error
 
@@ -389,11 +389,11 @@ class HistoryReader:
         # start of the history instead if nothing is missing, or if the shard's owner makes the check above.
         timeline = self._machine.timeline
         owner_checks_for_lost_history = self._group_removed_at_ms != 0 and not is_owner
-        if timeline.is_complete or owner_checks_for_lost_history:
-            return max(revision, timeline.begins_after)
+        if timeline.covers_all_times or owner_checks_for_lost_history:
+            return max(revision, timeline.start_after_revision)
         return revision
 
-    def _history_lost_error(self) -> RevisionCompacted:
+    def _make_history_lost_error(self) -> RevisionCompacted:
         return RevisionCompacted(
             f"the history begins at {format_rfc3339(self._group_removed_at_ms)}, when a group was removed or "
             "replaced: that group had a part of the earlier changes"
@@ -402,9 +402,9 @@ class HistoryReader:
     async def read_key_changes(self, query: KeyQuery, deadline: float) -> KeyChanges:
         archive = self._archive
         key = query.key
-        is_hidden = self._sharding.make_hidden_key_filter()
+        is_hidden = self._shard_locator.make_hidden_key_filter()
         row = None if is_hidden is not None and is_hidden(key) else self._store.get_row(key)
-        serving = self._sharding.layout.serving
+        serving = self._shard_locator.layout.serving
         changes = KeyChanges(
             serving, self._shard_epochs, row, records=[], has_more=True, gap=None, since_ms=0
         )
@@ -435,7 +435,7 @@ class HistoryReader:
         return [record._replace(wall_ms=timeline.to_wall_ms(record.wall_ms)) for record in records]
 
 
-def _reject_ambiguous_time(position: HistoryPosition, past: HistoricalRange) -> None:
+def _require_unambiguous_time(position: HistoryPosition, past: HistoricalRange) -> None:
     """Raise ``RevisionCompacted`` if a key changed within the uncertainty interval of ``position``."""
     if position.revision is not None:
         return

@@ -24,7 +24,7 @@ _TRACEBACK_FRACTION = 0.1
 
 # How far short errors may exceed the quota. A full store may only grow by a limited amount
 # (``quota_exemptions.py``), and most of that is left for the keys with which workers claim jobs.
-_SHORT_ERRORS_BYTES = 128 << 10
+_SHORT_ERROR_OVERDRAFT_BYTES = 128 << 10
 
 
 class JobAdmissionControl:
@@ -59,7 +59,7 @@ class JobAdmissionControl:
 
     @property
     def can_store_short_error(self) -> bool:
-        return self._used_bytes <= self._quota.limit_bytes + _SHORT_ERRORS_BYTES
+        return self._used_bytes <= self._quota.limit_bytes + _SHORT_ERROR_OVERDRAFT_BYTES
 
     def make_quota_error(self) -> QuotaExceeded:
         """Create the error for a put that isn't admitted."""
@@ -72,7 +72,7 @@ class JobAdmissionControl:
         )
 
     @contextmanager
-    def reserve(self, adds_bytes: int) -> Iterator[None]:
+    def reserve_bytes(self, adds_bytes: int) -> Iterator[None]:
         """Count ``adds_bytes`` as used for the duration of the ``with`` block."""
         self._pending_bytes += adds_bytes
         try:

@@ -41,7 +41,7 @@ class FailureRecord(NamedTuple):
         """The approximate size, counting only the free-text fields."""
         return len(self.error) + len(self.traceback) + len(self.worker)
 
-    def truncate(self, error_bytes: int) -> FailureRecord:
+    def to_short_record(self, error_bytes: int) -> FailureRecord:
         """Return a copy with the error cut to ``error_bytes``, and no traceback, worker or start time."""
         # Measure the error as JSON, which needs several bytes for an escaped character.
         quotes_bytes = 2
@@ -51,7 +51,7 @@ class FailureRecord(NamedTuple):
         error = self.error[: bisect_right(list(prefix_sizes), error_bytes)]
         return self._replace(error=error, traceback="", worker="", started="")
 
-    def without_message(self) -> FailureRecord:
+    def with_error_type_only(self) -> FailureRecord:
         """Return a copy in which the message after the error type is replaced by an ellipsis."""
         return self._replace(error=_ERROR_MESSAGE_RE.sub(r"\1...", self.error))
 

@@ -52,9 +52,9 @@ BACKDATE_US = 1_000_000
 
 # The number of positions in a band, which is enough for about 250 years of milliseconds.
 _BAND_WIDTH = 8 * 10**12
-_LOW_BANDS_START = MAX_PRIORITY * _BAND_WIDTH
+_NEGATIVE_BANDS_START = MAX_PRIORITY * _BAND_WIDTH
 _BANDS_END = 2 * MAX_PRIORITY * _BAND_WIDTH
-_MAX_DUE = 10**17 - 1
+_MAX_POSITION = 10**17 - 1
 
 # POSITION-ID-ATTEMPTS, optionally followed by .CRASHES. Decision 131 calls the position DUE.
 _JOB_KEY_RE = re.compile(rb"([0-9]{17})-(.*)-([0-9]{1,7})(?:\.([0-9]{1,7}))?", re.DOTALL)
@@ -66,36 +66,36 @@ KeyRange = tuple[bytes, bytes]
 class JobKey(NamedTuple):
     """The parts of a job's key suffix. ``bytes(job_key)`` encodes that suffix."""
 
-    due: int
+    position: int
     id: bytes
-    attempts: int = 0
-    crashes: int = 0
+    prior_attempts: int = 0
+    prior_crashes: int = 0
 
     def __bytes__(self) -> bytes:
-        crashes = b".%d" % self.crashes if self.crashes else b""
-        return b"%017d-%b-%d%b" % (self.due, self.id, self.attempts, crashes)
+        crashes = b".%d" % self.prior_crashes if self.prior_crashes else b""
+        return b"%017d-%b-%d%b" % (self.position, self.id, self.prior_attempts, crashes)
 
     @property
     def priority(self) -> int:
         """The priority of the job's band, or 0 if the job is in no band, such as a delayed job."""
-        band = self.due // _BAND_WIDTH
-        if self.due >= _BANDS_END:
+        band = self.position // _BAND_WIDTH
+        if self.position >= _BANDS_END:
             return 0
         # Priority 0 has no band, so the negative priorities are shifted by one.
         return MAX_PRIORITY - band if band < MAX_PRIORITY else MAX_PRIORITY - band - 1
 
     @property
-    def due_us(self) -> int:
+    def due_at_us(self) -> int:
         """The due time that the position encodes, in µs since the Unix epoch."""
-        if self.due >= _BANDS_END:
-            return self.due
-        due_at_ms = self.due % _BAND_WIDTH
+        if self.position >= _BANDS_END:
+            return self.position
+        due_at_ms = self.position % _BAND_WIDTH
         return due_at_ms * 1000
 
     @property
     def next_band_start(self) -> int:
         """The first position after the job's band."""
-        return (self.due // _BAND_WIDTH + 1) * _BAND_WIDTH
+        return (self.position // _BAND_WIDTH + 1) * _BAND_WIDTH
 
     @staticmethod
     def parse(key_suffix: bytes) -> JobKey:
@@ -105,12 +105,14 @@ class JobKey(NamedTuple):
         the due jobs, and is never due otherwise.
         """
         if (match := _JOB_KEY_RE.fullmatch(key_suffix)) is None:
-            return JobKey(due=_MAX_DUE, id=key_suffix, attempts=MAX_ATTEMPTS, crashes=MAX_ATTEMPTS)
+            return JobKey(
+                position=_MAX_POSITION, id=key_suffix, prior_attempts=MAX_ATTEMPTS, prior_crashes=MAX_ATTEMPTS
+            )
         position, job_id, attempts, crashes = match.groups()
         return JobKey(int(position), job_id, int(attempts), int(crashes or 0))
 
 
-def encode_priority_due(priority: int, due_ms: int) -> int:
+def encode_band_position(priority: int, due_ms: int) -> int:
     """Return the position of a job with a non-zero priority that became due at ``due_ms``."""
     band = MAX_PRIORITY - priority
     if priority < 0:
@@ -120,7 +122,7 @@ def encode_priority_due(priority: int, due_ms: int) -> int:
 
 def priority_band_range(priority: int) -> range:
     """Return the range of positions for a non-zero priority."""
-    return range(encode_priority_due(priority, 0), encode_priority_due(priority, _BAND_WIDTH))
+    return range(encode_band_position(priority, 0), encode_band_position(priority, _BAND_WIDTH))
 
 
 class QueueKeyLayout:
@@ -129,46 +131,46 @@ class QueueKeyLayout:
     def __init__(self, name: bytes) -> None:
         self.prefix = prefix = QUEUES_PREFIX + name + b"}/"
         self.end = prefix_range_end(prefix)
-        self.jobs = prefix + b"jobs/"
+        self.jobs_prefix = prefix + b"jobs/"
 
         # Key suffixes start with a digit, and ":" sorts right after the digits.
-        self.jobs_end = self.jobs + b":"
-        self.ids = prefix + b"ids/"
-        self.later = prefix + b"later/"
-        self.dead = prefix + b"dead/"
-        self.errors = prefix + b"errors/"
-        self.failures = prefix + b"failures/"
-        self.paused = prefix + b"paused"
+        self.jobs_end = self.jobs_prefix + b":"
+        self.id_index_prefix = prefix + b"ids/"
+        self.delayed_priority_prefix = prefix + b"later/"
+        self.dead_letter_prefix = prefix + b"dead/"
+        self.dead_failure_prefix = prefix + b"errors/"
+        self.retry_failure_prefix = prefix + b"failures/"
+        self.paused_key = prefix + b"paused"
 
-    def key_for_due_time(self, position: int) -> bytes:
+    def bound_at_position(self, position: int) -> bytes:
         """Return the range bound that sorts just before the jobs at ``position``.
 
         With the current time in µs as the position, the bound separates the due jobs from the delayed jobs.
         """
-        return b"%b%017d" % (self.jobs, position)
+        return b"%b%017d" % (self.jobs_prefix, position)
 
     @property
-    def low_priority_range(self) -> KeyRange:
+    def negative_priority_range(self) -> KeyRange:
         """The key range of the due jobs with a negative priority."""
-        return self.key_for_due_time(_LOW_BANDS_START), self.key_for_due_time(_BANDS_END)
+        return self.bound_at_position(_NEGATIVE_BANDS_START), self.bound_at_position(_BANDS_END)
 
-    def due_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
+    def due_job_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
         """Return the key ranges of the due jobs in delivery order: positive, zero and negative priority."""
-        negative = self.low_priority_range
+        negative = self.negative_priority_range
         negative_start, negative_end = negative
-        positive = (self.jobs, negative_start)
-        zero = (negative_end, self.key_for_due_time(now_us))
+        positive = (self.jobs_prefix, negative_start)
+        zero = (negative_end, self.bound_at_position(now_us))
         return positive, zero, negative
 
-    def worker_key(self, lease: int) -> bytes:
+    def worker_name_key(self, lease: int) -> bytes:
         return b"%bworkers/%d" % (self.prefix, lease)
 
     def delayed_priority_key(self, job_key: JobKey) -> bytes:
-        return b"%b%017d-%b" % (self.later, job_key.due, job_key.id)
+        return b"%b%017d-%b" % (self.delayed_priority_prefix, job_key.position, job_key.id)
 
     def promotable_range(self, now_us: int) -> KeyRange:
         """Return the ``later/`` range of the jobs that are now due and must be promoted to their bands."""
-        return self.later, b"%b%017d" % (self.later, now_us)
+        return self.delayed_priority_prefix, b"%b%017d" % (self.delayed_priority_prefix, now_us)
 
 
 def prefix_range_end(prefix: bytes) -> bytes:

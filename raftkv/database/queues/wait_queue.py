@@ -23,7 +23,7 @@ from raftkv.state_machine.store.watch import WatchHub
 T = TypeVar("T")
 
 # Maximum time before a waiter recomputes its delay, because the clocks may have been adjusted.
-_CLOCK_CHECK_S = 10.0
+_CLOCK_CHECK_INTERVAL_S = 10.0
 
 
 class _JobWaiter:
@@ -38,7 +38,7 @@ class ConsumerWaitQueue:
     """The waiters, in-flight claims and other state that one node's requests for one job queue share."""
 
     def __init__(self, hub: WatchHub, keys: QueueKeyLayout) -> None:
-        self._hub = hub
+        self._watch_hub = hub
         self._keys = keys
 
         # The dicts whose values are None serve as ordered sets.
@@ -46,7 +46,7 @@ class ConsumerWaitQueue:
 
         # For ``JobQueue``: the last sort position (see ``keys.py``) that this node allocated for each
         # priority. Its job may not be stored yet.
-        self.last_due_by_priority: dict[int, int] = {}
+        self.last_position_by_priority: dict[int, int] = {}
 
         # For ``JobQueue``: lets only one request at a time move delayed jobs that have become due to the key
         # ranges of their priorities.
@@ -57,7 +57,7 @@ class ConsumerWaitQueue:
 
         # One event for each request that watches the job queue. The events are also set when a claim
         # finishes.
-        self._watch_events: dict[asyncio.Event, None] = {}
+        self._watcher_wakeups: dict[asyncio.Event, None] = {}
 
     @property
     def pending_claim_count(self) -> int:
@@ -77,7 +77,7 @@ class ConsumerWaitQueue:
 
     def _on_claim_done(self, task: asyncio.Task[Any]) -> None:
         del self._claim_tasks[task]
-        for event in self._watch_events:
+        for event in self._watcher_wakeups:
             event.set()
 
         # Retrieve the exception, because asyncio would log it as unhandled if the request is gone.
@@ -126,7 +126,7 @@ class ConsumerWaitQueue:
             self._waiters.pop(waiter, None)
 
             # Wake the waiter that is now first, unless it is already watching the job queue.
-            if (first := self._first_waiter) is not None and first.wakeup not in self._watch_events:
+            if (first := self._first_waiter) is not None and first.wakeup not in self._watcher_wakeups:
                 first.wakeup.set()
         return waiter.announced_bytes
 
@@ -134,7 +134,7 @@ class ConsumerWaitQueue:
     def _first_waiter(self) -> _JobWaiter | None:
         return next(iter(self._waiters), None)
 
-    async def wait_until_ready(self, get_delay_s: Callable[[], float], until: float) -> None:
+    async def wait_for_available_job(self, get_delay_s: Callable[[], float], until: float) -> None:
         """Wait until ``get_delay_s`` returns 0, or until the loop time ``until``. Raises ``ShuttingDown``.
 
         ``get_delay_s`` returns how long it will take until a job is available. It is called again whenever
@@ -147,17 +147,17 @@ class ConsumerWaitQueue:
 
     async def _wait_for_change(self, event: asyncio.Event, timeout_s: float) -> None:
         """Wait at most ``timeout_s`` for the job queue to change, a claim to finish, or ``event``."""
-        if (hub := self._hub).is_closed:
+        if (hub := self._watch_hub).is_closed:
             raise ShuttingDown("this node is stopping; ask another", retry_after_ms=100)
         watcher = hub.watch_prefix(self._keys.prefix, self._keys.end, after=None, wake=event.set)
-        timer = asyncio.get_running_loop().call_later(min(timeout_s, _CLOCK_CHECK_S), event.set)
+        timer = asyncio.get_running_loop().call_later(min(timeout_s, _CLOCK_CHECK_INTERVAL_S), event.set)
         # Like a request that waits for a lock, this watcher doesn't count towards the limit on watches.
-        hub.lock_watcher_count += 1
-        self._watch_events[event] = None
+        hub.limit_exempt_watcher_count += 1
+        self._watcher_wakeups[event] = None
         try:
             await event.wait()
         finally:
-            del self._watch_events[event]
-            hub.lock_watcher_count -= 1
+            del self._watcher_wakeups[event]
+            hub.limit_exempt_watcher_count -= 1
             timer.cancel()
             hub.remove(watcher)

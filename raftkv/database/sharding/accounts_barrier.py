@@ -20,7 +20,7 @@ from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import NoQuorum, RaftkvError
 
 # Minimum interval between queries, and between polls of the group's copy.
-_INTERVAL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 # Maximum wait regardless of the request's timeout, because the client isn't authenticated.
 _MAX_WAIT_S = 10.0
@@ -31,12 +31,12 @@ class AccountSyncBarrier:
 
     def __init__(self, sharding: ShardLocator, get_groups: Callable[[], GroupClients]) -> None:
         """Create a barrier. ``get_groups`` returns a client for each of the store's groups, by name."""
-        self._sharding = sharding
-        self._get_groups = get_groups
+        self._shard_locator = sharding
+        self._get_group_clients = get_groups
         self._query_lock = asyncio.Lock()
         self._last_query_at = -inf  # In loop time.
-        self._last_started_query = 0
-        self._last_finished_query = 0
+        self._started_query_number = 0
+        self._finished_query_number = 0
         # The result of the last finished query, or None if the home cluster didn't respond.
         self._home_version: int | None = None
 
@@ -45,14 +45,14 @@ class AccountSyncBarrier:
 
         Raises ``NoQuorum``, or ``GroupNotInStore`` if this group doesn't receive account changes.
         """
-        if not self._sharding.has_store_accounts:
+        if not self._shard_locator.has_store_wide_accounts:
             # This raises, because only a group that isn't a member of the store lacks its accounts.
-            self._sharding.require_member()
+            self._shard_locator.require_store_membership()
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _MAX_WAIT_S)):
-                version = await self._get_latest_version()
-                while version is not None and not self._has_version(version):  # noqa: ASYNC110
-                    await asyncio.sleep(_INTERVAL_S)
+                version = await self._wait_for_fresh_home_version()
+                while version is not None and not self._has_reached_version(version):  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_INTERVAL_S)
         except TimeoutError:
             version = None
         if version is None:
@@ -62,33 +62,33 @@ class AccountSyncBarrier:
                 retry_after_ms=1000,
             )
 
-    async def _get_latest_version(self) -> int | None:
+    async def _wait_for_fresh_home_version(self) -> int | None:
         """Return the accounts version from a query that starts after this call, or None on failure."""
         loop = asyncio.get_running_loop()
 
         # An in-flight query isn't sufficient, because its result may predate the credentials.
-        required_query_number = self._last_started_query + 1
+        required_query_number = self._started_query_number + 1
         async with self._query_lock:
-            if self._last_finished_query < required_query_number:
-                await asyncio.sleep(max(0.0, self._last_query_at + _INTERVAL_S - loop.time()))
-                self._last_started_query += 1
+            if self._finished_query_number < required_query_number:
+                await asyncio.sleep(max(0.0, self._last_query_at + _POLL_INTERVAL_S - loop.time()))
+                self._started_query_number += 1
                 self._last_query_at = loop.time()
                 self._home_version = await self._query_home_version()
-                self._last_finished_query = self._last_started_query
+                self._finished_query_number = self._started_query_number
             return self._home_version
 
     async def _query_home_version(self) -> int | None:
-        table = self._sharding.table
+        table = self._shard_locator.table
         if table is None:
             return None
 
         # The result is shared, so it must not depend on the timeout of one request.
         try:
-            return await self._get_groups()[table.home].accounts_version(deadline=rpc_deadline())
+            return await self._get_group_clients()[table.home].accounts_version(deadline=rpc_deadline())
         except RaftkvError:
             return None
 
-    def _has_version(self, version: int) -> bool:
+    def _has_reached_version(self, version: int) -> bool:
         # A node of the home cluster has queried itself, and had to catch up in order to respond.
-        table = self._sharding.table
-        return self._sharding.is_home or (table is not None and table.accounts_version >= version)
+        table = self._shard_locator.table
+        return self._shard_locator.is_home or (table is not None and table.accounts_version >= version)

@@ -25,7 +25,7 @@ from raftkv.errors import InvalidMoveStep, RaftkvError
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.steps import ShardingStep
-from raftkv.state_machine.engine.sharding.owners import ShardOwner, ShardOwnerTable, plan_confirmation
+from raftkv.state_machine.engine.sharding.owners import ShardOwner, ShardOwnerTable, plan_shard_confirmation
 from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 
 logger = get_logger(__name__)
@@ -80,7 +80,7 @@ async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str
     }
 
 
-async def send_steps(
+async def apply_sharding_steps(
     group: GroupClient, home_incarnation: str, sharding_steps: Iterable[ShardingStep], *, deadline: float
 ) -> list[str]:
     """Apply steps in ``group`` on behalf of the home cluster.
@@ -90,16 +90,16 @@ async def send_steps(
     return await group.steps(home_incarnation, [encode(step) for step in sharding_steps], deadline=deadline)
 
 
-async def send_step(
+async def apply_sharding_step_or_raise(
     group: GroupClient, home_incarnation: str, step: ShardingStep, *, deadline: float
 ) -> None:
     """Apply one step in ``group``. Raises ``InvalidMoveStep`` if the step is rejected."""
-    rejections = await send_steps(group, home_incarnation, [step], deadline=deadline)
+    rejections = await apply_sharding_steps(group, home_incarnation, [step], deadline=deadline)
     if rejections[0]:
         raise InvalidMoveStep(rejections[0])
 
 
-async def save_owners(
+async def save_shard_owners(
     change_table: TableUpdater, base_table: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
 ) -> ShardOwnerTable:
     """Store ``owners``, which were derived from ``base_table``, and return the resulting table.
@@ -109,7 +109,7 @@ async def save_owners(
 
     def update_unchanged_owners(table: ShardOwnerTable) -> ShardOwnerTable:
         # If a group was replaced in the meantime, decisions based on its shards are no longer valid.
-        if table.fenced != base_table.fenced:
+        if table.fenced_incarnations != base_table.fenced_incarnations:
             return table
         return table.with_owners(
             {
@@ -174,8 +174,8 @@ async def confirm_waiting_groups(
         for name, report in reports.items()
         if needs_confirmation(table, name, report.shards)
     }
-    if aborting_owners := _find_moves_to_abort(table, waiting):
-        table = await save_owners(change_table, table, aborting_owners, deadline)
+    if aborting_owners := _plan_move_aborts(table, waiting):
+        table = await save_shard_owners(change_table, table, aborting_owners, deadline)
     # All groups must learn of a new incarnation first, or they could still send requests to the old one.
     errors = await publish_table_and_accounts(table, groups, reports, deadline)
     unresponsive = [
@@ -183,7 +183,7 @@ async def confirm_waiting_groups(
         for name in table.groups
         if (name in errors or name not in reports) and not _is_group_drained(table, name)
     ]
-    if unresponsive or _find_moves_to_abort(table, waiting):
+    if unresponsive or _plan_move_aborts(table, waiting):
         return unresponsive
     await _send_confirmations(table, groups, waiting, deadline)
     return []
@@ -209,13 +209,15 @@ async def _send_confirmations(
     for name in sorted(waiting, key=lambda name: name == table.home):
         shards = waiting[name]
         plans = (
-            plan_confirmation(table.owners[shard], name, local_shard)
+            plan_shard_confirmation(table.owners[shard], name, local_shard)
             for shard, local_shard in enumerate(shards.local_shards)
         )
         # One byte per shard: its ``ShardStage`` in this group, such as SERVING.
         stages = bytes(stage for stage, _ in plans)
         step = steps.Confirm(shards.membership.changed_revision, epochs, stages)
-        rejections = await send_steps(groups[name], table.home_incarnation, [step], deadline=deadline)
+        rejections = await apply_sharding_steps(
+            groups[name], table.home_incarnation, [step], deadline=deadline
+        )
         if not rejections[0]:
             logger.info("Group confirmed", group=name)
 
@@ -228,7 +230,7 @@ def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardStat
     )
 
 
-def _find_moves_to_abort(
+def _plan_move_aborts(
     table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]
 ) -> dict[int, ShardOwner]:
     """Return the owner updates that abort the moves out of the ``waiting`` groups.
@@ -238,7 +240,7 @@ def _find_moves_to_abort(
     updates = {}
     for name, shards in waiting.items():
         for shard, owner in enumerate(table.owners):
-            _, new_owner = plan_confirmation(owner, name, shards.local_shards[shard])
+            _, new_owner = plan_shard_confirmation(owner, name, shards.local_shards[shard])
             if new_owner != owner:
                 updates[shard] = new_owner
     return updates
@@ -263,7 +265,10 @@ async def report_to_home_cluster(
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
         return group.report(
-            local_report.state.cluster_id, membership.home, local_report.state.urls, deadline=rpc_deadline()
+            local_report.state.cluster_id,
+            membership.home_incarnation,
+            local_report.state.urls,
+            deadline=rpc_deadline(),
         )
 
     if name != table.home:
@@ -280,7 +285,10 @@ async def report_to_home_cluster(
     if status is GroupStatus.REPLACED:
         await groups[name].fence(local_report.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:
-        await send_step(
-            groups[name], membership.home, steps.Leave(membership.changed_revision), deadline=deadline
+        await apply_sharding_step_or_raise(
+            groups[name],
+            membership.home_incarnation,
+            steps.Leave(membership.changed_revision),
+            deadline=deadline,
         )
         logger.warning("Group was removed from the store, and no longer serves clients", group=name)

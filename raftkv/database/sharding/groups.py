@@ -29,7 +29,7 @@ from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.locator import GroupTransport, ShardLocator
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import BadRequest, InvalidMoveStep
-from raftkv.state_machine.commands.commands import FromHome, decode_step, encode
+from raftkv.state_machine.commands.commands import FromHome, decode_sharding_step, encode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
 from raftkv.state_machine.commands.steps import Fence, Freeze, Import
 from raftkv.state_machine.engine.machine import KvMachine
@@ -48,7 +48,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 # The version that a group reports if it has no copy of the table or accounts.
-NO_COPY = -1
+NO_COPY_VERSION = -1
 
 # Limits on the account changes (users, roles and tokens) in one command, because the state machine limits the
 # work that a command may do.
@@ -136,8 +136,8 @@ class GroupRpcHandler:
             urls=tuple(url for member in members if (url := service.client_url(member))),
             held=b"" if shards is None else shards.encode(),
             restored_revision=self._machine.store.restored_revision,
-            version=NO_COPY if table is None else table.version,
-            accounts_version=NO_COPY if table is None else table.accounts_version,
+            version=NO_COPY_VERSION if table is None else table.version,
+            accounts_version=NO_COPY_VERSION if table is None else table.accounts_version,
         )
 
     async def table(self, *, deadline: float) -> bytes:
@@ -156,7 +156,7 @@ class GroupRpcHandler:
         Return each step's rejection reason, or "" if it was applied. If the imported rows don't fit, raise
         ``QuotaExceeded`` or ``DiskFull`` without applying any step.
         """
-        steps = [decode_step(data) for data in encoded_steps]
+        steps = [decode_sharding_step(data) for data in encoded_steps]
         if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
             await self._host.admit_shard_import(adds_bytes, deadline)
         proposals = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
@@ -189,7 +189,7 @@ class GroupRpcHandler:
         self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
     ) -> copying.ShardChunk:
         """Return the next chunk of changes to the shards, from the cursor ``since``."""
-        return copying.read_changes(self._machine, frozenset(shards), since)
+        return copying.read_changed_rows(self._machine, frozenset(shards), since)
 
     async def freeze(
         self,
@@ -211,7 +211,7 @@ class GroupRpcHandler:
         )
         shards = frozenset(shard for shard, _ in shard_epochs)
         metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_ms)
-        return copying.read_changes(self._machine, shards, since), metadata
+        return copying.read_changed_rows(self._machine, shards, since), metadata
 
     async def rest(
         self,
@@ -277,9 +277,9 @@ class GroupRpcHandler:
         store = self._machine.store
         shards = self._machine.shards
         local_table = self._get_home_table_copy()
-        if shards is None or shards.membership.home != table.home_incarnation:
+        if shards is None or shards.membership.home_incarnation != table.home_incarnation:
             raise InvalidMoveStep("this cluster follows another home cluster")
-        accounts_version = NO_COPY if local_table is None else local_table.accounts_version
+        accounts_version = NO_COPY_VERSION if local_table is None else local_table.accounts_version
         changes: list[Put | Delete] = []
         if accounts is not None and table.accounts_version > accounts_version:
             changes = _diff_accounts(store, accounts)
@@ -293,7 +293,7 @@ class GroupRpcHandler:
         # that two concurrent copies can't interleave.
         expected_revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
         commands: list[list[Put | Delete]] = [
-            [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _batch_changes(changes)
+            [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _split_into_batches(changes)
         ]
         commands.append([Put(TABLE_KEY, newest_table.encode())])
         for operations in commands:
@@ -312,7 +312,9 @@ class GroupRpcHandler:
         table = self._host.sharding.table
         shards = self._machine.shards
         is_current = (
-            table is not None and shards is not None and table.home_incarnation == shards.membership.home
+            table is not None
+            and shards is not None
+            and table.home_incarnation == shards.membership.home_incarnation
         )
         return table if is_current else None
 
@@ -336,13 +338,13 @@ class GroupRpcHandler:
         table = self._get_home_table_copy()
 
         if table is not None and not table.find_group_name(incarnation):
-            was_replaced = incarnation in table.fenced
+            was_replaced = incarnation in table.fenced_incarnations
             # Such a group was added after the backups from which the store was restored, so other groups now
             # own its shards.
-            follows_replaced_home = home in table.fenced
+            follows_replaced_home = home in table.fenced_incarnations
             if was_replaced or follows_replaced_home:
                 return GroupStatus.REPLACED
-        sharding.require_member()
+        sharding.require_store_membership()
         if table is None or not sharding.is_home:
             return GroupStatus.MEMBER
         if table.find_group_name(incarnation) is None:
@@ -425,7 +427,7 @@ def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> lis
     return [*deleted, *(Put(key, value) for key, value in new.items() if old.get(key) != value)]
 
 
-def _batch_changes(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
+def _split_into_batches(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
     batch: list[Put | Delete] = []
     size_bytes = 0
     for change in changes:
@@ -439,7 +441,7 @@ def _batch_changes(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delet
         yield batch
 
 
-def unpack_call(data: bytes) -> tuple[str, list[Any]]:
+def decode_rpc_request(data: bytes) -> tuple[str, list[Any]]:
     """Decode an RPC request into its method name and arguments. Raises ``BadRequest``."""
     try:
         method, *arguments = msgpack.unpackb(data, strict_map_key=False)

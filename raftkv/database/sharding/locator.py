@@ -35,7 +35,7 @@ from raftkv.state_machine.engine.shards import (
     MultipleShardsError,
     shard_of_range,
 )
-from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import shard_of_key
 
 # Extra time for reading the body of a response that started before its deadline.
@@ -95,7 +95,7 @@ class ShardLayout(NamedTuple):
     # One byte per shard, which is non-zero if this group serves the shard. Empty if the store isn't sharded.
     serving: bytes
     # Whether the group stores keys that it doesn't serve; see ``make_hidden_key_filter``.
-    hides_rows: bool
+    has_hidden_keys: bool
 
 
 class GroupTransport(Protocol):
@@ -173,7 +173,7 @@ class ShardLocator:
         """Whether the local group is the home cluster, which maintains the shard table."""
         table = self.table
         shards = self.shards
-        return table is not None and shards is not None and table.home == shards.group
+        return table is not None and shards is not None and table.home == shards.group_name
 
     @property
     def identity(self) -> GroupIdentity:
@@ -186,11 +186,12 @@ class ShardLocator:
     @property
     def layout(self) -> ShardLayout:
         return ShardLayout(
-            b"" if self.shards is None else self.shards.serving, self.make_hidden_key_filter() is not None
+            b"" if self.shards is None else self.shards.serves_shard,
+            self.make_hidden_key_filter() is not None,
         )
 
     @property
-    def has_store_accounts(self) -> bool:
+    def has_store_wide_accounts(self) -> bool:
         """Whether this group's users and tokens are valid for the whole store.
 
         That is true of members, which receive updates, and of a home cluster that awaits confirmation.
@@ -206,23 +207,23 @@ class ShardLocator:
         shards = self.shards
         return shards is not None and shards.membership.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
 
-    def has_group(self, cluster_id: str) -> bool:
+    def is_current_or_replaced_group(self, cluster_id: str) -> bool:
         """Return whether ``cluster_id`` is a group of the store, or was one until a restore replaced it."""
         table = self.table
         return table is not None and (
-            table.find_group_name(cluster_id) is not None or cluster_id in table.fenced
+            table.find_group_name(cluster_id) is not None or cluster_id in table.fenced_incarnations
         )
 
-    def require_member(self) -> None:
+    def require_store_membership(self) -> None:
         """Raise ``GroupNotInStore`` unless this group may serve clients."""
         shards = self.shards
         if shards is not None and not shards.is_member:
             extra: dict[str, object] = {"group_status": shards.membership.status.name.lower()}
-            raise GroupNotInStore(shards.non_member_reason(), retry_after_ms=1000, extra=extra)
+            raise GroupNotInStore(shards.format_non_member_reason(), retry_after_ms=1000, extra=extra)
 
-    def check_sender(self, sender: GroupIdentity) -> None:
+    def require_sender_in_store(self, sender: GroupIdentity) -> None:
         """Raise ``GroupNotInStore`` unless both this group and ``sender`` are members of the same store."""
-        self.require_member()
+        self.require_store_membership()
         table = self.table
         name = None if table is None else table.find_group_name(sender.incarnation)
         if table is None or name is None or table.group_identity(name) != sender:
@@ -241,21 +242,21 @@ class ShardLocator:
     def require_local_shard(self, shard: int | None) -> None:
         """Check that this group serves ``shard``. None, for data that is in no shard, always passes."""
         shards = self.shards
-        if shards is not None and shard is not None and not shards.serving[shard]:
+        if shards is not None and shard is not None and not shards.serves_shard[shard]:
             raise self.make_moved_error(shard)
 
     def admit_key_request(self, key: bytes) -> None:
         """Check that this group serves ``key``, and count the request in the shard's load."""
         shards = self._machine.shards
-        # Internal keys start with a zero byte. ``shard_of_row`` returns None for those that are in no shard.
-        shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_row(key)
+        # Internal keys start with a zero byte. ``shard_of_stored_key`` returns None for those that are in no shard.
+        shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_stored_key(key)
         if shards is None or shard is None:
             return
-        if not shards.serving[shard]:
+        if not shards.serves_shard[shard]:
             raise self.make_moved_error(shard)
         self.load_tracker.request_counts[shard] += 1
 
-    def spans_groups(self, start: bytes, end: bytes | None) -> bool:
+    def needs_cross_shard_read(self, start: bytes, end: bytes | None) -> bool:
         """Return whether a key range spans several shards, and therefore possibly several groups.
 
         Raises ``ShardMoved`` if the range is within a single shard that this group doesn't serve.
@@ -284,7 +285,7 @@ class ShardLocator:
 
         # Each operation of a batch is checked when it is applied.
         if isinstance(command, Batch):
-            self._count_batch(self.shards, command.commands)
+            self._record_batch_load(self.shards, command.commands)
         elif (shard := self.require_local_command(command)) is not None:
             self.load_tracker.request_counts[shard] += 1
 
@@ -306,7 +307,7 @@ class ShardLocator:
         self.require_local_shard(shard)
         return shard
 
-    def _count_batch(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
+    def _record_batch_load(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
         """Count a batch's commands in the load of the shard that they all belong to."""
         if not commands:
             return
@@ -330,7 +331,7 @@ class ShardLocator:
     def make_moved_error(self, shard: int) -> ShardMoved:
         shards = self.shards
         assert shards is not None
-        error = ShardMoved(shards.not_served_reason(shard), retry_after_ms=10)
+        error = ShardMoved(shards.format_not_served_reason(shard), retry_after_ms=10)
         error.shard = shard
         return error
 
@@ -344,7 +345,7 @@ class ShardLocator:
         shard = self.require_local_range(start, end)
         if shard is None:
             return revision
-        local_revision = self.shards.translate_revision(shard, revision)
+        local_revision = self.shards.to_local_revision(shard, revision)
         if local_revision is None:
             oldest = self.shards.local_shards[shard].arrival_revision
             detail = (
@@ -383,7 +384,7 @@ class ShardLocator:
         if self.shards is None:
             return None
         shard = _require_single_shard(start, end)
-        if shard is None or self.shards.serving[shard]:
+        if shard is None or self.shards.serves_shard[shard]:
             return None
         return self.shards.local_shards[shard].frozen_revision
 
@@ -393,16 +394,16 @@ class ShardLocator:
         Return None if there are no such keys.
         """
         shards = self.shards
-        # ``has_rows`` indicates leftovers of an earlier move, and ``last_chunk`` a partially imported copy.
+        # ``may_have_rows`` indicates leftovers of an earlier move, and ``last_chunk_number`` a partially imported copy.
         if shards is None or not any(
-            (local_shard.has_rows or local_shard.last_chunk) and not is_serving
-            for local_shard, is_serving in zip(shards.local_shards, shards.serving, strict=True)
+            (local_shard.may_have_rows or local_shard.last_chunk_number) and not is_serving
+            for local_shard, is_serving in zip(shards.local_shards, shards.serves_shard, strict=True)
         ):
             return None
-        serving = shards.serving
+        serving = shards.serves_shard
 
         def is_hidden(key: bytes) -> bool:
-            shard = shard_of_row(key)
+            shard = shard_of_stored_key(key)
             return shard is not None and not serving[shard]
 
         return is_hidden

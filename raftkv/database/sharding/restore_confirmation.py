@@ -28,9 +28,9 @@ from typing import NamedTuple
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.group_status import (
     GroupReport,
+    apply_sharding_step_or_raise,
     fetch_group_reports,
     gather_group_calls,
-    send_step,
 )
 from raftkv.database.sharding.groups import GroupClient, GroupState, TableUpdater
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
@@ -73,7 +73,7 @@ class DiscoveredCluster(NamedTuple):
     is_empty: bool
 
     @property
-    def is_live(self) -> bool:
+    def is_store_member(self) -> bool:
         """Whether the cluster is a group of a running store."""
         return self.membership is not None and self.membership.status is GroupStatus.MEMBER
 
@@ -140,10 +140,10 @@ class RestoreConfirmation:
         ``ancestors`` are the ids of the clusters that this cluster was restored from. With ``replace``, the
         restored groups replace the old groups. Otherwise, they become a separate store.
         """
-        self._local_group = local_group
+        self._local_client = local_group
         self._connect = connect
         self._change_table = change_table
-        self._ancestors = ancestors
+        self._ancestor_cluster_ids = ancestors
         self._replace = replace
 
     async def commit_new_table(
@@ -153,15 +153,15 @@ class RestoreConfirmation:
 
         ``addresses`` maps group names to URLs, for the groups whose addresses differ from the table's.
         """
-        home_state = await self._local_group.state(deadline=deadline)
+        home_state = await self._local_client.state(deadline=deadline)
         home = await _fetch_cluster_details(
-            self._local_group, fallback_urls=(), state=home_state, deadline=deadline
+            self._local_client, fallback_urls=(), state=home_state, deadline=deadline
         )
-        _check_is_home_cluster(home, addresses)
+        _require_home_cluster(home, addresses)
         old_table, clusters = await self._discover_clusters(home, addresses, deadline)
         new_groups = self._validate_and_find_new_groups(old_table, clusters)
         if not new_groups:
-            if all(cluster.is_live for cluster in clusters.values()):
+            if all(cluster.is_store_member for cluster in clusters.values()):
                 raise ChangeRefused(
                     "all groups are serving, so there is nothing to confirm. If a restored one is elsewhere, "
                     "name it with --group NAME=URLS"
@@ -185,7 +185,7 @@ class RestoreConfirmation:
         incomplete = [
             shard
             for shard, owner in enumerate(table.owners)
-            if owner.group in shards_by_group and not shards_by_group[owner.group][shard].is_complete
+            if owner.group in shards_by_group and not shards_by_group[owner.group][shard].has_complete_copy
         ]
         logger.warning(
             "Restore confirmed", groups=new_groups, replace=self._replace, incomplete_shards=incomplete
@@ -229,7 +229,7 @@ class RestoreConfirmation:
             ]
             if not unprobed:
                 break
-            probe_deadline = _probe_deadline(deadline)
+            probe_deadline = _compute_probe_deadline(deadline)
             new_clusters, new_errors = await gather_group_calls(
                 {urls: probe_cluster(self._connect, urls, probe_deadline) for urls in unprobed}
             )
@@ -254,17 +254,18 @@ class RestoreConfirmation:
         """Return this store's latest table, preferring the tables of live groups to those from backups."""
         # A group's id is the cluster id of its first incarnation. If this cluster's backup predates sharding,
         # it has no group id, so any of its ancestors may have become the home cluster.
-        home_ids = self._ancestors if home.membership is None else [home.membership.group_id]
+        home_ids = self._ancestor_cluster_ids if home.membership is None else [home.membership.group_id]
         ranked_tables = []
         for cluster in (home, *others):
             table = cluster.table
             if table is None:
                 continue
             is_of_this_store = (
-                table.groups[table.home].id in home_ids or table.home_incarnation in self._ancestors
+                table.groups[table.home].id in home_ids
+                or table.home_incarnation in self._ancestor_cluster_ids
             )
             if is_of_this_store:
-                rank = (cluster.is_live, table.version)
+                rank = (cluster.is_store_member, table.version)
                 ranked_tables.append((rank, table))
         if not ranked_tables:
             return None
@@ -313,7 +314,7 @@ class RestoreConfirmation:
         table_entry = old_table.groups.get(name)
         cluster_id = cluster.state.cluster_id
         knows_it_was_replaced = membership is not None and membership.status is GroupStatus.REPLACED
-        if cluster_id in old_table.fenced or knows_it_was_replaced:
+        if cluster_id in old_table.fenced_incarnations or knows_it_was_replaced:
             return "was permanently replaced. Restore it again"
         if membership is None:
             is_home_from_unsharded_backup = name == old_table.home
@@ -324,13 +325,13 @@ class RestoreConfirmation:
 
         if table_entry is None:
             # The group was removed after its backup, so the table has no group id to compare.
-            ids_match = membership.store_id == old_table.store_id or membership.home == home_id
+            ids_match = membership.store_id == old_table.store_id or membership.home_incarnation == home_id
         else:
             ids_match = membership.group_id == table_entry.id
         if membership.name != name or not ids_match:
             return f"is not group {name} of this store"
 
-        follows_other_home = membership.home not in (_NO_HOME_CLUSTER, home_id)
+        follows_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_id)
         can_be_adopted = membership.status is GroupStatus.WAITING and not follows_other_home
         is_already_in_table = old_table.find_group_name(cluster_id) == name
         if can_be_adopted or is_already_in_table:
@@ -361,7 +362,9 @@ class RestoreConfirmation:
         for name, cluster in clusters.items():
             step: ShardingStep
             if cluster.membership is not None:
-                step = steps.Follow(store_id, former=cluster.membership.home, revision=start_revision)
+                step = steps.Follow(
+                    store_id, former=cluster.membership.home_incarnation, revision=start_revision
+                )
             elif name == old_table.home:
                 # This cluster was restored from a backup that predates sharding.
                 step = steps.TakeOver(old_table.encode())
@@ -370,7 +373,7 @@ class RestoreConfirmation:
                 step = steps.Join(
                     name, store_id, old_table.groups[name].id, old_table.first_lease, start_revision
                 )
-            await send_step(cluster.client, home_id, step, deadline=deadline)
+            await apply_sharding_step_or_raise(cluster.client, home_id, step, deadline=deadline)
         reports = await fetch_group_reports(
             {name: cluster.client for name, cluster in clusters.items()}, deadline
         )
@@ -411,11 +414,14 @@ class RestoreConfirmation:
                 name: group._replace(is_leaving=current_table.groups.get(name, group).is_leaving)
                 for name, group in groups.items()
             }
-            return current_table._replace(groups=groups, fenced=fenced)
+            return current_table._replace(groups=groups, fenced_incarnations=fenced)
         # The home cluster itself was restored, so recover the shard owners from the groups' states.
         owners = _recover_shard_owners(old_table, reports)
         return current_table._replace(
-            groups=groups, owners=owners, store_id=self._choose_store_id(old_table, clusters), fenced=fenced
+            groups=groups,
+            owners=owners,
+            store_id=self._choose_store_id(old_table, clusters),
+            fenced_incarnations=fenced,
         )
 
     async def _fence_old_incarnations(
@@ -425,7 +431,7 @@ class RestoreConfirmation:
 
         The others learn that they were replaced when they next report to any group.
         """
-        probe_deadline = _probe_deadline(deadline)
+        probe_deadline = _compute_probe_deadline(deadline)
         old_identities = {
             name: old_table.group_identity(name) for name in new_groups if name in old_table.groups
         }
@@ -450,11 +456,13 @@ def _list_fenced_cluster_ids(
     old_ids = {group.cluster_id for name, group in old_table.groups.items() if name in clusters}
 
     # A previous home cluster is in no table if its confirmation was interrupted, but its groups name it.
-    old_ids |= {cluster.membership.home for cluster in clusters.values() if cluster.membership is not None}
+    old_ids |= {
+        cluster.membership.home_incarnation for cluster in clusters.values() if cluster.membership is not None
+    }
     old_ids.discard(_NO_HOME_CLUSTER)
     new_ids = {cluster.state.cluster_id for cluster in clusters.values()}
-    newly_fenced = sorted(old_ids - new_ids - set(old_table.fenced))
-    return (*old_table.fenced, *newly_fenced)
+    newly_fenced = sorted(old_ids - new_ids - set(old_table.fenced_incarnations))
+    return (*old_table.fenced_incarnations, *newly_fenced)
 
 
 def _recover_shard_owners(old_table: ShardOwnerTable, reports: Mapping[str, GroupReport]) -> list[ShardOwner]:
@@ -466,13 +474,13 @@ def _recover_shard_owners(old_table: ShardOwnerTable, reports: Mapping[str, Grou
     return owners
 
 
-def _probe_deadline(deadline: float) -> float:
+def _compute_probe_deadline(deadline: float) -> float:
     """Return the deadline for calls to clusters that may no longer exist."""
     now = asyncio.get_running_loop().time()
     return now + (deadline - now) * _PROBE_TIME_FRACTION
 
 
-def _check_is_home_cluster(home: DiscoveredCluster, addresses: Mapping[str, Sequence[str]]) -> None:
+def _require_home_cluster(home: DiscoveredCluster, addresses: Mapping[str, Sequence[str]]) -> None:
     """Raise ``NotFound`` or ``ChangeRefused`` unless this cluster can act as the home cluster."""
     membership = home.membership
     table = home.table

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from raftkv.database.large_requests import yield_to_event_loop
-from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 from raftkv.state_machine.store.store import Store
@@ -22,7 +22,7 @@ _SCAN_BATCH_KEYS = 1_000
 _RECOUNT_INTERVAL_S = 60.0
 
 # The longest that a request waits for a scan, such as the first scan of a large store.
-_MAX_COUNT_WAIT_S = 1.0
+_MAX_SCAN_WAIT_S = 1.0
 
 
 class ShardStats(NamedTuple):
@@ -51,23 +51,25 @@ class ShardLoadTracker:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.request_counts = [0] * SHARDS
-        self._sizes = [(0, 0)] * SHARDS
-        self._count_task: asyncio.Task[None] | None = None
-        self._next_count_at = 0.0
+        self._keys_and_bytes_by_shard = [(0, 0)] * SHARDS
+        self._size_scan_task: asyncio.Task[None] | None = None
+        self._next_scan_at = 0.0
 
     async def get_stats(self) -> list[ShardStats]:
         """Return each shard's load. Sizes are at most a minute old, unless the scan takes over a second."""
         loop = asyncio.get_running_loop()
-        if (self._count_task is None or self._count_task.done()) and loop.time() >= self._next_count_at:
-            self._count_task = loop.create_task(self._count_shard_sizes())
-        if self._count_task is not None and not self._count_task.done():
-            await asyncio.wait({self._count_task}, timeout=_MAX_COUNT_WAIT_S)
+        if (
+            self._size_scan_task is None or self._size_scan_task.done()
+        ) and loop.time() >= self._next_scan_at:
+            self._size_scan_task = loop.create_task(self._scan_shard_sizes())
+        if self._size_scan_task is not None and not self._size_scan_task.done():
+            await asyncio.wait({self._size_scan_task}, timeout=_MAX_SCAN_WAIT_S)
         return [
             ShardStats(requests, *size)
-            for requests, size in zip(self.request_counts, self._sizes, strict=True)
+            for requests, size in zip(self.request_counts, self._keys_and_bytes_by_shard, strict=True)
         ]
 
-    async def _count_shard_sizes(self) -> None:
+    async def _scan_shard_sizes(self) -> None:
         key_counts = [0] * SHARDS
         sizes_bytes = [0] * SHARDS
         next_start: bytes | None = FIRST_KEY
@@ -76,11 +78,11 @@ class ShardLoadTracker:
             start, next_start = next_start, None
             for key, row in islice(self._store.rows(start, None), _SCAN_BATCH_KEYS):
                 # ``row`` is the stored value and metadata. Some internal keys are in no shard.
-                shard = shard_of_row(key)
+                shard = shard_of_stored_key(key)
                 if shard is not None:
                     key_counts[shard] += 1
                     sizes_bytes[shard] += len(key) + len(row)
                 next_start = key + b"\0"
             await yield_to_event_loop()
-        self._sizes = list(zip(key_counts, sizes_bytes, strict=True))
-        self._next_count_at = asyncio.get_running_loop().time() + _RECOUNT_INTERVAL_S
+        self._keys_and_bytes_by_shard = list(zip(key_counts, sizes_bytes, strict=True))
+        self._next_scan_at = asyncio.get_running_loop().time() + _RECOUNT_INTERVAL_S

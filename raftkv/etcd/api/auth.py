@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from raftkv.database.auth.account_rows import Role, User, is_valid_name
 from raftkv.database.auth.accounts import ROOT, AccountStore
-from raftkv.database.auth.passwords import MAX_PASSWORD_CHARS, hash_password, is_bcrypt
+from raftkv.database.auth.passwords import MAX_PASSWORD_CHARS, hash_password, is_supported_bcrypt_hash
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import BadRequest, Unauthenticated
@@ -26,25 +26,29 @@ from raftkv.etcd.formats.messages import Fields, Message
 from raftkv.state_machine.store.row import to_client_key
 
 _AUTH_SERVICE = "etcdserverpb.Auth"
-_READ = frozenset({Action.READ, Action.WATCH})
-_WRITE = frozenset({Action.WRITE})
+_READ_ACTIONS = frozenset({Action.READ, Action.WATCH})
+_WRITE_ACTIONS = frozenset({Action.WRITE})
 # The values of etcd's ``permType``.
 _PERM_READ = 0
 _PERM_WRITE = 1
 _PERM_READ_WRITE = 2
-_ACTIONS_BY_PERM_TYPE = {_PERM_READ: _READ, _PERM_WRITE: _WRITE, _PERM_READ_WRITE: _READ | _WRITE}
+_ACTIONS_BY_PERM_TYPE = {
+    _PERM_READ: _READ_ACTIONS,
+    _PERM_WRITE: _WRITE_ACTIONS,
+    _PERM_READ_WRITE: _READ_ACTIONS | _WRITE_ACTIONS,
+}
 _ADMIN_PERMISSION = Permission(frozenset({Action.ADMIN}))
 
 
 @rpc_method(f"{_AUTH_SERVICE}.Authenticate", "auth/authenticate", allows_anonymous=True, is_read=True)
 async def authenticate(call: EtcdCall, request: Message) -> Fields:
     database = call.database
-    await database.accounts.catch_up(call.deadline)
+    await database.accounts.catch_up(call.fresh_deadline)
     if not database.accounts.auth_required:
         raise failed_precondition_error("authentication is not enabled")
     try:
         address_and_user = call.connection.client, request.name
-        token, call.database = await call.context.authenticator.log_in(
+        token, call.database = await call.context.authenticator.log_in_etcd_user(
             address_and_user, request.password, call.context.timeout_s
         )
     except Unauthenticated:
@@ -54,29 +58,29 @@ async def authenticate(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthEnable", "auth/enable")
 async def enable_auth(call: EtcdCall, request: Message) -> Fields:
-    accounts = await _get_fresh_accounts(call)
+    accounts = await _catch_up_accounts(call)
     if not accounts.auth_required:
         if (root := accounts.get_user(ROOT)) is None:
             raise failed_precondition_error("root user does not exist")
         if ROOT not in root.roles:
             raise failed_precondition_error("root user does not have root role")
-    await accounts.set_auth_required(call.deadline)
+    await accounts.set_auth_required(call.fresh_deadline)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthDisable", "auth/disable")
 async def disable_auth(call: EtcdCall, request: Message) -> Fields:
-    if call.database.accounts.root_digests:
+    if call.database.accounts.root_token_digests:
         raise GrpcError(
             StatusCode.FAILED_PRECONDITION, "raftkv: first restart the nodes without --root-token-file"
         )
-    await call.database.accounts.set_auth_required(call.deadline, required=False)
+    await call.database.accounts.set_auth_required(call.fresh_deadline, required=False)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthStatus", "auth/status", is_read=True)
 async def get_auth_status(call: EtcdCall, request: Message) -> Fields:
-    accounts = await _get_fresh_accounts(call)
+    accounts = await _catch_up_accounts(call)
     return {
         "header": call.make_header(),
         "enabled": accounts.auth_required,
@@ -84,8 +88,8 @@ async def get_auth_status(call: EtcdCall, request: Message) -> Fields:
     }
 
 
-async def _get_fresh_accounts(call: EtcdCall) -> AccountStore:
-    await call.database.service.read_barrier(call.deadline)
+async def _catch_up_accounts(call: EtcdCall) -> AccountStore:
+    await call.database.service.read_barrier(call.fresh_deadline)
     return call.database.accounts
 
 
@@ -95,7 +99,7 @@ def _get_calling_user(call: EtcdCall) -> User | None:
     return None if session is None else call.context.database.accounts.get_user(session.user)
 
 
-def _reject_root_removal(call: EtcdCall, *names: str) -> None:
+def _check_not_removing_root(call: EtcdCall, *names: str) -> None:
     """While authentication is enabled, protect the root user, the root role, and root's grant of that role.
 
     ``names`` is the user or role to delete, or else the user and the role to revoke from that user.
@@ -112,20 +116,20 @@ async def add_user(call: EtcdCall, request: Message) -> Fields:
     accounts = call.database.accounts
     if not request.name:
         raise invalid_argument_error("user name is empty")
-    password_hash = "" if request.options.no_password else await _get_password_hash(request)
+    password_hash = "" if request.options.no_password else await _hash_request_password(request)
 
     def create_user(existing: User | None) -> User:
         if existing is not None:
             raise failed_precondition_error("user name already exists")
         return User(request.name, password_hash=password_hash)
 
-    await accounts.update_user(request.name, create_user, deadline=call.deadline)
+    await accounts.update_user(request.name, create_user, deadline=call.fresh_deadline)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserGet", "auth/user/get", is_read=True)
 async def get_user(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.read_barrier(call.deadline)
+    await call.database.service.read_barrier(call.fresh_deadline)
     calling_user = _get_calling_user(call)
     user: User | None
     if calling_user and calling_user.name == request.name:
@@ -137,14 +141,14 @@ async def get_user(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.UserList", "auth/user/list", is_read=True)
 async def list_users(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(user.name for user in (await _get_fresh_accounts(call)).iter_users())
+    names = await TimeSlicer().collect(user.name for user in (await _catch_up_accounts(call)).iter_users())
     return {"header": call.make_header(), "users": names}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserDelete", "auth/user/delete")
 async def delete_user(call: EtcdCall, request: Message) -> Fields:
-    _reject_root_removal(call, request.name)
-    if not await call.database.accounts.delete_user(request.name, deadline=call.deadline):
+    _check_not_removing_root(call, request.name)
+    if not await call.database.accounts.delete_user(request.name, deadline=call.fresh_deadline):
         raise failed_precondition_error("user name not found")
     return {"header": call.make_header()}
 
@@ -152,7 +156,7 @@ async def delete_user(call: EtcdCall, request: Message) -> Fields:
 @rpc_method(f"{_AUTH_SERVICE}.UserChangePassword", "auth/user/changepw")
 async def change_password(call: EtcdCall, request: Message) -> Fields:
     call.database.etcd.require_admin()
-    password_hash = await _get_password_hash(request)
+    password_hash = await _hash_request_password(request)
     return await _change_user(call, request.name, lambda user: user._replace(password_hash=password_hash))
 
 
@@ -173,7 +177,7 @@ async def revoke_role(call: EtcdCall, request: Message) -> Fields:
             raise failed_precondition_error("role is not granted to the user")
         return user._replace(roles=tuple(role for role in user.roles if role != request.role))
 
-    _reject_root_removal(call, request.name, request.role)
+    _check_not_removing_root(call, request.name, request.role)
     return await _change_user(call, request.name, without_role)
 
 
@@ -181,7 +185,7 @@ async def _change_user(call: EtcdCall, name: str, update: Callable[[User], User]
     accounts = call.database.accounts
     if not is_valid_name(name):
         raise failed_precondition_error("user name not found")
-    await accounts.update_user(name, lambda user: update(_require_user(user)), deadline=call.deadline)
+    await accounts.update_user(name, lambda user: update(_require_user(user)), deadline=call.fresh_deadline)
     return {"header": call.make_header()}
 
 
@@ -191,14 +195,14 @@ def _require_user(user: User | None) -> User:
     return user
 
 
-async def _get_password_hash(request: Message) -> str:
+async def _hash_request_password(request: Message) -> str:
     """Hash the request's plaintext password, or else validate and return its ``hashedPassword``."""
     if request.password or not request.hashedPassword:
         if len(request.password) > MAX_PASSWORD_CHARS:
             raise BadRequest(f"a password has at most {MAX_PASSWORD_CHARS} characters")
         return await asyncio.to_thread(hash_password, request.password)
     with suppress(ValueError):
-        if is_bcrypt(password_hash := b64decode(request.hashedPassword).decode()):
+        if is_supported_bcrypt_hash(password_hash := b64decode(request.hashedPassword).decode()):
             return password_hash
     raise BadRequest("hashedPassword must be a bcrypt hash with a cost of at most 15, in base64")
 
@@ -216,13 +220,13 @@ async def add_role(call: EtcdCall, request: Message) -> Fields:
     accounts = call.database.accounts
     if not request.name:
         raise invalid_argument_error("role name is empty")
-    await accounts.update_role(request.name, initial_permissions, deadline=call.deadline)
+    await accounts.update_role(request.name, initial_permissions, deadline=call.fresh_deadline)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleGet", "auth/role/get", is_read=True)
 async def get_role(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.read_barrier(call.deadline)
+    await call.database.service.read_barrier(call.fresh_deadline)
     calling_user = _get_calling_user(call)
 
     # Users may read their own roles, so use the database without permission checks in that case.
@@ -240,14 +244,14 @@ async def get_role(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleList", "auth/role/list", is_read=True)
 async def list_roles(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(role.name for role in (await _get_fresh_accounts(call)).iter_roles())
+    names = await TimeSlicer().collect(role.name for role in (await _catch_up_accounts(call)).iter_roles())
     return {"header": call.make_header(), "roles": names}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleDelete", "auth/role/delete")
 async def delete_role(call: EtcdCall, request: Message) -> Fields:
-    _reject_root_removal(call, request.role)
-    if not await call.database.accounts.delete_role(request.role, deadline=call.deadline):
+    _check_not_removing_root(call, request.role)
+    if not await call.database.accounts.delete_role(request.role, deadline=call.fresh_deadline):
         raise failed_precondition_error("role name not found")
     return {"header": call.make_header()}
 
@@ -292,7 +296,7 @@ async def _change_role(
     accounts = call.database.accounts
     if not is_valid_name(name):
         raise failed_precondition_error("role name not found")
-    await accounts.update_role(name, update, deadline=call.deadline)
+    await accounts.update_role(name, update, deadline=call.fresh_deadline)
     return {"header": call.make_header()}
 
 
@@ -314,9 +318,9 @@ def _permissions_except_range(role: Role | None, message: Message) -> list[Permi
 
 def _permission_to_fields(permission: Permission) -> Fields:
     actions, start, end = permission
-    if actions <= _READ:
+    if actions <= _READ_ACTIONS:
         perm_type = _PERM_READ
-    elif actions == _WRITE:
+    elif actions == _WRITE_ACTIONS:
         perm_type = _PERM_WRITE
     else:
         perm_type = _PERM_READ_WRITE

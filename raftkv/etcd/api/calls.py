@@ -34,7 +34,7 @@ from math import inf
 from typing import Any, TypeVar
 
 from raftkv.api.extension import ClientPortContext
-from raftkv.api.http.admission import count_request
+from raftkv.api.http.admission import enforce_user_limits
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import EventCache
 from raftkv.api.http.memory_reservation import ITEM_BYTES, MAX_UNRESERVED_BYTES, MemoryReservation
@@ -70,11 +70,11 @@ PART_BYTES = 512 << 10
 _CHUNK_BUDGET_DIVISOR = 8
 
 # Maximum total size of one stream's queued requests.
-_MAX_WAITING_BYTES = 8 << 20
+_MAX_QUEUED_REQUEST_BYTES = 8 << 20
 # How much of a stream's output a transport buffers before the handler has to wait.
 OUTPUT_BUFFER_BYTES = 64 << 10
 # As in etcd, a node counts as leaderless after this long without a leader.
-_NO_LEADER_MS = 3_000
+_LEADERLESS_AFTER_MS = 3_000
 # As in etcd, a call's timeout is the request timeout plus this grace period for an election: 7 s by default.
 _ELECTION_GRACE_S = 2.0
 
@@ -158,7 +158,7 @@ class ServerContext:
         self.limits = port.limits
         self.authenticator = port.authenticator
         self.request_metrics = port.request_metrics
-        self.audit = port.audit
+        self.audit = port.audit_log
         self.budget = port.connections.budget
         self.cluster_id = derive_etcd_id(self.service.cluster_id)
         self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
@@ -175,14 +175,14 @@ class ServerContext:
         self._started_s = self.time()
 
     @property
-    def is_leaderless(self) -> bool:
+    def is_long_leaderless(self) -> bool:
         """Whether this node has had no leader for longer than an election takes.
 
         If it has never had a leader, the time is measured from the creation of this context.
         """
         if (staleness_ms := self.service.staleness_ms()) is None:
             staleness_ms = (self.time() - self._started_s) * 1000
-        return staleness_ms > _NO_LEADER_MS
+        return staleness_ms > _LEADERLESS_AFTER_MS
 
 
 class EtcdCall:
@@ -202,7 +202,7 @@ class EtcdCall:
     # Whether the client wants an error as soon as there is no leader.
     needs_leader = False
     # Whether the requests may be compressed.
-    is_compressed = False
+    uses_compression = False
     # Whether the client has sent its last request.
     is_half_closed = False
 
@@ -215,12 +215,12 @@ class EtcdCall:
     # Other request fields for the audit log, such as a user or a lease, as a query string.
     audit_query = ""
     # The usage limiter of the call's user; None if that user has no limits.
-    usage: UsageLimiter | None = None
+    usage_limiter: UsageLimiter | None = None
     # Whether the user's rate limit is delaying requests.
     is_throttled = False
     # The server lowers this limit for anonymous and rate-limited clients.
-    max_waiting_bytes = _MAX_WAITING_BYTES
-    failure: RaftkvError | None = None
+    max_queued_request_bytes = _MAX_QUEUED_REQUEST_BYTES
+    abort_error: RaftkvError | None = None
     # The task that runs the handler; None before it starts and after it finishes.
     task: asyncio.Task[Any] | None = None
     # Arrival time (``perf_counter``); 0 until the server has counted the call.
@@ -228,7 +228,7 @@ class EtcdCall:
     # When the credentials were checked (``perf_counter``); 0 if the call needs none.
     admitted_s = 0.0
     # A completed read barrier that was requested after the call arrived. See ``read_batcher``.
-    barrier: asyncio.Future[None] | None = None
+    shared_read_barrier: asyncio.Future[None] | None = None
     # The database with the permissions of the call's user. Unset until the user is known.
     database: Database
 
@@ -259,10 +259,10 @@ class EtcdCall:
         self.max_message_bytes = (
             context.max_stream_message_bytes if uses_stream_limit else context.max_message_bytes
         )
-        self.requests: deque[bytes] = deque()
+        self.queued_requests: deque[bytes] = deque()
 
     @property
-    def deadline(self) -> float:
+    def fresh_deadline(self) -> float:
         """The deadline for an operation that starts now."""
         return self.context.time() + self.context.timeout_s
 
@@ -330,7 +330,7 @@ class EtcdCall:
         if not self.method.client_streaming:
             record.started_s = self.started_s
         if self.admitted_s:
-            record.phases = (("login", self.admitted_s),)
+            record.phase_end_times = (("login", self.admitted_s),)
         return record
 
     # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
@@ -341,13 +341,17 @@ class EtcdCall:
         # never reads from a partly applied log.
         if not self.method.reports_status:
             return True
-        return self.context.authenticator.etcd_needs_account_lookup(self.token, self.connection.transport)
+        return self.context.authenticator.etcd_call_needs_account_lookup(
+            self.token, self.connection.transport
+        )
 
     def may_be_newly_created(self) -> bool:
         """Return whether the credentials could belong to an account that hasn't reached this node yet."""
         if self.token:
             return looks_like_token(self.token.removeprefix("Bearer "))
-        return self.context.authenticator.etcd_needs_account_lookup(self.token, self.connection.transport)
+        return self.context.authenticator.etcd_call_needs_account_lookup(
+            self.token, self.connection.transport
+        )
 
     async def authenticate(self, deadline: float) -> UserDatabase:
         """Authenticate by token, or else by client certificate. Set and return the user's ``database``."""
@@ -375,19 +379,21 @@ class EtcdCall:
 
     def feed_request(self, request: bytes) -> None:
         """Queue an encoded request for the handler. Abort the stream if its queue grows too large."""
-        if self.failure is not None:
+        if self.abort_error is not None:
             return
-        self.requests.append(request)
+        self.queued_requests.append(request)
         if self.method.client_streaming:
             self.reservation.add_received_bytes(len(request) + _MESSAGE_OVERHEAD_BYTES)
-            max_bytes = MAX_UNRESERVED_BYTES if self.context.budget.is_exhausted else _MAX_WAITING_BYTES
-            if self.reservation.received_bytes > min(max_bytes, self.max_waiting_bytes):
+            max_bytes = (
+                MAX_UNRESERVED_BYTES if self.context.budget.is_exhausted else _MAX_QUEUED_REQUEST_BYTES
+            )
+            if self.reservation.received_bytes > min(max_bytes, self.max_queued_request_bytes):
                 self.abort(
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
                 )
             elif self.is_paused:
                 # Recompute the paused stream's size, which includes its queued requests.
-                self.pause()
+                self.pause_if_memory_allows()
         self.wake()
 
     def feed_eof(self) -> None:
@@ -398,41 +404,41 @@ class EtcdCall:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    def wait(self) -> Awaitable[None]:
+    def wait_until_woken(self) -> Awaitable[None]:
         """Wait until the next ``feed_request``, ``feed_eof`` or ``wake``."""
         self._waiter = asyncio.get_running_loop().create_future()
         return self._waiter
 
     async def receive_batch(self, max_count: int) -> list[Message]:
         """Wait for requests, and return as many as the rate limit allows, or [] at the end of the stream."""
-        while not (admitted_count := self.admit_requests(min(max_count, len(self.requests)))):
-            if self.is_half_closed and not self.requests:
+        while not (admitted_count := self.admit_within_rate_limit(min(max_count, len(self.queued_requests)))):
+            if self.is_half_closed and not self.queued_requests:
                 return []
-            await self.wait()
+            await self.wait_until_woken()
         return [self.pop_request() for _ in range(admitted_count)]
 
     async def receive(self) -> Message | None:
         """Wait for the next request and return it, or None if there are no more."""
-        while not (self.requests or self.is_half_closed):
-            await self.wait()
-        if self.is_compressed:
+        while not (self.queued_requests or self.is_half_closed):
+            await self.wait_until_woken()
+        if self.uses_compression:
             # Decompressing even a few bytes can take milliseconds, and thousands of calls can arrive
             # together.
             await wait_for_time_slice()
-        return self.pop_request() if self.requests else None
+        return self.pop_request() if self.queued_requests else None
 
     def peek_request(self) -> Message:
         """Decode the first request, which must be uncompressed, without removing it. Raises ValueError."""
-        self._peeked_request = self.codec.decode(self.method.request_type, self.requests[0])
+        self._peeked_request = self.codec.decode(self.method.request_type, self.queued_requests[0])
         return self._peeked_request
 
     def pop_request(self) -> Message:
         """Remove the first queued request, and return it decoded."""
-        data = self.requests.popleft()
+        data = self.queued_requests.popleft()
         is_stream = self.method.client_streaming
         if is_stream:
             self.reservation.add_received_bytes(-len(data) - _MESSAGE_OVERHEAD_BYTES)
-        if self.is_compressed:
+        if self.uses_compression:
             data = self.decompress(data)
         self.request_bytes = len(data)
         if (peeked := self._peeked_request) is not None:
@@ -452,7 +458,7 @@ class EtcdCall:
         """
         raise NotImplementedError
 
-    def check_write_size(self) -> None:
+    def check_write_request_size(self) -> None:
         """Reject a request that exceeds ``--max-request-bytes``. As in etcd, only writes are checked."""
         if self.request_bytes > self.context.limits.max_request_bytes:
             raise invalid_argument_error("request is too large")
@@ -461,19 +467,23 @@ class EtcdCall:
         """Stop counting the request against the byte budget. Call this once nothing refers to it."""
         raise NotImplementedError
 
-    def admit_requests(self, max_count: int) -> int:
+    def admit_within_rate_limit(self, max_count: int) -> int:
         """Charge up to ``max_count`` requests to the user's rate limit, and return how many may run now.
 
         Requests over the limit are delayed (``is_throttled``) instead of rejected, because an error would
         also terminate the stream's other watches.
         """
-        if self.usage is None or not self.usage.limits.requests_per_s or self.connection.transport is None:
+        if (
+            self.usage_limiter is None
+            or not self.usage_limiter.limits.requests_per_s
+            or self.connection.transport is None
+        ):
             return max_count
         if self.is_throttled:
             return 0
         for admitted_count in range(max_count):
             try:
-                count_request(self.usage, self.connection)
+                enforce_user_limits(self.usage_limiter, self.connection)
             except UserLimitExceeded as error:
                 self.is_throttled = True
                 retry_after_ms = error.retry_after_ms or 1000
@@ -487,8 +497,8 @@ class EtcdCall:
 
     def abort(self, failure: RaftkvError) -> None:
         """Cancel the handler, and fail the call with ``failure``. Only the first abort has an effect."""
-        if self.failure is None:
-            self.failure = failure
+        if self.abort_error is None:
+            self.abort_error = failure
             if self.task is not None:
                 self.task.cancel()
 
@@ -524,7 +534,7 @@ class EtcdCall:
         if (
             budget.is_exhausted
             and self._is_response_large
-            and budget.is_exhausted_without(self.reservation.response_bytes)
+            and budget.is_exhausted_excluding(self.reservation.response_bytes)
         ):
             text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
             raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
@@ -536,7 +546,7 @@ class EtcdCall:
         )
         return self.reservation.response_bytes > threshold_bytes
 
-    def release_memory(self) -> None:
+    def release_all_memory(self) -> None:
         """Release all of the call's memory. Call this when the call has finished."""
         if self._row_tracker is not None:
             self._row_tracker.close()
@@ -546,21 +556,21 @@ class EtcdCall:
     def release_response_memory(self) -> None:
         """Release all memory except the request's, before the handler is retried."""
         received_bytes = self.reservation.received_bytes
-        self.release_memory()
+        self.release_all_memory()
         self.reservation.add_received_bytes(received_bytes)
 
     @property
-    def is_chunked(self) -> bool:
+    def is_response_chunked(self) -> bool:
         """Whether the next response is encoded in chunks, so that it may contain a ``LazyRepeatedField``."""
         return self.reservation.response_bytes > MAX_UNRESERVED_BYTES
 
     async def encode_response(self, response: Fields) -> list[Chunk]:
         if self.reservation.response_bytes <= MAX_UNRESERVED_BYTES:
             return [self.codec.encode(self.method.response_type, response)]
-        chunks = self.codec.encode_chunks(self.method.response_type, response, self.make_chunk)
+        chunks = self.codec.encode_chunks(self.method.response_type, response, self.encode_or_defer_chunk)
         return list(filter(None, await TimeSlicer().collect(chunks)))
 
-    def make_chunk(self, encode: Callable[[], bytes]) -> Chunk:
+    def encode_or_defer_chunk(self, encode: Callable[[], bytes]) -> Chunk:
         """Encode one chunk of a message, and keep the bytes only if memory is plentiful.
 
         A message starts with its length, so all chunks must be encoded before the first is sent. If memory is
@@ -585,10 +595,10 @@ class EtcdCall:
 
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
         """Write an encoded message, and then stop counting it against the byte budget."""
-        await self.write(chunks)
+        await self.write_message(chunks)
         self.reservation.add_response_bytes(-self.reservation.response_bytes)
 
-    async def write(self, chunks: Sequence[Chunk]) -> None:
+    async def write_message(self, chunks: Sequence[Chunk]) -> None:
         """Write one encoded message, with backpressure. Raises ConnectionError if the client is gone."""
         remaining_bytes = sum(map(len, chunks))
         slicer = TimeSlicer()
@@ -615,7 +625,7 @@ class EtcdCall:
                 await self.reservation.wait_and_reserve(self._suspended_reservation_bytes)
         finally:
             self.writing_since_s = inf
-            self.context.budget.paused_bytes -= self.paused_bytes
+            self.context.budget.paused_stream_bytes -= self.paused_bytes
             self.paused_bytes = 0
             self._suspended_reservation_bytes = 0
 
@@ -623,7 +633,7 @@ class EtcdCall:
     def is_paused(self) -> bool:
         return self.paused_bytes > 0
 
-    def pause(self) -> None:
+    def pause_if_memory_allows(self) -> None:
         """Let the blocked write wait indefinitely, if the stream fits in the memory for paused streams.
 
         A paused stream releases its reserved memory, so that it doesn't delay large reads.
@@ -634,10 +644,10 @@ class EtcdCall:
         budget = self.context.budget
         sending_bytes = max(self.unsent_bytes, self.reservation.response_bytes)
         stream_bytes = sending_bytes + self.reservation.received_bytes + OUTPUT_BUFFER_BYTES
-        other_streams_bytes = budget.paused_bytes - self.paused_bytes
-        fits = other_streams_bytes + stream_bytes <= budget.max_paused_bytes
+        other_streams_bytes = budget.paused_stream_bytes - self.paused_bytes
+        fits = other_streams_bytes + stream_bytes <= budget.max_paused_stream_bytes
         self.paused_bytes = stream_bytes if fits else 0
-        budget.paused_bytes = other_streams_bytes + self.paused_bytes
+        budget.paused_stream_bytes = other_streams_bytes + self.paused_bytes
         if self.is_paused:
             self.was_paused = True
             self._suspended_reservation_bytes = max(

@@ -37,7 +37,7 @@ class EtcdApi:
         self._port_context = port
         self._import_future: asyncio.Future[None] | None = None
 
-    def has_path(self, path: str) -> bool:
+    def serves_path(self, path: str) -> bool:
         return _PATH_RE.match(path) is not None
 
     async def handle(self, exchange: HttpExchange) -> web.StreamResponse:

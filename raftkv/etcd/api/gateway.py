@@ -4,7 +4,7 @@ Each message of a stream is sent as one line in exactly one HTTP chunk, or as on
 rely on this framing.
 
 A call sets two flags on its connection, which select the timeouts in ``connection_limits.py``: ``is_watcher``
-marks a long-running stream, and ``may_pause`` keeps the connection open even if the client stops reading.
+marks a long-running stream, and ``has_pausable_streams`` keeps the connection open even if the client stops reading.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from aiohttp import WSMsgType, web
 
 from raftkv.api.extension import ClientPortContext
 from raftkv.api.http.exchange import HttpExchange, is_websocket_handshake
-from raftkv.api.http.formats import check_body_media_type
+from raftkv.api.http.formats import check_browser_body_type
 from raftkv.base.logs import get_logger
 from raftkv.database.etcd.alarms import ALARM_NAMES
 from raftkv.database.large_requests import LARGE_BYTES
@@ -57,7 +57,7 @@ class JsonGateway:
         try:
             self._origin_check.check(http_request)
             if http_request.method == "POST":
-                check_body_media_type(http_request.headers)
+                check_browser_body_type(http_request.headers)
         except RaftkvError as error:
             grpc_error = to_grpc_error(error)
             exchange.error = grpc_error
@@ -65,24 +65,24 @@ class JsonGateway:
         if http_request.method == "OPTIONS":
             return self._origin_check.handle_preflight(http_request.headers).to_aiohttp()
         if path in ("/version", "/health"):
-            exchange.audit_record.is_written = True
+            exchange.audit_record.skip_audit_log = True
             if http_request.method not in ("GET", "HEAD"):
-                return _make_text_response(405, Allow="GET")
+                return _make_status_text_response(405, Allow="GET")
             return await self._handle_probe(http_request)
         # Redirect a path with repeated slashes, or a bare ``/v3`` or ``/v3beta``, to its canonical form.
         if "//" in path or path.count("/") == 1:
             canonical_path = re.sub("/+", "/", path) if "//" in path else f"{path}/"
             return web.Response(headers={"Location": canonical_path}, status=301)
         if (method := JSON_METHODS.get(path)) is None:
-            return _make_text_response(404)
+            return _make_status_text_response(404)
         is_websocket = (
             method.server_streaming and http_request.headers.get("Upgrade", "").lower() == "websocket"
         )
         if http_request.method != ("GET" if is_websocket else "POST"):
-            return _make_text_response(405, Allow="POST")
+            return _make_status_text_response(405, Allow="POST")
 
         # The call writes its own audit record.
-        exchange.audit_record.is_written = True
+        exchange.audit_record.skip_audit_log = True
         call_class = _WebSocketCall if is_websocket else _HttpCall
         return await call_class(self.server, method, exchange).serve()
 
@@ -134,14 +134,14 @@ class _HttpCall(EtcdCall):
         self._http_request = http
         # None until ``write_part`` starts streaming. A call that never streams responds with
         # ``_buffered_body``.
-        self._stream: web.StreamResponse | None = None
-        self._response: list[bytes] = []
+        self._streamed_response: web.StreamResponse | None = None
+        self._buffered_body: list[bytes] = []
         self._error: GrpcError | None = None
 
     async def serve(self) -> web.StreamResponse:
         """Run the call, and return its HTTP response."""
         await self._run_call()
-        if self._stream is None:
+        if self._streamed_response is None:
             response = self._make_buffered_response()
             if not self.is_half_closed:
                 # The request body wasn't read to its end, so the connection can't be reused.
@@ -150,10 +150,10 @@ class _HttpCall(EtcdCall):
         if self.is_mid_message:
             self._abort_connection()
         elif self._error is not None and self.method.server_streaming:
-            self._stream.force_close()
+            self._streamed_response.force_close()
             with suppress(ConnectionError):
-                await self._stream.write(_encode_stream_error(self._error) + b"\n")
-        return self._stream
+                await self._streamed_response.write(_encode_stream_error(self._error) + b"\n")
+        return self._streamed_response
 
     def _abort_connection(self) -> None:
         """Abort the connection, which is the only way to tell the client that a message is truncated."""
@@ -163,14 +163,14 @@ class _HttpCall(EtcdCall):
     def _make_buffered_response(self) -> web.StreamResponse:
         if self._error is not None:
             return _make_error_response(self._error)
-        return web.Response(headers=_JSON_HEADERS, body=b"".join(self._response))
+        return web.Response(headers=_JSON_HEADERS, body=b"".join(self._buffered_body))
 
     async def _run_call(self) -> None:
         """Run the call, while a background task reads its requests."""
         reader_task = asyncio.create_task(self._read_requests_or_abort())
         connection = self.connection
         task = asyncio.current_task()
-        connection.may_pause = self.method.is_long_running
+        connection.has_pausable_streams = self.method.is_long_running
         if self.method.is_long_running or self.method.server_streaming:
             # Cancel the call when the client disconnects or the node shuts down. If ``is_abandoned`` is set,
             # that has already happened.
@@ -182,7 +182,7 @@ class _HttpCall(EtcdCall):
         finally:
             connection.tasks_to_cancel.discard(task)
             connection.is_watcher = False
-            connection.may_pause = False
+            connection.has_pausable_streams = False
             reader_task.cancel()
             await asyncio.wait([reader_task])
 
@@ -208,13 +208,13 @@ class _HttpCall(EtcdCall):
         http = self._http_request
         splitter = JsonStreamSplitter()
         is_stream = self.method.client_streaming
-        self._exchange.send_100_continue()
+        self._exchange.send_100_continue_if_expected()
         # Only buffer growth beyond this size counts against the node's memory limit (``--max-buffer-bytes``).
         high_water_bytes = _READ_BYTES
         while chunk := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
             if http.content.is_eof():
                 # Reading the body makes aiohttp resume the transport, even if the connection had paused it.
-                self.connection.keep_reading_paused()
+                self.connection.reapply_read_pause()
             if is_stream:
                 for request in splitter.feed(chunk):
                     self.feed_request(request)
@@ -226,44 +226,44 @@ class _HttpCall(EtcdCall):
                 base64_decoded_bytes = body_bytes * 3 // 4
                 raise message_too_large_error(base64_decoded_bytes, self.max_message_bytes)
             if len(splitter.buffer) > high_water_bytes and not self.method.has_small_requests:
-                self._exchange.memory.charge_bytes(len(splitter.buffer) - high_water_bytes)
+                self._exchange.memory.charge_to_user(len(splitter.buffer) - high_water_bytes)
                 high_water_bytes = len(splitter.buffer)
         if splitter.buffer.strip() or not is_stream:
             self.feed_request(bytes(splitter.buffer))
 
     def release_request_memory(self) -> None:
-        self._exchange.memory.release_charged_bytes()
+        self._exchange.memory.release_user_charge()
 
-    async def write(self, chunks: Sequence[Chunk]) -> None:
-        await super().write(
+    async def write_message(self, chunks: Sequence[Chunk]) -> None:
+        await super().write_message(
             [b'{"result":', *chunks, self._message_suffix] if self.method.server_streaming else chunks
         )
         # Restore the flag, which ``pause_if_memory_allows`` may have changed during the write.
-        self.connection.may_pause = self.method.is_long_running
+        self.connection.has_pausable_streams = self.method.is_long_running
 
-    def pause(self) -> None:
-        super().pause()
-        self.connection.may_pause = self.is_paused
+    def pause_if_memory_allows(self) -> None:
+        super().pause_if_memory_allows()
+        self.connection.has_pausable_streams = self.is_paused
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain."""
         is_continuation = self.is_mid_message
         self.is_mid_message = remaining_bytes > 0
-        if self._stream is None:
+        if self._streamed_response is None:
             self.connection.is_watcher = self.method.is_long_running
-            self._stream = web.StreamResponse(headers=_JSON_HEADERS | {"X-Accel-Buffering": "no"})
+            self._streamed_response = web.StreamResponse(headers=_JSON_HEADERS | {"X-Accel-Buffering": "no"})
             if not self.method.server_streaming:
-                self._stream.content_length = sum(map(len, chunks)) + remaining_bytes
-            await self._exchange.send_headers(self._stream)
+                self._streamed_response.content_length = sum(map(len, chunks)) + remaining_bytes
+            await self._exchange.send_headers(self._streamed_response)
         if self.method.server_streaming:
             await self._exchange.write_chunk(
-                self._stream, chunks, remaining_bytes, is_continuation=is_continuation
+                self._streamed_response, chunks, remaining_bytes, is_continuation=is_continuation
             )
         else:
-            await self._stream.write(b"".join(chunks))
+            await self._streamed_response.write(b"".join(chunks))
 
     def finish(self, response: list[bytes], error: GrpcError | None) -> None:
-        self._response = response
+        self._buffered_body = response
         self._error = error
 
 
@@ -276,7 +276,7 @@ class _WebSocketCall(_HttpCall):
         max_bytes = _JSON_SIZE_FACTOR * self.max_message_bytes
         self._socket = web.WebSocketResponse(max_msg_size=max_bytes, compress=False, timeout=1.0)
         if not is_websocket_handshake(self._http_request, self._socket):
-            return _make_text_response(400)
+            return _make_status_text_response(400)
         await self._exchange.send_headers(self._socket)
         self.connection.is_watcher = True
         self.connection.is_websocket = True
@@ -306,12 +306,14 @@ class _WebSocketCall(_HttpCall):
         else:
             # aiohttp can only send whole messages, so write the fragments directly. Each part must be a
             # complete frame, because aiohttp may send a pong between any two parts.
-            header = _make_frame_header(size_bytes, is_first=not is_continuation, is_last=not remaining_bytes)
+            header = _make_websocket_frame_header(
+                size_bytes, is_first=not is_continuation, is_last=not remaining_bytes
+            )
             self.connection.require_open_transport().writelines([header, *chunks])
             await self.connection.wait_until_writable()
 
 
-def _make_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> bytes:
+def _make_websocket_frame_header(size_bytes: int, *, is_first: bool, is_last: bool) -> bytes:
     """Build the frame header for one fragment of a WebSocket text message (RFC 6455 section 5.2)."""
     fin_bit = 0x80 if is_last else 0
     opcode = WSMsgType.TEXT if is_first else WSMsgType.CONTINUATION
@@ -342,7 +344,7 @@ def _encode_stream_error(error: GrpcError) -> bytes:
     )
 
 
-def _make_text_response(status: int, **headers: str) -> web.Response:
+def _make_status_text_response(status: int, **headers: str) -> web.Response:
     return web.Response(
         headers=_TEXT_HEADERS | headers, body=f"{HTTPStatus(status).phrase}\n".encode(), status=status
     )

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 import ngh2
 
-from raftkv.api.http.connection_limits import MIN_STALL_S, ConnectionRegistry
+from raftkv.api.http.connection_limits import LOW_MEMORY_STALL_TIMEOUT_S, ConnectionRegistry
 from raftkv.database.auth.usage import UsageLimiter
 from raftkv.database.large_requests import TimeSlicer, call_in_batches
 from raftkv.errors import Outcome, Overloaded
@@ -57,7 +57,7 @@ _READ_BYTES = 4 << 10
 _WRITE_BYTES = 1 << 20
 
 # The memory that a call is assumed to use. Messages up to this size aren't counted individually.
-_CALL_BYTES = 4 << 10
+_BASE_CALL_BYTES = 4 << 10
 
 # Concurrent calls per connection that are accepted even if the byte budget is exhausted.
 _GUARANTEED_CALLS = 8
@@ -85,7 +85,7 @@ class GrpcConnection(asyncio.Protocol):
         self.client = client
         self.transport: Any = None
         self.unread_bytes = 0
-        self.usage: UsageLimiter | None = None
+        self.usage_limiter: UsageLimiter | None = None
         self.http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         # Active calls, keyed by stream id.
         self.calls: dict[int, _GrpcCall] = {}
@@ -109,8 +109,8 @@ class GrpcConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
         self._registry.unregister(self)
-        if self.usage is not None:
-            self.usage.on_disconnect(self)
+        if self.usage_limiter is not None:
+            self.usage_limiter.on_disconnect(self)
         self._registry.schedule_cleanup(self.cancel_for_shutdown)
 
     # -- reading -------------------------------------------------------------------------------------------
@@ -121,18 +121,18 @@ class GrpcConnection(asyncio.Protocol):
         self._receive_buffer += data
         if has_backlog:
             return
-        has_more_input = self._process_input()
+        has_more_input = self._process_input_slice()
         if has_more_input:
             self.transport.pause_reading()
 
     def _resume_processing_input(self) -> None:
         if self.transport is None:
             return
-        has_more_input = self._process_input()
+        has_more_input = self._process_input_slice()
         if not has_more_input and not self.transport.is_closing():
             self.transport.resume_reading()
 
-    def _process_input(self) -> bool:
+    def _process_input_slice(self) -> bool:
         """Process buffered input for one time slice, and return whether input remains.
 
         A single socket read may contain thousands of calls, so any remaining input is scheduled for the next
@@ -164,13 +164,15 @@ class GrpcConnection(asyncio.Protocol):
         for event in self.http2.events():
             event_type = type(event)
             if event_type is ngh2.RequestReceived:
-                self._start_call(event.stream_id, dict(event.headers), is_half_closed=event.end_stream)
+                self._start_or_reject_call(
+                    event.stream_id, dict(event.headers), is_half_closed=event.end_stream
+                )
             elif event_type is ngh2.DataReceived and (call := self.calls.get(event.stream_id)):
                 call.on_data_received(event.data, is_last=event.end_stream)
             elif event_type is ngh2.StreamClosed and (call := self.calls.get(event.stream_id)):
                 call.cancel()
 
-    def _start_call(self, stream_id: int, headers: dict[Any, Any], *, is_half_closed: bool) -> None:
+    def _start_or_reject_call(self, stream_id: int, headers: dict[Any, Any], *, is_half_closed: bool) -> None:
         server = self.server
         method = GRPC_METHODS.get(headers.get(b":path", b""))
         if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
@@ -194,9 +196,9 @@ class GrpcConnection(asyncio.Protocol):
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.forwarded_for = headers.get(b"x-forwarded-for", b"")
             call.needs_leader = headers.get(b"hasleader") == b"true"
-            call.is_compressed = headers.get(b"grpc-encoding") == b"gzip"
+            call.uses_compression = headers.get(b"grpc-encoding") == b"gzip"
             if not method.is_long_running:
-                call.reservation.add_received_bytes(_CALL_BYTES)
+                call.reservation.add_received_bytes(_BASE_CALL_BYTES)
             server.start_call(call)
 
     def _reject_stream(self, stream_id: int, error: GrpcError) -> None:
@@ -253,7 +255,7 @@ class GrpcConnection(asyncio.Protocol):
     # -- the ``ClientConnection`` interface ----------------------------------------------------------------
 
     @property
-    def may_pause(self) -> bool:
+    def has_pausable_streams(self) -> bool:
         """Whether the connection has streams that must stay open even if the client stops reading."""
         return any(call.method.is_long_running for call in self.calls.values())
 
@@ -312,22 +314,22 @@ class _GrpcCall(EtcdCall):
         self.reservation.add_received_bytes(-self.reservation.received_bytes)
 
     def on_data_received(self, data: bytes, *, is_last: bool) -> None:
-        if self.failure is None and not self.is_half_closed:
+        if self.abort_error is None and not self.is_half_closed:
             if self._partial_message is not None:
                 self._partial_message += data
             try:
-                self._split_messages(self._partial_message or data)
+                self._queue_complete_requests(self._partial_message or data)
             except (GrpcError, Overloaded) as error:
                 self.abort(error)
         if is_last:
             self.feed_eof()
 
-    def _split_messages(self, data: bytes | bytearray) -> None:
+    def _queue_complete_requests(self, data: bytes | bytearray) -> None:
         """Queue each complete message in ``data`` as a request, and keep the rest in ``_partial_message``."""
         consumed_bytes = 0
         while len(data) - consumed_bytes >= _MESSAGE_PREFIX.size and not self.is_half_closed:
             is_compressed, size_bytes = _MESSAGE_PREFIX.unpack_from(data, consumed_bytes)
-            if is_compressed and not self.is_compressed:
+            if is_compressed and not self.uses_compression:
                 raise GrpcError(
                     StatusCode.UNIMPLEMENTED, "grpc: this compression isn't supported: use gzip, or none"
                 )
@@ -345,13 +347,13 @@ class _GrpcCall(EtcdCall):
         # Avoid a copy if ``data`` already is ``_partial_message``, and none of it was consumed.
         if consumed_bytes or self._partial_message is None:
             self._partial_message = bytearray(data[consumed_bytes:]) if consumed_bytes < len(data) else None
-        if len(data) > _CALL_BYTES:
-            self._charge_request_memory(len(data))
+        if len(data) > _BASE_CALL_BYTES:
+            self._count_request_memory(len(data))
 
-    def _charge_request_memory(self, size_bytes: int) -> None:
+    def _count_request_memory(self, size_bytes: int) -> None:
         """Increase the request's share of the byte budget to ``size_bytes``. May raise ``Overloaded``."""
         counted_bytes = self.reservation.received_bytes
-        if size_bytes > max(counted_bytes, _CALL_BYTES) and not self.method.has_small_requests:
+        if size_bytes > max(counted_bytes, _BASE_CALL_BYTES) and not self.method.has_small_requests:
             self.context.budget.check_capacity()
             self.reservation.add_received_bytes(size_bytes - counted_bytes)
 
@@ -366,7 +368,7 @@ class _GrpcCall(EtcdCall):
                 text = f"grpc: received message after decompression larger than max {max_bytes}"
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             if decompressor.eof and not decompressor.unused_data:
-                self._charge_request_memory(len(message))
+                self._count_request_memory(len(message))
                 return message
         raise GrpcError(
             StatusCode.INTERNAL, "grpc: failed to decompress the received message: it isn't valid gzip"
@@ -374,7 +376,7 @@ class _GrpcCall(EtcdCall):
 
     def cancel(self) -> None:
         """Cancel the call. It has no ``task`` if it hasn't started, or is waiting in a batch of reads."""
-        if self.task is None and self.connection.server.read_batcher.try_detach_call(self):
+        if self.task is None and self.connection.server.read_batcher.try_move_to_own_task(self):
             # The call has just been given its own task, which will have started by the next loop iteration.
             asyncio.get_running_loop().call_soon(self.cancel)
         elif self.task is None:
@@ -398,7 +400,7 @@ class _GrpcCall(EtcdCall):
         for chunk in chunks:
             http2.send_data(self.stream_id, prefix + chunk)
             prefix = b""
-        if size_bytes > _CALL_BYTES:
+        if size_bytes > _BASE_CALL_BYTES:
             self.connection.update_unread_bytes()
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
@@ -429,9 +431,9 @@ class _GrpcCall(EtcdCall):
         deadline = self.context.time() + stall_timeout_s
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(stall_timeout_s, MIN_STALL_S)):
+                async with asyncio.timeout(min(stall_timeout_s, LOW_MEMORY_STALL_TIMEOUT_S)):
                     while http2.queued_body_size(self.stream_id) >= queued_bytes:
-                        await self.wait()
+                        await self.wait_until_woken()
                     return
             holds_awaited_memory = budget.has_waiters and self.reservation.reserved_bytes > 0
             blocks_other_calls = budget.is_exhausted or holds_awaited_memory

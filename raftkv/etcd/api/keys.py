@@ -17,7 +17,12 @@ from typing import Any, assert_never
 
 from raftkv.api.http.parameters import parse_key
 from raftkv.database import Consistency
-from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer, pause_if_large, yield_to_event_loop
+from raftkv.database.large_requests import (
+    LARGE_BYTES,
+    TimeSlicer,
+    pause_if_large_request,
+    yield_to_event_loop,
+)
 from raftkv.errors import QuotaExceeded, RevisionCompacted, WorkBudgetExceeded
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
 from raftkv.etcd.api.maintenance import activate_no_space_alarm, check_alarms
@@ -59,13 +64,13 @@ _STALE = Consistency("stale")
 
 # The next three tables are keyed by the numeric values of etcd's protobuf enums.
 _SORT_OPTIONS = {(int(order), int(target)): (order, target) for order in SortOrder for target in SortTarget}
-_RELATIONS = {
+_COMPARE_OPERATORS = {
     0: CompareOperator.EQUAL,
     1: CompareOperator.GREATER,
     2: CompareOperator.LESS,
     3: CompareOperator.NOT_EQUAL,
 }
-_TARGETS = {
+_COMPARE_TARGETS = {
     0: CompareTarget.VERSION,
     1: CompareTarget.CREATE_REVISION,
     2: CompareTarget.MOD_REVISION,
@@ -73,7 +78,7 @@ _TARGETS = {
     4: CompareTarget.LEASE,
 }
 # For each target, the field of etcd's ``Compare`` message that holds the operand.
-_OPERANDS = {target: target.name.lower() for target in _TARGETS.values()}
+_OPERAND_FIELDS = {target: target.name.lower() for target in _COMPARE_TARGETS.values()}
 
 
 @rpc_method("etcdserverpb.KV.Range", "kv/range", is_read=True)
@@ -84,7 +89,7 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
     kvs: list[Fields] | LazyRepeatedField = []
 
     # Try the fast path for a single key first. It returns None if the query needs a range read.
-    if (result := call.database.etcd.read_key(query)) is None:
+    if (result := call.database.etcd.try_read_single_key(query)) is None:
         result = await call.database.etcd.read_range(query, call.get_row_tracker())
         kvs = await _build_kvs_field(call, result.items)
     else:
@@ -106,8 +111,8 @@ async def stream_range(call: EtcdCall, request: Message) -> None:
     """Send a ``Range`` result in several messages. As in etcd, only the last has fields besides ``kvs``."""
 
     async def send(page: Iterable[KeyItem], **extra_fields: Any) -> None:
-        response = {"range_response": {"kvs": _pairs_to_key_values(page), **extra_fields}}
-        await call.write([call.codec.encode(call.method.response_type, response)])
+        response = {"range_response": {"kvs": _to_key_value_messages(page), **extra_fields}}
+        await call.write_message([call.codec.encode(call.method.response_type, response)])
 
     query = _parse_range_request(request)
     call.operation = query
@@ -139,7 +144,7 @@ async def delete_range(call: EtcdCall, request: Message) -> Fields:
     call.operation = operation
     _reserve_result_memory(call, operation)
     await check_alarms(call, needs_space=False)
-    result = await _count_result_memory(call, await call.database.etcd.write(operation, call.deadline))
+    result = await _count_result_memory(call, await call.database.etcd.write(operation, call.fresh_deadline))
     return await _build_response(call, operation, result, call.make_header(result.revision))
 
 
@@ -149,7 +154,7 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
     operation = await parser.parse_txn(request)
     call.operation = operation
     if parser.write_count:
-        call.check_write_size()
+        call.check_write_request_size()
         _reserve_result_memory(call, operation)
         if parser.write_count > 1:
             # Reject a transaction that is certain to exceed the limit on the work of one request.
@@ -159,7 +164,7 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
                 raise WorkBudgetExceeded(cost.format_budget_error(work_budget, min_cost))
             await _check_write_conflicts([operation], TimeSlicer())
         if call.request_bytes > LARGE_BYTES:
-            await pause_if_large(call.request_bytes)
+            await pause_if_large_request(call.request_bytes)
         result = await apply_write(call, operation, parser.adds_bytes)
     else:
         is_serializable = parser.has_serializable_read and not parser.has_linearizable_read
@@ -172,13 +177,13 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
 async def compact(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     database.etcd.require_admin()
-    await database.service.read_barrier(call.deadline)
+    await database.service.read_barrier(call.fresh_deadline)
     # ``oldest_revision`` is 0 if nothing was compacted yet.
     compacted_revision = database.etcd.oldest_revision
     min_revision = compacted_revision + 1 if compacted_revision else 0
     if request.revision < min_revision:
         raise RevisionCompacted("the revision is already compacted")
-    result: CompactResult = await database.execute(Compact(request.revision), deadline=call.deadline)
+    result: CompactResult = await database.execute(Compact(request.revision), deadline=call.fresh_deadline)
     return {"header": call.make_header(result.revision)}
 
 
@@ -198,9 +203,11 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
             case EtcdPut() if (
                 operation.value is not None and operation.lease == 0 and not operation.with_previous
             ):
-                return await database.execute(Put(operation.key, operation.value), deadline=call.deadline)
+                return await database.execute(
+                    Put(operation.key, operation.value), deadline=call.fresh_deadline
+                )
         return await _count_result_memory(
-            call, await database.etcd.write(operation, call.deadline, adds_bytes)
+            call, await database.etcd.write(operation, call.fresh_deadline, adds_bytes)
         )
     except QuotaExceeded:
         await activate_no_space_alarm(call)
@@ -222,20 +229,20 @@ async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
     elif items := result.items:
         # A ``RangeCollector`` holds the items in pages, which only refer to the store's keys and values.
         if isinstance(items, RangeCollector):
-            sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.pages())
+            sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.iter_pages())
             # Count the overhead of at most two pages of items, because they are converted page by page. Two
             # pages are enough for the response to be treated as large, and so encoded in chunks.
             call.count_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
         else:
-            call.count_response_memory(len(items), sum(map(_pair_size_bytes, items)))
+            call.count_response_memory(len(items), sum(map(_key_value_size_bytes, items)))
     return result
 
 
 def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
     """Wait until a read may run: a stale read if ``is_serializable``, and otherwise a linearizable one."""
     if is_serializable:
-        return call.database.wait_until_fresh(_STALE, call.deadline)
-    return call.barrier or call.context.service.read_barrier(call.deadline)
+        return call.database.wait_until_fresh(_STALE, call.fresh_deadline)
+    return call.shared_read_barrier or call.context.service.read_barrier(call.fresh_deadline)
 
 
 # -- requests ----------------------------------------------------------------------------------------------
@@ -305,8 +312,8 @@ def _parse_delete_request(request: Message) -> EtcdDelete:
 
 def _parse_compare(compare: Message) -> Compare:
     start, end = parse_key_range(compare.key, compare.range_end)
-    target = _TARGETS.get(compare.target)
-    operator = _RELATIONS.get(compare.result)
+    target = _COMPARE_TARGETS.get(compare.target)
+    operator = _COMPARE_OPERATORS.get(compare.result)
     if target is None or operator is None:
         # In etcd, an unknown operator is always true, and an unknown target compares as equal.
         is_true = operator is None or operator is CompareOperator.EQUAL
@@ -317,7 +324,7 @@ def _parse_compare(compare: Message) -> Compare:
         end = None
     elif end is None:
         end = b""
-    return Compare(start, target, operator, getattr(compare, _OPERANDS[target]), end)
+    return Compare(start, target, operator, getattr(compare, _OPERAND_FIELDS[target]), end)
 
 
 def _make_constant_compare(key: bytes, *, is_true: bool) -> Compare:
@@ -467,21 +474,25 @@ async def _build_kvs_field(call: EtcdCall, items: KeyItemPairs) -> list[Fields] 
     if len(items) >= _MANY_ITEMS:
         # Yield first, because many calls that waited for the same command may resume together.
         await yield_to_event_loop()
-    if call.is_chunked and items:
-        return LazyRepeatedField(_iter_pages(items), _pairs_to_key_values)
-    return _pairs_to_key_values(items)
+    if call.is_response_chunked and items:
+        return LazyRepeatedField(_iter_pages(items), _to_key_value_messages)
+    return _to_key_value_messages(items)
 
 
 def _iter_pages(items: KeyItemPairs) -> Iterator[Iterable[KeyItem]]:
-    return items.pages() if isinstance(items, RangeCollector) else split_into_batches(items, _pair_size_bytes)
+    return (
+        items.iter_pages()
+        if isinstance(items, RangeCollector)
+        else split_into_batches(items, _key_value_size_bytes)
+    )
 
 
-def _pair_size_bytes(pair: KeyItem) -> int:
+def _key_value_size_bytes(pair: KeyItem) -> int:
     key, item = pair
     return len(key) + len(item.value)
 
 
-def _pairs_to_key_values(pairs: Iterable[KeyItem]) -> list[Fields]:
+def _to_key_value_messages(pairs: Iterable[KeyItem]) -> list[Fields]:
     if isinstance(pairs, RowPage):
         return make_key_values(pairs.keys, pairs.rows, keys_only=pairs.keys_only)
     return list(starmap(make_key_value, pairs))

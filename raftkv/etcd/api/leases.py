@@ -31,13 +31,13 @@ async def grant_lease(call: EtcdCall, request: Message) -> Fields:
     if ttl_s * 1000 > MAX_ETCD_TTL_MS:
         raise GrpcError(StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL")
     await check_alarms(call, needs_space=True)
-    granted = await call.database.etcd.grant_lease(ttl_s * 1000, request.ID, call.deadline)
+    granted = await call.database.etcd.grant_lease(ttl_s * 1000, request.ID, call.fresh_deadline)
     return {"header": call.make_header(), "ID": granted.lease, "TTL": ttl_s}
 
 
 @rpc_method("etcdserverpb.Lease.LeaseRevoke", "lease/revoke", "kv/lease/revoke")
 async def revoke_lease(call: EtcdCall, request: Message) -> Fields:
-    revoked: RevokeResult = await call.database.execute(Revoke(request.ID), deadline=call.deadline)
+    revoked: RevokeResult = await call.database.execute(Revoke(request.ID), deadline=call.fresh_deadline)
     return {"header": call.make_header(revoked.revision)}
 
 
@@ -47,7 +47,7 @@ async def keep_alive(call: EtcdCall) -> None:
 
     async def renew(lease: int) -> Fields:
         try:
-            renewed: LeaseResult = await call.database.execute(KeepAlive(lease), deadline=call.deadline)
+            renewed: LeaseResult = await call.database.execute(KeepAlive(lease), deadline=call.fresh_deadline)
             ttl_s = _ttl_to_seconds(renewed.ttl_ms)
         except NoSuchLease:
             # A TTL of 0 tells the client that the lease no longer exists.
@@ -73,7 +73,7 @@ async def keep_alive(call: EtcdCall) -> None:
 
 @rpc_method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)
 async def time_to_live(call: EtcdCall, request: Message) -> Fields:
-    await call.database.etcd.catch_up(call.deadline)
+    await call.database.etcd.catch_up(call.fresh_deadline)
 
     # As in etcd, a permission is required only to list the lease's keys. ``call.context.database`` skips the
     # permission checks of ``call.database``.
@@ -93,14 +93,14 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
         "TTL": max(0, lease.remaining_ms - 1) // 1000,
         "grantedTTL": _ttl_to_seconds(lease.ttl_ms),
         "keys": LazyRepeatedField(split_into_batches(keys, len), _to_client_keys)
-        if call.is_chunked and keys
+        if call.is_response_chunked and keys
         else _to_client_keys(keys),
     }
 
 
 @rpc_method("etcdserverpb.Lease.LeaseLeases", "lease/leases", "kv/lease/leases", is_read=True)
 async def list_leases(call: EtcdCall, request: Message) -> Fields:
-    await call.database.etcd.catch_up(call.deadline)
+    await call.database.etcd.catch_up(call.fresh_deadline)
     call.reservation.reserve(ITEM_BYTES * call.context.database.statistics().leases)
     ids = await call.database.etcd.list_lease_ids()
     call.count_response_memory_or_fail(item_count=len(ids), size_bytes=0)

@@ -53,7 +53,7 @@ from raftkv.state_machine.store.row import Item, to_client_key, without_value
 
 # TTL of the lease that is granted to a candidate without one. That lease is never renewed.
 _DEFAULT_TTL_MS = 60_000
-_RETRY_S = 0.2
+_BARRIER_RETRY_S = 0.2
 
 
 class _LeaderVersion(NamedTuple):
@@ -65,7 +65,7 @@ class _LeaderVersion(NamedTuple):
 
 @rpc_method("v3lockpb.Lock.Lock", "lock/lock", is_long_running=True)
 async def lock(call: EtcdCall, request: Message) -> Fields:
-    key, _ = await _acquire(call, request.name, request.lease, value=None)
+    key, _ = await _enqueue_and_wait(call, request.name, request.lease, value=None)
     return {"header": call.make_header(), "key": to_client_key(key)}
 
 
@@ -81,7 +81,7 @@ async def unlock(call: EtcdCall, request: Message) -> Fields:
 )
 async def campaign(call: EtcdCall, request: Message) -> Fields:
     name = request.name
-    acquiring = _acquire(call, request.name, request.lease, request.value)
+    acquiring = _enqueue_and_wait(call, request.name, request.lease, request.value)
     # The request may be large, so don't keep it in memory while waiting.
     del request
     key, item = await acquiring
@@ -94,7 +94,7 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
     key, create_revision = _parse_leader_key(call, request)
     put = EtcdPut(key, request.value, lease=None)
     result = await apply_write(
-        call, _guard_by_create_revision(key, create_revision, put), adds_bytes=len(key) + len(request.value)
+        call, _make_guarded_txn(key, create_revision, put), adds_bytes=len(key) + len(request.value)
     )
     if not result.succeeded:
         raise GrpcError(StatusCode.UNKNOWN, "election: not leader")
@@ -110,9 +110,9 @@ async def resign(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("v3electionpb.Election.Leader", "election/leader", is_read=True)
 async def get_leader(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.read_barrier(call.deadline)
+    await call.database.service.read_barrier(call.fresh_deadline)
     revision = call.database.revision
-    if (leader := await _read_first_key(call, _make_candidates_query(call, request.name))) is None:
+    if (leader := await _read_first_key(call, _make_oldest_candidate_query(call, request.name))) is None:
         raise GrpcError(StatusCode.UNKNOWN, "election: no leader")
     key, item = leader
     call.reservation.reserve(len(item.value))
@@ -126,8 +126,8 @@ async def observe(call: EtcdCall, request: Message) -> None:
     An observer that falls behind the in-memory history skips ahead to the current leader. The stream ends if
     the cluster starts to require credentials, or becomes sharded (``has_stale_admission``).
     """
-    await call.database.service.read_barrier(call.deadline)
-    query = _make_candidates_query(call, request.name)
+    await call.database.service.read_barrier(call.fresh_deadline)
+    query = _make_oldest_candidate_query(call, request.name)
     # The leader that was sent last; None while there is no leader.
     leader: _LeaderVersion | None = None
     while not call.has_stale_admission:
@@ -151,7 +151,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     raise GrpcError(StatusCode.UNAVAILABLE, "raftkv: this stream can't continue: call again")
 
 
-async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> KeyItem:
+async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> KeyItem:
     """Join the wait queue, and return the caller's key and its item once that key is first.
 
     If ``lease`` is 0, a new lease is granted. Otherwise, a retried call keeps its position. ``value`` is the
@@ -159,14 +159,16 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
 
     A failed call leaves the queue before it reports the error, because many clients don't retry.
     """
-    query = _make_candidates_query(call, name)
+    query = _make_oldest_candidate_query(call, name)
 
     # A user who isn't allowed to watch the queue must not join it.
     _require_read_access(call, query)
     has_client_lease = bool(lease)
     if not has_client_lease:
         # ``lease=0`` requests a random id.
-        lease = (await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, lease=0, deadline=call.deadline)).lease
+        lease = (
+            await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, lease=0, deadline=call.fresh_deadline)
+        ).lease
     key = parse_writable_key(call, b"%b/%x" % (name, lease))
     enqueue_task = asyncio.ensure_future(
         apply_write(call, _make_enqueue_txn(key, lease, value), adds_bytes=len(key) + len(value or b""))
@@ -186,7 +188,7 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
             enqueue_result = await enqueue_task
             if not has_client_lease:
                 # Revoking the lease deletes the key.
-                await call.context.database.execute(Revoke(lease), deadline=call.deadline)
+                await call.context.database.execute(Revoke(lease), deadline=call.fresh_deadline)
             elif holder_item := await _leave_queue_unless_first(call, query, key):
                 # The key wasn't deleted, because it holds the lock by now.
                 if call.context.request_metrics.is_draining:
@@ -199,7 +201,7 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
                     # The user has lost the permission to unlock, so delete the key if this call created it.
                     # An older key stays, because an earlier call may have acquired the lock with it.
                     delete = _make_guarded_delete(key, create_revision=enqueue_result.revision)
-                    await call.context.database.etcd.write(delete, call.deadline)
+                    await call.context.database.etcd.write(delete, call.fresh_deadline)
         raise
 
 
@@ -236,7 +238,9 @@ async def _leave_queue_unless_first(call: EtcdCall, query: EtcdRange, key: bytes
             query.end,
         )
         delete = _make_guarded_delete(key, item.create_revision)
-        await database.etcd.write(EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.deadline)
+        await database.etcd.write(
+            EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.fresh_deadline
+        )
     item_after = database.get_local(key)
     if item and item_after and item_after.create_revision == item.create_revision:
         return item_after
@@ -271,9 +275,9 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
             predecessor_watch.set_wake_callback(call.wake)
             candidate_watch.set_wake_callback(call.wake)
             while get_metadata(predecessor_key) == predecessor_item and get_metadata(key) == candidate_item:
-                await call.wait()
-                predecessor_watch.skip_pending()
-                candidate_watch.skip_pending()
+                await call.wait_until_woken()
+                predecessor_watch.skip_pending_changes()
+                candidate_watch.skip_pending_changes()
     raise GrpcError(StatusCode.UNKNOWN, "mutex: session is expired")
 
 
@@ -283,9 +287,9 @@ async def _try_read_barrier(call: EtcdCall) -> bool:
     The call must keep waiting instead of failing, because it couldn't leave the queue either.
     """
     try:
-        await call.database.service.read_barrier(call.deadline)
+        await call.database.service.read_barrier(call.fresh_deadline)
     except (NoQuorum, TimedOut, TooManyRequests):
-        await asyncio.sleep(_RETRY_S)
+        await asyncio.sleep(_BARRIER_RETRY_S)
         return False
     return True
 
@@ -314,7 +318,7 @@ async def _send_leader_if_changed(
         call.reservation.release_reservation()
 
 
-def _make_candidates_query(call: EtcdCall, name: bytes) -> EtcdRange:
+def _make_oldest_candidate_query(call: EtcdCall, name: bytes) -> EtcdRange:
     """Build a query for the oldest candidate key of the lock or election ``name``."""
     prefix = parse_writable_key(call, name + b"/")
     return EtcdRange(prefix, prefix_end(prefix), limit=1, order=SortOrder.ASCEND, sort_by=SortTarget.CREATE)
@@ -337,7 +341,7 @@ def _parse_leader_key(call: EtcdCall, request: Message) -> tuple[bytes, int]:
     return parse_writable_key(call, request.leader.key), request.leader.rev
 
 
-def _guard_by_create_revision(key: bytes, create_revision: int, operation: EtcdOperation) -> EtcdTxn:
+def _make_guarded_txn(key: bytes, create_revision: int, operation: EtcdOperation) -> EtcdTxn:
     """Build a transaction that runs ``operation`` only if ``key`` was created at ``create_revision``."""
     return EtcdTxn(
         compares=[Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, create_revision)],
@@ -347,4 +351,4 @@ def _guard_by_create_revision(key: bytes, create_revision: int, operation: EtcdO
 
 
 def _make_guarded_delete(key: bytes, create_revision: int) -> EtcdTxn:
-    return _guard_by_create_revision(key, create_revision, EtcdDelete(key, key + b"\0"))
+    return _make_guarded_txn(key, create_revision, EtcdDelete(key, key + b"\0"))

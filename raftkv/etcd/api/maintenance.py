@@ -77,14 +77,14 @@ async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
     """Activate or deactivate an alarm, or list the active alarms. An alarm is a (member ID, type) pair."""
     etcd = call.database.etcd
     requested = (request.memberID, request.alarm)
-    await call.database.service.read_barrier(call.deadline)
+    await call.database.service.read_barrier(call.fresh_deadline)
     if request.action in (_ACTIVATE, _DEACTIVATE):
         etcd.require_admin()
         should_activate = request.action == _ACTIVATE
         alarms = []
         if request.alarm in ALARM_NAMES and (should_activate or requested in etcd.alarms):
             alarms = [requested]
-            await etcd.set_alarm(*requested, call.deadline, is_raised=should_activate)
+            await etcd.set_alarm(*requested, call.fresh_deadline, is_raised=should_activate)
     else:
         alarms = [
             (member, alarm_type)
@@ -101,7 +101,7 @@ async def check_alarms(call: EtcdCall, *, needs_space: bool) -> None:
     """Raise an error if an active alarm forbids a write. NOSPACE applies only if ``needs_space`` is set."""
     if call.database.etcd.alarms:
         # The alarm may have been deactivated through another node, so catch up with the leader first.
-        await call.database.service.read_barrier(call.deadline)
+        await call.database.service.read_barrier(call.fresh_deadline)
     alarm_types = {alarm_type for _, alarm_type in call.database.etcd.alarms}
     if CORRUPT in alarm_types:
         raise GrpcError(StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")
@@ -115,7 +115,9 @@ async def activate_no_space_alarm(call: EtcdCall) -> None:
 
     # If this fails, the next write tries again.
     with suppress(RaftkvError):
-        await context.database.etcd.set_alarm(context.member_id, NO_SPACE, call.deadline, is_raised=True)
+        await context.database.etcd.set_alarm(
+            context.member_id, NO_SPACE, call.fresh_deadline, is_raised=True
+        )
 
 
 # -- the whole store ---------------------------------------------------------------------------------------
@@ -127,26 +129,26 @@ async def hash_store(call: EtcdCall, request: Message) -> Fields:
 
     etcd instead hashes its whole database file, so its result isn't comparable between members.
     """
-    return await _compute_kv_hash(call, revision=0) | {"compact_revision": 0, "hash_revision": 0}
+    return await _build_kv_hash_response(call, revision=0) | {"compact_revision": 0, "hash_revision": 0}
 
 
 @rpc_method("etcdserverpb.Maintenance.HashKV", "maintenance/hashkv", is_read=True)
 async def hash_keys(call: EtcdCall, request: Message) -> Fields:
-    return await _compute_kv_hash(call, request.revision)
+    return await _build_kv_hash_response(call, request.revision)
 
 
 @asynccontextmanager
 async def _open_mvcc_snapshot(call: EtcdCall) -> AsyncIterator[MvccSnapshot]:
     call.database.etcd.require_admin()
-    await call.database.etcd.catch_up(call.deadline)
+    await call.database.etcd.catch_up(call.fresh_deadline)
     async with (
         call.context.full_scan_semaphore,
-        aclosing(await call.database.etcd.collect_versions()) as snapshot,
+        aclosing(await call.database.etcd.open_mvcc_snapshot()) as snapshot,
     ):
         yield snapshot
 
 
-async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
+async def _build_kv_hash_response(call: EtcdCall, revision: int) -> Fields:
     """Compute the checksum that etcd 3.4 and 3.5 would return for the same history.
 
     The checksum covers the history up to ``revision``, or all of it if ``revision`` is 0.
@@ -160,7 +162,7 @@ async def _compute_kv_hash(call: EtcdCall, revision: int) -> Fields:
         revision = revision or snapshot.revision
         # NB: etcd omits a key's pre-compaction version if the key has changed since, unless the store has no
         # keys at ``revision``.
-        omit_replaced = snapshot.compact_revision > 0 and await snapshot.has_keys_at(revision)
+        omit_replaced = snapshot.compact_revision > 0 and await snapshot.has_keys_at_revision(revision)
         checksum = google_crc32c.value(snapshot_file.KEY_BUCKET)
         extend = google_crc32c.extend
         for revision_key, value in snapshot_file.encode_key_bucket(

@@ -25,7 +25,7 @@ from raftkv.etcd.formats.messages import Fields, Message
 @rpc_method("etcdserverpb.Cluster.MemberList", "cluster/member/list", is_read=True, reports_status=True)
 async def list_members(call: EtcdCall, request: Message) -> Fields:
     if request.linearizable:
-        await call.database.service.read_barrier(call.deadline)
+        await call.database.service.read_barrier(call.fresh_deadline)
     return _build_member_list(call)
 
 
@@ -73,7 +73,7 @@ async def move_leader(call: EtcdCall, request: Message) -> Fields:
         name = await _resolve_member_id(call, request.targetID)
     except GrpcError:
         raise failed_precondition_error("bad leader transferee") from None
-    await call.database.node.transfer_leadership(name, call.deadline)
+    await call.database.node.transfer_leadership(name, call.fresh_deadline)
     return {}
 
 
@@ -100,7 +100,7 @@ def _build_member_list(call: EtcdCall) -> Fields:
 async def _resolve_member_id(call: EtcdCall, member_id: int) -> NodeId:
     """Return the node id for etcd's numeric member ID. Requires admin permissions."""
     call.database.etcd.require_admin()
-    await call.database.service.read_barrier(call.deadline)
+    await call.database.service.read_barrier(call.fresh_deadline)
     for member in _build_member_list(call)["members"]:
         if member["ID"] == member_id:
             return NodeId(member["name"])
@@ -116,5 +116,5 @@ def _parse_peer_address(request: Message) -> str:
 
 
 async def _change_membership(call: EtcdCall, change: MembershipChange) -> Fields:
-    await call.database.node.change_members(change, force=False, deadline=call.deadline)
+    await call.database.node.change_members(change, force=False, deadline=call.fresh_deadline)
     return _build_member_list(call)

@@ -52,7 +52,7 @@ class ReadBatcher:
             self._loop.create_task(self._run_batch())
         self._open_batch[call] = None
 
-    def try_detach_call(self, call: EtcdCall) -> bool:
+    def try_move_to_own_task(self, call: EtcdCall) -> bool:
         """Move ``call`` to a separate task, so that it can be cancelled.
 
         Return False if the call isn't waiting for a batch's barrier.
@@ -76,10 +76,12 @@ class ReadBatcher:
         if not batch:
             return
         try:
-            barrier = asyncio.ensure_future(self._context.service.read_barrier(next(iter(batch)).deadline))
+            barrier = asyncio.ensure_future(
+                self._context.service.read_barrier(next(iter(batch)).fresh_deadline)
+            )
         except Exception:
             # Run the calls individually, so that each gets this error from its own barrier.
-            self._detach_all_calls(batch)
+            self._run_individually(batch)
             return
 
         # A barrier error is suppressed here, because it is raised again when each handler awaits the barrier.
@@ -88,11 +90,11 @@ class ReadBatcher:
             await barrier
         del self._closed_batches[barrier]
         for call in batch:
-            call.barrier = barrier
+            call.shared_read_barrier = barrier
 
         # Normally, the loop below empties the batch before this callback runs. If a call suspends or cancels
         # this task, the callback moves the remaining calls to separate tasks.
-        self._loop.call_soon(self._detach_all_calls, batch)
+        self._loop.call_soon(self._run_individually, batch)
         task = asyncio.current_task(self._loop)
         assert task is not None
         while batch and not task.cancelling():
@@ -113,7 +115,7 @@ class ReadBatcher:
             return 0
         return MAX_BATCHED_READS - sum(map(len, self._closed_batches.values()))
 
-    def _detach_all_calls(self, batch: _ReadBatch) -> None:
+    def _run_individually(self, batch: _ReadBatch) -> None:
         for call in batch:
             self._loop.create_task(self._run_call(call))
         batch.clear()
@@ -121,9 +123,9 @@ class ReadBatcher:
 
 def _can_be_batched(call: EtcdCall) -> bool:
     """Return whether the call's request has arrived, and is small, uncompressed, valid and linearizable."""
-    if call.failure is not None or call.is_compressed or call.connection.lacks_certificate:
+    if call.abort_error is not None or call.uses_compression or call.connection.lacks_certificate:
         return False
-    if not call.requests or len(call.requests[0]) > call.context.max_stream_message_bytes:
+    if not call.queued_requests or len(call.queued_requests[0]) > call.context.max_stream_message_bytes:
         return False
     try:
         request = call.peek_request()

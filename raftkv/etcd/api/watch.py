@@ -49,13 +49,13 @@ _PUT = 0
 _DELETE = 1
 
 # Maximum number of revisions in one message, as in etcd.
-_MAX_REVISIONS = 1_000
+_MAX_MESSAGE_REVISIONS = 1_000
 
 # In a response header, ``make_header`` replaces this with the store's current revision.
 _CURRENT_REVISION = 0
 
 # Once a message reaches this size, the next revision starts a new message.
-_MESSAGE_BYTES = 1 << 20
+_FULL_MESSAGE_BYTES = 1 << 20
 
 # Upper bound on an event's size, excluding its keys and rows.
 _EVENT_OVERHEAD_BYTES = 100
@@ -64,10 +64,10 @@ _EVENT_OVERHEAD_BYTES = 100
 _REFERENCE_BYTES = 32
 
 # Maximum number of requests to handle between two rounds of event delivery.
-_MAX_REQUESTS = 1_000
+_MAX_REQUESTS_PER_ROUND = 1_000
 
 # Maximum number of additional ``pull_changes`` calls to fill one message.
-_MAX_PULLS = 16
+_MAX_EXTRA_PULLS = 16
 
 # Messages up to this size are sent even if the node's buffer memory (``--max-buffer-bytes``) is exhausted.
 _BUDGET_EXEMPT_BYTES = 16 << 10
@@ -89,7 +89,7 @@ async def watch(call: EtcdCall) -> None:
 async def reject_watches(call: EtcdCall, error: GrpcError) -> None:
     """Reject every watch on a stream that lacks valid credentials, until the request timeout."""
     with suppress(TimeoutError):
-        async with asyncio.timeout_at(call.deadline):
+        async with asyncio.timeout_at(call.fresh_deadline):
             while (request := await call.receive()) is not None:
                 if request.HasField("create_request"):
                     await call.send(_make_rejection_response(call, error.go_error_text))
@@ -113,9 +113,9 @@ class _WatchSubscription:
     id: int
     # The source of the changes. Its ``position`` is the revision up to which they have been pulled.
     watch: Watch
-    filters: set[int]
+    excluded_types: set[int]
     with_previous: bool
-    with_progress: bool
+    wants_progress: bool
     allows_fragments: bool
     # The revision of the last client-requested compaction when the watch was created. As in etcd, events at
     # this revision have no previous values.
@@ -136,7 +136,7 @@ class _WatchStream:
 
     def __init__(self, call: EtcdCall) -> None:
         self._call = call
-        self._watches: dict[int, _WatchSubscription] = {}
+        self._subscriptions: dict[int, _WatchSubscription] = {}
         # Ordered set of the watches that may have something to send.
         self._ready_ids: dict[int, None] = {}
         # As in etcd, the id of a watch that was cancelled by compaction stays in use until the client cancels
@@ -147,36 +147,38 @@ class _WatchStream:
         self._slicer = TimeSlicer()
 
     def close(self) -> None:
-        for subscription in self._watches.values():
+        for subscription in self._subscriptions.values():
             subscription.watch.close()
 
     async def run(self) -> None:
         call = self._call
         while True:
-            has_runnable_requests = bool(call.requests) and not call.is_throttled
+            has_runnable_requests = bool(call.queued_requests) and not call.is_throttled
             if not self._ready_ids and not has_runnable_requests:
-                await call.wait()
+                await call.wait_until_woken()
                 self._slicer = TimeSlicer()
-            if admitted_count := call.admit_requests(min(len(call.requests), _MAX_REQUESTS)):
-                await self._catch_up()
+            if admitted_count := call.admit_within_rate_limit(
+                min(len(call.queued_requests), _MAX_REQUESTS_PER_ROUND)
+            ):
+                await self._try_catch_up_with_leader()
             for _ in range(admitted_count):
                 await self._handle_request(call.pop_request())
                 await self._slicer.maybe_yield()
             ready_ids, self._ready_ids = self._ready_ids, {}
             for watch_id in ready_ids:
-                if watch_id in self._watches:
-                    await self._deliver_changes(self._watches[watch_id])
+                if watch_id in self._subscriptions:
+                    await self._deliver_next_batch(self._subscriptions[watch_id])
 
-    async def _catch_up(self) -> None:
+    async def _try_catch_up_with_leader(self) -> None:
         """Catch up with the leader, so that a new watch skips all changes acknowledged before its creation.
 
         Without a quorum, the watch starts at the local revision, as in etcd, because an error would also
         terminate the stream's other watches.
         """
         context = self._call.context
-        if not context.is_leaderless or context.service.leader is not None:
+        if not context.is_long_leaderless or context.service.leader is not None:
             with suppress(RaftkvError):
-                await self._call.database.service.read_barrier(self._call.deadline)
+                await self._call.database.service.read_barrier(self._call.fresh_deadline)
 
     def _wake_watch(self, watch_id: int) -> None:
         self._ready_ids[watch_id] = None
@@ -186,7 +188,7 @@ class _WatchStream:
         match request.WhichOneof("kind"):
             case "create_request":
                 await self._create_watch(request.create_request)
-            case "cancel_request" if subscription := self._watches.get(request.cancel_request.watch_id):
+            case "cancel_request" if subscription := self._subscriptions.get(request.cancel_request.watch_id):
                 await self._cancel_watch(subscription, self._call.make_header())
             case "cancel_request" if (watch_id := request.cancel_request.watch_id) in self._compacted_ids:
                 self._compacted_ids.remove(watch_id)
@@ -194,23 +196,23 @@ class _WatchStream:
                     {"header": self._call.make_header(), "watch_id": watch_id, "canceled": True}
                 )
             case "progress_request":
-                await self._report_progress()
+                await self._handle_progress_request()
 
-    async def _report_progress(self) -> None:
+    async def _handle_progress_request(self) -> None:
         """Send all events up to the local revision, followed by a progress notification for that revision.
 
         As in etcd, the notification is skipped if it would be wrong for any watch, because waiting for that
         watch would delay the others.
         """
         revision = self._call.database.revision
-        subscriptions = list(self._watches.values())
+        subscriptions = list(self._subscriptions.values())
 
         # A watch that was resumed from another node may be ahead of this node, and its client must not see
         # the revision go backwards.
         is_node_behind = any(subscription.watch.position > revision for subscription in subscriptions)
         for subscription in subscriptions:
-            while subscription.id in self._watches and subscription.watch.position < revision:
-                await self._deliver_changes(subscription, until=revision)
+            while subscription.id in self._subscriptions and subscription.watch.position < revision:
+                await self._deliver_next_batch(subscription, until=revision)
                 if subscription.blocked_since_s is not None:
                     return
         if not is_node_behind:
@@ -232,7 +234,7 @@ class _WatchStream:
             initial_changes = None
             if start_revision > 0 and start_revision == compact_revision:
                 # etcd lets a watch start at the compacted revision, whose changes are stored separately.
-                initial_changes = database.etcd.get_changes_at_compaction(*key_range)
+                initial_changes = database.etcd.get_changes_at_compact_revision(*key_range)
 
             # etcd's ``start_revision`` is inclusive, but ``database.watch`` starts *after* a revision.
             if start_revision == 0:
@@ -251,18 +253,18 @@ class _WatchStream:
         subscription = _WatchSubscription(
             id=watch_id,
             watch=database_watch,
-            filters=excluded_types,
+            excluded_types=excluded_types,
             with_previous=request.prev_kv,
-            with_progress=request.progress_notify,
+            wants_progress=request.progress_notify,
             allows_fragments=request.fragment,
             compact_revision=compact_revision,
             initial_changes=initial_changes or (),
         )
-        self._watches[subscription.id] = subscription
+        self._subscriptions[subscription.id] = subscription
         database_watch.set_wake_callback(partial(self._wake_watch, subscription.id))
         await call.send({"header": call.make_header(), "watch_id": subscription.id, "created": True})
         if initial_changes:
-            await self._deliver_changes(subscription)
+            await self._deliver_next_batch(subscription)
         return None
 
     def _find_rejection_reason(self, request: Message, key: bytes) -> str | None:
@@ -278,7 +280,7 @@ class _WatchStream:
         return None
 
     def _is_id_in_use(self, watch_id: int) -> bool:
-        return watch_id in self._watches or watch_id in self._compacted_ids
+        return watch_id in self._subscriptions or watch_id in self._compacted_ids
 
     def _allocate_watch_id(self) -> int:
         while self._is_id_in_use(self._next_id):
@@ -289,13 +291,13 @@ class _WatchStream:
     async def _cancel_watch(
         self, subscription: _WatchSubscription, header: Fields, **reason_fields: int | str
     ) -> None:
-        del self._watches[subscription.id]
+        del self._subscriptions[subscription.id]
         subscription.watch.close()
         await self._call.send(
             {"header": header, "watch_id": subscription.id, "canceled": True, **reason_fields}
         )
 
-    async def _deliver_changes(self, subscription: _WatchSubscription, until: int = MAX_REVISION) -> None:
+    async def _deliver_next_batch(self, subscription: _WatchSubscription, until: int = MAX_REVISION) -> None:
         """Send a watch's next batch of changes, up to revision ``until``, and release the reserved memory."""
         try:
             await self._pull_and_send_changes(subscription, until)
@@ -322,20 +324,20 @@ class _WatchStream:
         try:
             await database_watch.prefetch_from_archive(with_previous=subscription.with_previous)
         except TimedOut as error:
-            return self._schedule_archive_retry(subscription, error)
+            return self._handle_archive_timeout(subscription, error)
         subscription.blocked_since_s = None
         try:
             changes, has_more = database_watch.pull_changes(until)
 
             # Pull more to fill the message. A stream that was ever paused keeps its messages small instead,
             # so that it holds little memory if it is paused again.
-            max_extra_pulls = 0 if call.was_paused else _MAX_PULLS
+            max_extra_pulls = 0 if call.was_paused else _MAX_EXTRA_PULLS
             for _ in range(max_extra_pulls):
-                if has_more and len(changes) < _MAX_REVISIONS:
+                if has_more and len(changes) < _MAX_MESSAGE_REVISIONS:
                     next_changes, has_more = database_watch.pull_changes(until)
                     changes += next_changes
         except CompactedError as error:
-            return await self._cancel_compacted_watch(subscription, error.oldest)
+            return await self._cancel_compacted_watch(subscription, error.oldest_revision)
         except (PermissionDenied, Unauthenticated) as error:
             return await self._cancel_watch(
                 subscription, call.make_header(), cancel_reason=to_grpc_error(error).go_error_text
@@ -344,12 +346,12 @@ class _WatchStream:
             self._wake_watch(subscription.id)
         changes = [*subscription.initial_changes, *changes]
         subscription.initial_changes = ()
-        await self._send_changes(subscription, changes, min(until, database_watch.position))
+        await self._send_as_events(subscription, changes, min(until, database_watch.position))
         # Send the periodic progress notification, if the watch is idle and up to date.
         if database_watch.consume_heartbeat():
             was_idle = subscription.is_idle
             subscription.is_idle = True
-            if was_idle and subscription.with_progress and database_watch.position == call.database.revision:
+            if was_idle and subscription.wants_progress and database_watch.position == call.database.revision:
                 await call.send({"header": call.make_header(), "watch_id": subscription.id})
         return None
 
@@ -361,7 +363,8 @@ class _WatchStream:
         call = self._call
         database_watch = subscription.watch
         is_in_memory = (
-            call.database.etcd.get_changes_at_compaction(database_watch.start, database_watch.end) is not None
+            call.database.etcd.get_changes_at_compact_revision(database_watch.start, database_watch.end)
+            is not None
         )
         if is_in_memory or database_watch.can_resume_from_archive(compact_revision):
             restart_revision = compact_revision
@@ -371,7 +374,7 @@ class _WatchStream:
         header = call.make_header() | {"revision": 0}
         await self._cancel_watch(subscription, header, compact_revision=restart_revision)
 
-    def _schedule_archive_retry(self, subscription: _WatchSubscription, error: TimedOut) -> None:
+    def _handle_archive_timeout(self, subscription: _WatchSubscription, error: TimedOut) -> None:
         """Schedule another archive read for this watch, without blocking the stream's other watches.
 
         Raises ``GrpcError`` to terminate the stream if it has ``needs_leader``, and the watch has been
@@ -407,7 +410,7 @@ class _WatchStream:
             await asyncio.sleep(_POLL_S)
             await wait_for_time_slice()
 
-    async def _send_changes(
+    async def _send_as_events(
         self, subscription: _WatchSubscription, changes: Sequence[Change], through_revision: int
     ) -> None:
         """Filter ``changes``, which must be complete up to ``through_revision``, and send them in messages.
@@ -416,7 +419,7 @@ class _WatchStream:
         the messages are [7, 8] and [9]. If the client accepts *fragments*, a message also ends before it
         exceeds ``--max-request-bytes``, even within a revision.
         """
-        excluded_types = subscription.filters
+        excluded_types = subscription.excluded_types
         with_previous = subscription.with_previous
         await self._wait_for_cpu_and_memory(changes, with_previous=with_previous)
         limits = self._call.context.limits
@@ -437,10 +440,12 @@ class _WatchStream:
 
             event_bytes = _estimate_event_bytes(change, with_previous=with_previous)
             is_new_revision = revision != last_revision
-            is_full = revision_count == _MAX_REVISIONS or message_bytes >= _MESSAGE_BYTES
+            is_full = revision_count == _MAX_MESSAGE_REVISIONS or message_bytes >= _FULL_MESSAGE_BYTES
             exceeds_fragment = message_bytes + event_bytes > max_fragment_bytes
             if (is_new_revision and is_full) or (events and exceeds_fragment):
-                header_revision = last_revision if revision_count < _MAX_REVISIONS else _CURRENT_REVISION
+                header_revision = (
+                    last_revision if revision_count < _MAX_MESSAGE_REVISIONS else _CURRENT_REVISION
+                )
                 await self._send_event_message(
                     subscription, events, header_revision, is_fragment=not is_new_revision
                 )
@@ -485,7 +490,9 @@ class _WatchStream:
         call.count_response_memory(item_count=1, size_bytes=_REFERENCE_BYTES * len(events))
         batches = split_into_batches(events, partial(_estimate_event_bytes, with_previous=with_previous))
         chunks = await self._slicer.collect(
-            call.make_chunk(partial(_encode_events, call, tuple(batch), with_previous=with_previous))
+            call.encode_or_defer_chunk(
+                partial(_encode_events, call, tuple(batch), with_previous=with_previous)
+            )
             for batch in batches
         )
         await call.send_encoded(

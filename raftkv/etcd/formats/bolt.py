@@ -178,9 +178,9 @@ class BoltWriter:
         self._page_count = _FIRST_TREE_PAGE
         bucket_headers = []
         for name, get_pairs in sorted(self._buckets.items()):
-            root_page = yield from self._build_tree(get_pairs(), has_buckets=False)
+            root_page = yield from self._generate_tree_pages(get_pairs(), has_buckets=False)
             bucket_headers.append((name, _BUCKET_HEADER.pack(root_page, 0)))
-        self._root_page = yield from self._build_tree(bucket_headers, has_buckets=True)
+        self._root_page = yield from self._generate_tree_pages(bucket_headers, has_buckets=True)
 
     def iter_pages(self) -> Iterator[bytes]:
         """Yield all pages of the file. ``lay_out_pages`` must have been exhausted before."""
@@ -201,7 +201,9 @@ class BoltWriter:
         yield _encode_page(_FREE_LIST_PAGE, _TYPE_FREE_LIST, count=0, content=b"")
         yield from self.lay_out_pages()
 
-    def _build_tree(self, pairs: Iterable[KeyValuePair], *, has_buckets: bool) -> Generator[bytes, None, int]:
+    def _generate_tree_pages(
+        self, pairs: Iterable[KeyValuePair], *, has_buckets: bool
+    ) -> Generator[bytes, None, int]:
         """Yield the pages of a tree from the leaves up, and return the id of its root page.
 
         ``has_buckets`` marks the file's root tree, whose values are bucket headers.

@@ -87,10 +87,10 @@ class JsonCodec:
 
     def from_document(self, descriptor: Descriptor, document: Any) -> Message:
         """Convert already parsed JSON to a message."""
-        return get_message_class(descriptor)(**_read_message(descriptor, document))
+        return get_message_class(descriptor)(**_json_to_fields(descriptor, document))
 
     def encode(self, descriptor: Descriptor, fields: Fields) -> bytes:
-        return msgspec.json.encode(_write_message(descriptor, fields))
+        return msgspec.json.encode(_fields_to_json(descriptor, fields))
 
     def encode_chunks(
         self, descriptor: Descriptor, fields: Fields, make_chunk: ChunkFactory
@@ -101,7 +101,7 @@ class JsonCodec:
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
         for field_index, (name, value) in enumerate(present):
             field = descriptor.fields_by_name[name]
-            to_json = _get_field_writers(descriptor)[name]
+            to_json = _get_field_encoders(descriptor)[name]
             comma = b"," if field_index else b""
             opening_bracket = b"[" if field.is_repeated else b""
             yield b'%b"%b":%b' % (comma, name.encode(), opening_bracket)
@@ -112,9 +112,9 @@ class JsonCodec:
                     yield from self.encode_chunks(field.message_type, response, make_chunk)
             elif field.is_repeated:
                 repeated = LazyRepeatedField.from_values(value)
-                for index, batch in enumerate(repeated.parts):
+                for index, batch in enumerate(repeated.batches):
                     yield b"," if index else b""
-                    yield make_chunk(partial(_encode_repeated_part, to_json, repeated, batch))
+                    yield make_chunk(partial(_encode_element_batch, to_json, repeated, batch))
             else:
                 yield msgspec.json.encode(to_json(value))
             yield b"]" if field.is_repeated else b""
@@ -168,26 +168,29 @@ class JsonStreamSplitter:
 # -- encoding ----------------------------------------------------------------------------------------------
 
 
-def _encode_repeated_part(to_json: Converter, repeated: LazyRepeatedField, batch: Any) -> bytes:
+def _encode_element_batch(to_json: Converter, repeated: LazyRepeatedField, batch: Any) -> bytes:
     """Encode one batch of a repeated field's elements, without the enclosing brackets."""
-    return msgspec.json.encode(to_json(repeated.convert(batch)))[1:-1]
+    return msgspec.json.encode(to_json(repeated.to_elements(batch)))[1:-1]
 
 
-def _write_message(descriptor: Descriptor, fields: Fields) -> dict[str, Any]:
+def _fields_to_json(descriptor: Descriptor, fields: Fields) -> dict[str, Any]:
     """Convert a message to JSON-ready values. Zero values are omitted, except for empty nested messages."""
-    encoders = _get_field_writers(descriptor)
+    encoders = _get_field_encoders(descriptor)
     return {name: encoders[name](value) for name, value in fields.items() if value or type(value) is dict}
 
 
 @cache
-def _get_field_writers(descriptor: Descriptor) -> dict[str, Converter]:
-    return {field.name: _wrap_if_repeated(field, _make_field_writer(field)) for field in descriptor.fields}
+def _get_field_encoders(descriptor: Descriptor) -> dict[str, Converter]:
+    return {
+        field.name: _make_list_converter_if_repeated(field, _make_field_encoder(field))
+        for field in descriptor.fields
+    }
 
 
-def _make_field_writer(field: Descriptor) -> Converter:
+def _make_field_encoder(field: Descriptor) -> Converter:
     match field.type:
         case Field.TYPE_MESSAGE:
-            return partial(_write_message, field.message_type)
+            return partial(_fields_to_json, field.message_type)
         case Field.TYPE_BYTES:
             # msgspec writes bytes in base64.
             return bytes
@@ -200,7 +203,7 @@ def _make_field_writer(field: Descriptor) -> Converter:
             return int if field.type == Field.TYPE_UINT32 else str
 
 
-def _wrap_if_repeated(field: Descriptor, convert: Converter) -> Converter:
+def _make_list_converter_if_repeated(field: Descriptor, convert: Converter) -> Converter:
     if not field.is_repeated:
         return convert
     return lambda values: [convert(value) for value in _expect_type(list, "[]json.RawMessage", values)]
@@ -244,10 +247,10 @@ def _parse_first_value(text: str) -> Any:
         ) from None
 
 
-def _read_message(descriptor: Descriptor, document: Any) -> Fields:
+def _json_to_fields(descriptor: Descriptor, document: Any) -> Fields:
     if document is None:
         return {}
-    decoders = _get_field_readers(descriptor)
+    decoders = _get_field_decoders(descriptor)
     fields = {}
     for name, value in _expect_type(dict, "map[string]json.RawMessage", document).items():
         if value is not None and (decoder := decoders.get(name)):
@@ -257,29 +260,29 @@ def _read_message(descriptor: Descriptor, document: Any) -> Fields:
 
 
 @cache
-def _get_field_readers(descriptor: Descriptor) -> dict[str, tuple[str, Converter]]:
+def _get_field_decoders(descriptor: Descriptor) -> dict[str, tuple[str, Converter]]:
     """Map both spellings of each field (``range_end`` and ``rangeEnd``) to its name and its converter."""
     return {
-        name: (field.name, _wrap_if_repeated(field, _make_field_reader(field)))
+        name: (field.name, _make_list_converter_if_repeated(field, _make_field_decoder(field)))
         for field in descriptor.fields
         for name in (field.name, field.json_name)
     }
 
 
-def _make_field_reader(field: Descriptor) -> Converter:
+def _make_field_decoder(field: Descriptor) -> Converter:
     match field.type:
         case Field.TYPE_MESSAGE:
-            return partial(_read_message, field.message_type)
+            return partial(_json_to_fields, field.message_type)
         case Field.TYPE_BYTES:
-            return _read_bytes
+            return _decode_bytes
         case Field.TYPE_ENUM:
-            return partial(_read_enum, field.enum_type)
+            return partial(_decode_enum, field.enum_type)
         case Field.TYPE_BOOL:
             return partial(_expect_type, bool, "bool")
         case Field.TYPE_STRING:
             return partial(_expect_type, str, "string")
         case _:
-            return partial(_read_number, _GO_INT_TYPES[field.type])
+            return partial(_decode_integer, _GO_INT_TYPES[field.type])
 
 
 def _expect_type(expected_type: type, go_type: str, value: Any) -> Any:
@@ -295,7 +298,7 @@ def _type_mismatch_error(json_type: str, go_type: str) -> ValueError:
     )
 
 
-def _read_number(go_type: str, value: Any) -> int:
+def _decode_integer(go_type: str, value: Any) -> int:
     """Decode an integer, given as a JSON number or as a string. It must be in the range of ``go_type``."""
     if type(value) is str:
         if not (text := value.strip()):
@@ -325,9 +328,9 @@ def _to_int_if_exact(literal: _FloatLiteral) -> int | _FloatLiteral:
     return literal
 
 
-def _read_enum(descriptor: Descriptor, value: Any) -> int:
+def _decode_enum(descriptor: Descriptor, value: Any) -> int:
     if type(value) is not str:
-        return _read_number("protoreflect.EnumNumber", value)
+        return _decode_integer("protoreflect.EnumNumber", value)
     if not value.isascii() or value not in list(descriptor.values_by_name):
         # Quoted twice, because Go quotes the raw JSON text, which has its own quotes.
         quoted = json.dumps(json.dumps(value[:_MAX_QUOTED_CHARS]))
@@ -335,10 +338,10 @@ def _read_enum(descriptor: Descriptor, value: Any) -> int:
     return int(descriptor.values_by_name[value].number)
 
 
-def _read_bytes(value: Any) -> bytes:
+def _decode_bytes(value: Any) -> bytes:
     """Decode a bytes field, given as base64 or as a list of byte values."""
     if type(value) is list:
-        return bytes(_read_number("uint8", byte) for byte in value)
+        return bytes(_decode_integer("uint8", byte) for byte in value)
     try:
         return binascii.a2b_base64(_expect_type(str, "[]uint8", value), strict_mode=True)
     except ValueError:
@@ -346,7 +349,7 @@ def _read_bytes(value: Any) -> bytes:
             raise
     # The string isn't strict base64. Like Go, ignore line breaks.
     if "\n" in value or "\r" in value:
-        return _read_bytes(value.replace("\n", "").replace("\r", ""))
+        return _decode_bytes(value.replace("\n", "").replace("\r", ""))
     with suppress(ValueError):
         return binascii.a2b_base64(_to_standard_base64(value), strict_mode=True)
     position = _find_base64_error_position(value)

@@ -20,7 +20,7 @@ from raftkv.state_machine.store.row import (
     to_client_key,
     unpack_header,
     unpack_lease_id,
-    value_offset_from_header,
+    value_offset_from_length_field,
 )
 
 Message = Any
@@ -78,7 +78,7 @@ def make_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: 
             "create_revision": created,
             "mod_revision": modified,
             "version": version,
-            "value": None if keys_only else row[value_offset_from_header(length_field) :],
+            "value": None if keys_only else row[value_offset_from_length_field(length_field) :],
             "lease": unpack_lease_id(row) or None,
         }
         for key, row, (created, modified, version, length_field) in zip(
@@ -113,8 +113,8 @@ class LazyRepeatedField:
     ``to_elements`` turns the raw data of one batch into a non-empty list of elements.
     """
 
-    parts: Iterable[Any]
-    convert: Callable[[Any], list[Any]] = list
+    batches: Iterable[Any]
+    to_elements: Callable[[Any], list[Any]] = list
 
     @staticmethod
     def from_values(value: LazyRepeatedField | Iterable[Any] | None) -> LazyRepeatedField:
@@ -207,8 +207,8 @@ class ProtobufCodec:
                     yield from self._encode_nested_response(field, response, make_chunk)
             elif field.is_repeated:
                 repeated = LazyRepeatedField.from_values(value)
-                for batch in repeated.parts:
-                    yield make_chunk(partial(self._encode_repeated_part, descriptor, name, repeated, batch))
+                for batch in repeated.batches:
+                    yield make_chunk(partial(self._encode_element_batch, descriptor, name, repeated, batch))
             else:
                 yield self.encode(descriptor, {name: value})
 
@@ -227,10 +227,10 @@ class ProtobufCodec:
         yield _encode_varint(tag) + _encode_varint(sum(map(len, nested_chunks)))
         yield from nested_chunks
 
-    def _encode_repeated_part(
+    def _encode_element_batch(
         self, descriptor: Descriptor, name: str, repeated: LazyRepeatedField, batch: Any
     ) -> bytes:
-        return self.encode(descriptor, {name: repeated.convert(batch)})
+        return self.encode(descriptor, {name: repeated.to_elements(batch)})
 
     def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
         return self.encode(descriptor, {name: [fields]})

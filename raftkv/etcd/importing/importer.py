@@ -107,17 +107,17 @@ class EtcdImporter:
     def __init__(self, client: Client, progress: ShowProgress, notify: Callable[[str], None]) -> None:
         """Create an importer. ``notify`` receives warnings and status messages for the operator."""
         # The etcd revision up to which all changes have been copied.
-        self.revision = 1
+        self.copied_revision = 1
         self.change_count = self.user_count = self.role_count = 0
-        self.leases: dict[int, int] = {}  # TTL in seconds, by lease id
+        self.lease_ttls_s: dict[int, int] = {}  # TTL in seconds, by lease id
         # Whether this import has enabled authentication on the target cluster.
-        self.requires_credentials = False
+        self.has_enabled_auth = False
         # A message for each item that wasn't imported, with the reason.
         self.skipped: list[str] = []
         # A message for each security feature that etcd uses and the target cluster doesn't.
         self.warnings: list[str] = []
         self._client = client
-        self._progress = progress
+        self._show_progress = progress
         self._notify = notify
         # A random positive number that distinguishes this import's parts from those of any other.
         self._import_id = 1 + secrets.randbits(62)
@@ -132,7 +132,7 @@ class EtcdImporter:
         revision).
         """
         with tempfile.TemporaryFile() as file:
-            with self._progress("bytes downloaded", None) as advance:
+            with self._show_progress("bytes downloaded", None) as advance:
                 for message in source.stream_snapshot():
                     advance(file.write(message.blob))
             file.flush()
@@ -148,22 +148,22 @@ class EtcdImporter:
         has_more = True
         while has_more:
             has_more = self._send_part(BeginImport())
-        self._warn_if_less_protected(snapshot, source)
-        self._compact(snapshot.compact_revision)
-        self._sync_leases(snapshot.leases)
-        with self._progress("changes imported", snapshot.version_count) as advance:
+        self._warn_if_target_less_secure(snapshot, source)
+        self._advance_compact_revision(snapshot.compact_revision)
+        self._sync_leases(snapshot.lease_ttls_s)
+        with self._show_progress("changes imported", snapshot.version_count) as advance:
             self._import_versions(snapshot.iter_versions(), advance)
         # Tell the cluster that the initial copy is complete.
         self._send_part(FollowImport())
 
-    def _warn_if_less_protected(self, snapshot: EtcdSnapshot, source: EtcdSource | None) -> None:
+    def _warn_if_target_less_secure(self, snapshot: EtcdSnapshot, source: EtcdSource | None) -> None:
         """Warn if the target cluster is less secure than etcd.
 
         This runs before any key is copied, so that the operator can still abort the import.
         """
         etcd = SecuritySettings(
             requires_credentials=snapshot.requires_credentials,
-            requires_certificates=None if source is None else source.requires_certificates(),
+            requires_certificates=None if source is None else source.probe_requires_certificates(),
             uses_tls=None if source is None else source.uses_tls,
         )
         target = probe_security_settings(self._client)
@@ -190,24 +190,26 @@ class EtcdImporter:
         self._part_number += 1
         return self._client.imports.send(encode(EtcdImport(self._import_id, self._part_number, part))).more
 
-    def _compact(self, revision: int) -> None:
+    def _advance_compact_revision(self, revision: int) -> None:
         if revision > self._compact_revision:
             self._send_part(CompactImport(revision))
             self._compact_revision = revision
-            self.revision = max(self.revision, revision)
+            self.copied_revision = max(self.copied_revision, revision)
 
     def _sync_leases(self, leases: dict[int, int]) -> None:
         """Send the leases that changed since the last call. ``leases`` maps ids to TTLs in seconds.
 
         A lease that is gone is sent with ``MIN_TTL_MS``, which is less than the 1 s minimum of a live lease.
         """
-        changed = [(lease, MIN_TTL_MS) for lease in self.leases if lease not in leases]
+        changed = [(lease, MIN_TTL_MS) for lease in self.lease_ttls_s if lease not in leases]
         changed += [
-            (lease, max(1, ttl) * 1000) for lease, ttl in leases.items() if self.leases.get(lease) != ttl
+            (lease, max(1, ttl) * 1000)
+            for lease, ttl in leases.items()
+            if self.lease_ttls_s.get(lease) != ttl
         ]
         for start in range(0, len(changed), _MAX_PART_CHANGES):
             self._send_part(ImportLeases(changed[start : start + _MAX_PART_CHANGES]))
-        self.leases = leases
+        self.lease_ttls_s = leases
 
     def _import_versions(
         self, versions: Iterable[KeyVersion], advance: AdvanceProgress = lambda _: None
@@ -215,7 +217,7 @@ class EtcdImporter:
         for part in _split_into_parts(versions):
             self._send_part(ImportChanges(part))
             last_revision, _, _ = part[-1]
-            self.revision = max(self.revision, last_revision)
+            self.copied_revision = max(self.copied_revision, last_revision)
             self.change_count += len(part)
             advance(len(part))
 
@@ -226,7 +228,9 @@ class EtcdImporter:
         changes = ChangeQueue(_MAX_QUEUED_REVISIONS)
         # The message about the latest poll of etcd, if that failed. It is reported only when it changes.
         failure: str | None = None
-        threading.Thread(target=_watch_source, args=(source, self.revision, changes), daemon=True).start()
+        threading.Thread(
+            target=_watch_source, args=(source, self.copied_revision, changes), daemon=True
+        ).start()
         while not cutover.is_set():
             next_poll_at_s = time.monotonic() + _CHECK_INTERVAL_S
             while time.monotonic() < next_poll_at_s and not cutover.is_set():
@@ -240,14 +244,14 @@ class EtcdImporter:
             if failure != previous_failure:
                 self._notify(failure or "etcd is responding again.")
         try:
-            self._catch_up(source, changes)
+            self._catch_up_for_cutover(source, changes)
         except EtcdSourceError as error:
             raise ImportFailed(
-                f"{error}. Changes after revision {self.revision} may be missing, so raftkv stays "
+                f"{error}. Changes after revision {self.copied_revision} may be missing, so raftkv stays "
                 "read-only. Run the import again, or accept this with: raftkv import finish"
             ) from None
 
-    def _catch_up(self, source: EtcdSource, changes: ChangeQueue) -> None:
+    def _catch_up_for_cutover(self, source: EtcdSource, changes: ChangeQueue) -> None:
         """Copy everything up to etcd's current revision, as the last step before the cutover."""
         if source.has_accounts() or self._accounts_snapshot.users or self._accounts_snapshot.roles:
             # The users and roles may have changed since the first snapshot.
@@ -255,18 +259,22 @@ class EtcdImporter:
                 self._accounts_snapshot = snapshot
         target_revision = source.fetch_revision()
         last_progress_at_s = time.monotonic()
-        while self.revision < target_revision:
+        while self.copied_revision < target_revision:
             if self._import_queued_changes(changes):
                 last_progress_at_s = time.monotonic()
             elif time.monotonic() > last_progress_at_s + _CATCH_UP_TIMEOUT_S:
                 raise EtcdSourceError("timed out waiting for etcd's latest changes")
         self._sync_compaction_and_leases(source)
-        if source.fetch_revision() > self.revision:
-            self.skipped.append(f"changes after revision {self.revision}: a client is still writing to etcd")
+        if source.fetch_revision() > self.copied_revision:
+            self.skipped.append(
+                f"changes after revision {self.copied_revision}: a client is still writing to etcd"
+            )
 
     def _sync_compaction_and_leases(self, source: EtcdSource) -> None:
-        self._compact(source.find_compact_revision(self._compact_revision, self.revision))
-        self._sync_leases(source.fetch_lease_ttls(self.leases))
+        self._advance_compact_revision(
+            source.find_compact_revision(self._compact_revision, self.copied_revision)
+        )
+        self._sync_leases(source.fetch_lease_ttls(self.lease_ttls_s))
 
     def _import_queued_changes(self, changes: ChangeQueue) -> bool:
         """Import a batch of queued revisions, and return whether there were any."""
@@ -288,7 +296,7 @@ class EtcdImporter:
         imported_roles = {"root"}
         for role in snapshot.roles:
             name = role.name.decode("utf-8", "replace")
-            if self._apply_account_change(f"role {name}", "role/add", "NewRole", name=name):
+            if self._try_account_change(f"role {name}", "role/add", "NewRole", name=name):
                 self.role_count += 1
                 imported_roles.add(name)
                 for permission in role.keyPermission:
@@ -297,7 +305,7 @@ class EtcdImporter:
                         "key": permission.key,
                         "range_end": permission.range_end,
                     }
-                    self._apply_account_change(
+                    self._try_account_change(
                         f"a permission of {name}", "role/grant", "GrantedPermission", name=name, perm=fields
                     )
         for user in snapshot.users:
@@ -307,23 +315,21 @@ class EtcdImporter:
                 "options": {"no_password": not password_hash},
                 "hashedPassword": password_hash,
             }
-            if self._apply_account_change(
-                f"user {name}", "user/add", "NewUser", name=name, **password_fields
-            ):
+            if self._try_account_change(f"user {name}", "user/add", "NewUser", name=name, **password_fields):
                 self.user_count += 1
                 # NB: grant only imported roles. An existing role with the same name may have more
                 # permissions.
                 for role in sorted(imported_roles.intersection(user.roles)):
-                    self._apply_account_change(
+                    self._try_account_change(
                         f"role {role} of {name}", "user/grant", "GrantedRole", user=name, role=role
                     )
         if snapshot.requires_credentials:
             # "Nothing" is the name of the empty protobuf message.
-            self.requires_credentials = self._apply_account_change(
+            self.has_enabled_auth = self._try_account_change(
                 "the requirement to authenticate", path="enable", message_name="Nothing"
             )
 
-    def _apply_account_change(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
+    def _try_account_change(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
         """Call etcd's Auth API on the target cluster, and return whether the call succeeded.
 
         ``path`` is relative to ``/v3/auth/``. The request is the protobuf message ``message_name`` with these

@@ -20,7 +20,7 @@ _UNAUTHENTICATED = 16
 # The code of an ``EtcdSourceError`` that has no gRPC status, for example because etcd didn't respond.
 _NO_STATUS = 0
 
-_DELETE = 1
+_DELETE_EVENT_TYPE = 1
 # Protobuf's default, in a response that doesn't include the cluster's id.
 _NO_CLUSTER_ID = 0
 
@@ -32,22 +32,22 @@ class EtcdSource:
         # Calls go to the first URL. The list is rotated after a failure.
         self._urls = list(urls)
         self._tls_settings = tls
-        self._tls = TlsContextLoader(tls)
+        self._tls_loader = TlsContextLoader(tls)
         self._credentials = {"name": user, "password": password} if user else None
-        self._token = ""
+        self._auth_token = ""
         self._cluster_id = _NO_CLUSTER_ID
 
-    def fetch_revision(self, at: int = 0) -> int:
+    def fetch_revision(self, read_at_revision: int = 0) -> int:
         """Return etcd's current revision. Fail if ``read_at_revision`` is given and isn't readable."""
         # The key is arbitrary: only the response header is needed.
-        return int(self._call_unary("KV.Range", key=b"\0", revision=at).header.revision)
+        return int(self._call_with_failover("KV.Range", key=b"\0", revision=read_at_revision).header.revision)
 
     def find_compact_revision(self, min_revision: int, max_revision: int) -> int:
         """Binary-search for the oldest readable revision, which is that of etcd's last compaction."""
 
         def is_readable(revision: int) -> bool:
             try:
-                return bool(self.fetch_revision(at=max(1, revision)))
+                return bool(self.fetch_revision(read_at_revision=max(1, revision)))
             except EtcdSourceError as error:
                 if error.code != _OUT_OF_RANGE:
                     raise
@@ -61,8 +61,11 @@ class EtcdSource:
     def fetch_lease_ttls(self, cached: dict[int, int]) -> dict[int, int]:
         """Return the TTLs in seconds, by lease id. Those in ``cached``, an earlier result, are reused."""
         ttls = {}
-        for lease in self._call_unary("Lease.LeaseLeases").leases:
-            ttl_s = cached.get(lease.ID) or self._call_unary("Lease.LeaseTimeToLive", ID=lease.ID).grantedTTL
+        for lease in self._call_with_failover("Lease.LeaseLeases").leases:
+            ttl_s = (
+                cached.get(lease.ID)
+                or self._call_with_failover("Lease.LeaseTimeToLive", ID=lease.ID).grantedTTL
+            )
             # A TTL of 0 means that the lease has ended since it was listed.
             if ttl_s:
                 ttls[lease.ID] = ttl_s
@@ -72,7 +75,7 @@ class EtcdSource:
     def uses_tls(self) -> bool:
         return self._urls[0].startswith("https:")
 
-    def requires_certificates(self) -> bool:
+    def probe_requires_certificates(self) -> bool:
         """Return whether the member that last responded rejects clients without a certificate."""
         if not (self.uses_tls and self._tls_settings.cert):
             return False
@@ -86,12 +89,14 @@ class EtcdSource:
         return False
 
     def has_accounts(self) -> bool:
-        return bool(self._call_unary("Auth.UserList").users or self._call_unary("Auth.RoleList").roles)
+        return bool(
+            self._call_with_failover("Auth.UserList").users or self._call_with_failover("Auth.RoleList").roles
+        )
 
     def stream_snapshot(self) -> Iterator[Message]:
         # This linearizable read ensures that the member has applied all acknowledged writes.
         self.fetch_revision()
-        return self._call_streaming("Maintenance.Snapshot", {})
+        return self._call_current_member("Maintenance.Snapshot", {})
 
     def watch_changes(self, after_revision: int) -> Iterator[list[KeyVersion]]:
         """Yield the changes of all keys after ``after_revision``, one list per revision.
@@ -103,7 +108,7 @@ class EtcdSource:
         # NB: don't start at ``after_revision + 1``. If etcd has compacted at exactly that revision, it omits
         # the revision's deletions.
         request = {"create_request": {"key": b"\0", "range_end": b"\0", "start_revision": after_revision}}
-        for message in self._call_streaming("Watch.Watch", request):
+        for message in self._call_current_member("Watch.Watch", request):
             if message.compact_revision:
                 raise ImportFailed("etcd has compacted changes that weren't copied yet. Run the import again")
             if message.canceled:
@@ -115,32 +120,32 @@ class EtcdSource:
                         for sub_revision, event in enumerate(events)
                     ]
 
-    def _call_unary(self, method: str, **request: Any) -> Message:
+    def _call_with_failover(self, method: str, **request: Any) -> Message:
         """Make a unary call. After a failure, move on to the next member and authenticate again."""
         # Try each member, and then the first one again, whose only problem may have been an expired token.
         for retries_left in range(len(self._urls), -1, -1):
             try:
-                if self._credentials and not self._token:
-                    (login,) = self._call_streaming("Auth.Authenticate", self._credentials)
-                    self._token = login.token
-                (response,) = self._call_streaming(method, request)
+                if self._credentials and not self._auth_token:
+                    (login,) = self._call_current_member("Auth.Authenticate", self._credentials)
+                    self._auth_token = login.token
+                (response,) = self._call_current_member(method, request)
                 return response
             except EtcdSourceError as error:
                 if error.code == _OUT_OF_RANGE or not retries_left:
                     raise
-                self._token, self._urls = "", [*self._urls[1:], self._urls[0]]
+                self._auth_token, self._urls = "", [*self._urls[1:], self._urls[0]]
         raise AssertionError("the last try raises")
 
-    def _call_streaming(self, name: str, request: Fields) -> Iterator[Message]:
+    def _call_current_member(self, name: str, request: Fields) -> Iterator[Message]:
         """Call a method such as ``KV.Range`` once on the current member, and yield its responses."""
         method = POOL.FindMethodByName(f"etcdserverpb.{name}")
         url = self._urls[0]
         path = f"/etcdserverpb.{name.replace('.', '/')}"
         encoded = _CODEC.encode(method.input_type, request)
         try:
-            for response in call_grpc(url, self._tls, path, encoded, self._token):
+            for response in call_grpc(url, self._tls_loader, path, encoded, self._auth_token):
                 message = _CODEC.decode(method.output_type, response)
-                self._check_cluster_id(url, message.header.cluster_id)
+                self._pin_or_check_cluster_id(url, message.header.cluster_id)
                 yield message
         except EtcdSourceError as error:
             # Add a hint to authentication errors, such as "user name is empty".
@@ -154,7 +159,7 @@ class EtcdSource:
             hint = "Use etcd's client port (usually 2379), and https:// if it has TLS"
             raise EtcdSourceError(f"{url} doesn't respond like etcd over gRPC. {hint}") from None
 
-    def _check_cluster_id(self, url: str, cluster_id: int) -> None:
+    def _pin_or_check_cluster_id(self, url: str, cluster_id: int) -> None:
         """Remember the first cluster id that a response includes, and reject any other."""
         if self._cluster_id == _NO_CLUSTER_ID:
             self._cluster_id = cluster_id
@@ -164,5 +169,5 @@ class EtcdSource:
 
 def _event_to_key_version(event: Message, revision: int, sub_revision: int) -> KeyVersion:
     """Convert a watch event. ``sub_revision`` is its position among the events of its revision."""
-    row = None if event.type == _DELETE else key_value_to_row(event.kv, sub_revision)
+    row = None if event.type == _DELETE_EVENT_TYPE else key_value_to_row(event.kv, sub_revision)
     return revision, sub_revision, event.kv.key, row

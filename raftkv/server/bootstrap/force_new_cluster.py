@@ -14,7 +14,7 @@ from pathlib import Path
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
-from raftkv.server.bootstrap.startup import restore_machine
+from raftkv.server.bootstrap.startup import load_snapshot_into_machine
 from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KeysOnlyMachine
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.files import FileSystem
@@ -70,7 +70,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     if identity is None or not identity.cluster_id:
         problem = f"no member of a cluster has used it (there is no {IDENTITY_NAME} file with a cluster id)"
         raise FatalNodeError(f"{directory}: {problem}", EXIT_CORRUPT)
-    owner = identity.owner
+    owner = identity.file_owner
     if allow_shortened_log:
         recovery = recover(files, directory, owner)
     else:
@@ -89,7 +89,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     cluster_ids: tuple[str, ...] = (owner.cluster_id,)
     if choice.snapshot is not None:
         applied = choice.snapshot
-        membership, _ = restore_machine(machine, snapshots, applied)
+        membership, _ = load_snapshot_into_machine(machine, snapshots, applied)
         cluster_ids = membership.cluster_ids or cluster_ids
     for entry in _entries_after_snapshot(log, applied):
         applied = SnapshotMeta(entry.index, entry.term, entry.time_ms)

@@ -31,11 +31,11 @@ from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
     RestorePoint,
-    build_local_member,
     build_new_cluster,
     choose_common_restore_time,
     cluster_creator_id,
     decode_bootstrap_message,
+    describe_local_member,
     encode_bootstrap_message,
     find_blocking_members,
     format_rejection_advice,
@@ -106,7 +106,7 @@ class ClusterBootstrap:
         create_log: Callable[[InitialClusterState], Awaitable[NodeIdentity]],
         new_id: Callable[[], str],
         restore_point: RestorePoint | None = None,
-        replaces: tuple[str, ...] = (),
+        replaced_cluster_ids: tuple[str, ...] = (),
     ) -> None:
         """Prepare the bootstrap without starting it.
 
@@ -117,27 +117,27 @@ class ClusterBootstrap:
         clusters that the node belonged to before that restore, newest first. Only the creator's list is used,
         because 0.3.0 nodes reject new fields in bootstrap messages.
         """
-        self._local_member = build_local_member(config, identity, restore_point)
+        self._local_member = describe_local_member(config, identity, restore_point)
         self._restore_point = restore_point
         self._restores_latest = config.restores_latest
-        self._addresses = {
+        self._peer_addresses = {
             node: str(address) for node, address in config.cluster.items() if node != config.node_id
         }
         restored_data = identity.starting_data
 
         # The ids of the clusters that the restored data comes from.
-        self._former_ids = restored_data.cluster_ids if restored_data else ()
+        self._ancestor_cluster_ids = restored_data.cluster_ids if restored_data else ()
         # The ids of the clusters that ran on this node before the restore.
-        self._replaced_ids = replaces
+        self._replaced_cluster_ids = replaced_cluster_ids
 
         # The lowest revision at which the restored data may start, or 0 to keep its revision.
         self._min_revision = restored_data.min_revision if restored_data else 0
         self._send_request = query_member
         self._create_log = create_log
-        self._new_id = new_id
+        self._generate_id = new_id
 
         # Each peer's description, from the latest poll that it sent to this node.
-        self._last_requests: dict[NodeId, InitialMember] = {}
+        self._received_descriptions: dict[NodeId, InitialMember] = {}
 
         # The initial members that responded to the latest poll.
         self._responding_members: list[InitialMember] = []
@@ -148,7 +148,7 @@ class ClusterBootstrap:
         self._announced_cluster: InitialClusterState | None = None
 
         self._pending_poll: asyncio.Future[InitialClusterState | None] | None = None
-        self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._addresses, "not asked yet")
+        self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._peer_addresses, "not asked yet")
         """The initial members that are blocking the bootstrap, each mapped to the reason."""
         self.is_ready = False
         """Whether this node has restored a backup and is waiting for members that haven't.
@@ -194,11 +194,11 @@ class ClusterBootstrap:
             self._wakeup.set()
             if self._pending_poll is not None:
                 self._pending_poll.cancel()
-        elif isinstance(message, InitialMember) and message.node in self._addresses:
-            is_new_description = self._last_requests.get(message.node) != message
+        elif isinstance(message, InitialMember) and message.node in self._peer_addresses:
+            is_new_description = self._received_descriptions.get(message.node) != message
             if is_new_description:
                 # The sender has started or changed, so poll again without waiting for the backoff.
-                self._last_requests[message.node] = message
+                self._received_descriptions[message.node] = message
                 self._wakeup.set()
         return encode_bootstrap_message(self._local_member)
 
@@ -209,7 +209,7 @@ class ClusterBootstrap:
         loses its disk, and polls from directory B. This node responds that it is empty, so the creator may
         create another cluster. If the announcement from A arrives only now, it must not be accepted.
         """
-        creator = self._last_requests.get(cluster_creator_id(self._local_member))
+        creator = self._received_descriptions.get(cluster_creator_id(self._local_member))
         if not is_listed_in_cluster(new_cluster, self._local_member):
             return False
         return creator is None or is_listed_in_cluster(new_cluster, creator)
@@ -236,16 +236,18 @@ class ClusterBootstrap:
         Raises ``ClusterExistsError`` or ``RestorePointMismatch``.
         """
         request = encode_bootstrap_message(self._local_member)
-        responses = await asyncio.gather(*(self._query_member(node, request) for node in self._addresses))
+        responses = await asyncio.gather(
+            *(self._query_member(node, request) for node in self._peer_addresses)
+        )
         # Each member's description of itself, or the reason why it is unavailable.
         member_states: dict[NodeId, InitialMember | str] = {}
-        for node, response in zip(self._addresses, responses, strict=True):
+        for node, response in zip(self._peer_addresses, responses, strict=True):
             if isinstance(response, BootstrapRejected):
                 # During a restore, the peer may still be running in the cluster that is being replaced.
                 fingerprint = self._local_member.restore
                 is_in_old_cluster = fingerprint != "" and not response.cluster_id.startswith(fingerprint)
                 if not is_in_old_cluster:
-                    raise ClusterExistsError(response, self._local_member, self._former_ids)
+                    raise ClusterExistsError(response, self._local_member, self._ancestor_cluster_ids)
                 member_states[node] = (
                     f"it is still in cluster {response.cluster_id}: restart it with the same options"
                 )
@@ -257,7 +259,7 @@ class ClusterBootstrap:
                     return response
                 member_states[node] = "it has another data directory now"
             elif isinstance(response, InitialMember) and response.node != node:
-                member_states[node] = f"{self._addresses[node]} is another node"
+                member_states[node] = f"{self._peer_addresses[node]} is another node"
             else:
                 member_states[node] = response
         self._record_poll_results(member_states)
@@ -265,12 +267,12 @@ class ClusterBootstrap:
             restored_peers = [
                 member for member in self._responding_members if member.restore == self._local_member.restore
             ]
-            have_all_restored = len(restored_peers) >= len(self._addresses)
+            have_all_restored = len(restored_peers) >= len(self._peer_addresses)
 
             # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
             self.is_ready = not have_all_restored
             if have_all_restored:
-                self._compare_restore_points(self._restore_point, restored_peers)
+                self._check_restore_points_match(self._restore_point, restored_peers)
         return None
 
     def _record_poll_results(self, member_states: Mapping[NodeId, InitialMember | str]) -> None:
@@ -283,7 +285,7 @@ class ClusterBootstrap:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
 
-    def _compare_restore_points(
+    def _check_restore_points_match(
         self, restore_point: RestorePoint, restored_peers: Sequence[InitialMember]
     ) -> None:
         """Raise ``RestorePointMismatch`` if this node must restore again to match its peers' data."""
@@ -298,7 +300,7 @@ class ClusterBootstrap:
     ) -> InitialMember | InitialClusterState | BootstrapRejected | str:
         """Return the response from ``node``, or an error message if the request failed."""
         try:
-            return decode_bootstrap_message(await self._send_request(self._addresses[node], request))
+            return decode_bootstrap_message(await self._send_request(self._peer_addresses[node], request))
         except (OSError, ValueError) as error:
             return format_one_line(error)
 
@@ -314,9 +316,9 @@ class ClusterBootstrap:
         initial_members = [self._local_member, *self._responding_members]
         # After a restore at startup, the restore's fingerprint replaces the start of the random id.
         fingerprint = self._local_member.restore
-        cluster_id = fingerprint + self._new_id()[len(fingerprint) :]
+        cluster_id = fingerprint + self._generate_id()[len(fingerprint) :]
         new_cluster = build_new_cluster(
-            initial_members, cluster_id, self._former_ids, min_revision, self._replaced_ids
+            initial_members, cluster_id, self._ancestor_cluster_ids, min_revision, self._replaced_cluster_ids
         )
         identity = await self._create_log(new_cluster)
         # The cluster now exists. An initial member that misses the announcement learns of it by polling any
@@ -326,11 +328,11 @@ class ClusterBootstrap:
             cluster_id=new_cluster.cluster_id,
             members=list(self._local_member.initial_members),
         )
-        if self._restore_point is not None and not self._replaced_ids:
+        if self._restore_point is not None and not self._replaced_cluster_ids:
             logger.warning(
                 "This node had no data, so it doesn't know which cluster the restore replaces. Restart "
                 "clients that have used a later cluster than the backup's, such as that of a previous restore"
             )
         announcement = encode_bootstrap_message(new_cluster)
-        await asyncio.gather(*(self._query_member(node, announcement) for node in self._addresses))
+        await asyncio.gather(*(self._query_member(node, announcement) for node in self._peer_addresses))
         return identity

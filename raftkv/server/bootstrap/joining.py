@@ -33,10 +33,10 @@ from raftkv.storage.bootstrap import (
     InitialClusterState,
     has_empty_log,
     initialize_log,
-    leave_cluster,
     load_or_create_identity,
+    reset_identity,
 )
-from raftkv.storage.cluster_conflict import check_no_conflict
+from raftkv.storage.cluster_conflict import check_no_conflict_marker
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, random_id, write_identity
 from raftkv.storage.segment import FileOwner
@@ -59,9 +59,9 @@ async def join_or_bootstrap(
     The caller must have locked the data directory. ``on_waiting`` is called when the node starts waiting for
     other initial members. Raises ``FatalNodeError``.
     """
-    check_no_conflict(files, config.data_dir)
+    check_no_conflict_marker(files, config.data_dir)
     identity = load_or_create_identity(files, config.data_dir, config.node_id)
-    if identity.cluster_id and not _may_change_cluster(config, files, identity):
+    if identity.cluster_id and not _may_switch_cluster(config, files, identity):
         return identity
     async with discovery as network:
         # Joining would delete the data that ``raftkv restore`` has prepared for a new cluster.
@@ -77,7 +77,7 @@ async def join_or_bootstrap(
         except ClusterExistsError as error:
             if not may_join:
                 raise
-            return join_existing_cluster(config, files, identity, error.cluster_id, config.data_dir)
+            return initialize_joining_node(config, files, identity, error.cluster_id, config.data_dir)
 
 
 async def _should_join_instead_of_bootstrap(
@@ -91,14 +91,16 @@ async def _should_join_instead_of_bootstrap(
     return await _discover_cluster(config.join, discovery, logged_errors=None) is not None
 
 
-def _may_change_cluster(config: Config, files: FileSystem, identity: NodeIdentity) -> bool:
+def _may_switch_cluster(config: Config, files: FileSystem, identity: NodeIdentity) -> bool:
     """Return whether the node has received no data yet, so that ``--join`` may select another cluster."""
     # With --add-self, a node requests its own addition, and may learn a term without ever receiving the data.
-    # ``any_term`` makes its log count as empty nonetheless.
-    return bool(config.join) and has_empty_log(files, config.data_dir, identity, any_term=config.add_self)
+    # ``allow_stored_term`` makes its log count as empty nonetheless.
+    return bool(config.join) and has_empty_log(
+        files, config.data_dir, identity, allow_stored_term=config.add_self
+    )
 
 
-def join_existing_cluster(
+def initialize_joining_node(
     config: Config, files: FileSystem, identity: NodeIdentity, cluster_id: str, directory: Path
 ) -> NodeIdentity:
     """Initialize ``directory`` for a node that waits to be added to the cluster ``cluster_id``.
@@ -131,7 +133,7 @@ async def _join_via_urls(
         write_identity(files, config.data_dir, identity)
         return identity
     if identity.cluster_id:
-        identity = leave_cluster(files, config.data_dir, identity)
+        identity = reset_identity(files, config.data_dir, identity)
     return initialize_log(files, config.data_dir, identity, InitialClusterState(cluster_id, contacts))
 
 
@@ -144,7 +146,7 @@ async def bootstrap_cluster(
     *,
     directory: Path,
     restore_point: RestorePoint | None = None,
-    replaces: tuple[str, ...] = (),
+    replaced_cluster_ids: tuple[str, ...] = (),
 ) -> NodeIdentity:
     """Bootstrap a cluster with the other initial members, and initialize the local log in ``directory``.
 
@@ -169,7 +171,7 @@ async def bootstrap_cluster(
         create_log=create_log,
         new_id=lambda: random_id(files),
         restore_point=restore_point,
-        replaces=replaces,
+        replaced_cluster_ids=replaced_cluster_ids,
     )
     if len(config.cluster) == 1:
         return await bootstrap.run()

@@ -40,8 +40,8 @@ from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
     RestorePoint,
-    build_local_member,
     decode_bootstrap_message,
+    describe_local_member,
     encode_bootstrap_message,
 )
 from raftkv.storage.bootstrap import load_or_create_identity
@@ -50,9 +50,9 @@ from raftkv.storage.identity import NodeIdentity, random_id, read_identity
 from raftkv.storage.segment import EXIT_UNUSABLE, translate_disk_errors
 from raftkv.storage.staging import (
     STAGING_NAME,
-    discard_staged,
-    maybe_install_staged,
-    recent_cluster_ids,
+    discard_staged_data,
+    maybe_install_staged_data,
+    read_cluster_id_history,
     replaced_cluster_ids,
 )
 
@@ -105,14 +105,14 @@ async def restore_or_join(
     If no restore is requested, or it is already done, delegate to ``joining.join_or_bootstrap``.
     """
     # Finish an installation of staged data that a crash has interrupted.
-    maybe_install_staged(files, config.data_dir)
+    maybe_install_staged_data(files, config.data_dir)
     identity = read_identity(files, config.data_dir)
     if not config.restore_from or (identity and _is_restored_cluster(config, identity.cluster_id)):
-        discard_staged(config.data_dir)
+        discard_staged_data(config.data_dir)
         return await joining.join_or_bootstrap(config, files, discovery, on_waiting)
     async with discovery as network:
         identity = await _StartupRestore(config, files, network, on_waiting).run()
-    maybe_install_staged(files, config.data_dir)
+    maybe_install_staged_data(files, config.data_dir)
     return identity
 
 
@@ -144,7 +144,7 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
         output = await _run_python_module("raftkv", "restore", *arguments, "--", config.restore_from)
     except _SubprocessFailed as error:
         is_disk_full = error.exit_code == EXIT_UNUSABLE
-        raise _restore_error(str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP) from None
+        raise _make_restore_error(str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP) from None
     result = msgspec.json.decode(output)
     for warning in result["warnings"]:
         text = warning.replace("--bump-revision", "--restore-bump-revision")
@@ -194,7 +194,7 @@ async def _run_python_module(module: str, *arguments: str) -> bytes:
     return stdout
 
 
-def _restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> FatalNodeError:
+def _make_restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> FatalNodeError:
     return FatalNodeError(
         f"the backup can't be restored, so this node doesn't start. Its data wasn't changed. {reason}",
         exit_code,
@@ -229,7 +229,7 @@ class _StartupRestore:
         """Stage the backup's data, and create a cluster from it. Raises ``ClusterExistsError``."""
         config = self._config
         files = self._files
-        old_cluster_ids = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
+        old_cluster_ids = read_cluster_id_history(files, config.data_dir, MAX_REPLACED_IDS)
         restore_point = self._read_staged_restore_point()
         if restore_point is None:
             restore_point = await self._restore_to_staging(await self._choose_restore_time())
@@ -246,7 +246,7 @@ class _StartupRestore:
                     self._on_waiting,
                     directory=self._staging_dir,
                     restore_point=restore_point,
-                    replaces=old_cluster_ids,
+                    replaced_cluster_ids=old_cluster_ids,
                 )
             except RestorePointMismatch as mismatch:
                 restore_point = await self._restore_to_staging(mismatch.restore_time)
@@ -258,11 +258,11 @@ class _StartupRestore:
         """Replace the staged data with an empty log, for a node that waits to be added to the cluster."""
         config = self._config
         files = self._files
-        discard_staged(config.data_dir)
+        discard_staged_data(config.data_dir)
         with translate_disk_errors(self._staging_dir, "creating the directory"):
             files.make_directory(self._staging_dir)
         identity = load_or_create_identity(files, self._staging_dir, config.node_id)
-        return joining.join_existing_cluster(config, files, identity, cluster_id, self._staging_dir)
+        return joining.initialize_joining_node(config, files, identity, cluster_id, self._staging_dir)
 
     def _read_staged_restore_point(self) -> RestorePoint | None:
         """Return the restore point of data that an earlier startup staged for this restore, or None."""
@@ -283,7 +283,7 @@ class _StartupRestore:
         config = self._config
         fingerprint = self._config.restore_mark
         # This description only serves to query the others, so it has a throwaway directory id.
-        local_member = build_local_member(config, NodeIdentity(config.node_id, random_id(self._files)))
+        local_member = describe_local_member(config, NodeIdentity(config.node_id, random_id(self._files)))
 
         async def query_member(address: str) -> BootstrapMessage | None:
             try:
@@ -308,13 +308,13 @@ class _StartupRestore:
         # The clusters whose data earlier restores have moved aside.
         moved_aside_ids = replaced_cluster_ids(self._files, config.data_dir)
         if any(_is_restored_cluster(config, cluster_id) for cluster_id in moved_aside_ids):
-            raise _restore_error(
+            raise _make_restore_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
                 "to a new value on all members"
             )
         logger.info("Restoring the backup", backup=config.restore_from, moment=restore_time or "latest")
-        discard_staged(config.data_dir)
+        discard_staged_data(config.data_dir)
         async with self._discovery.serve_while_waiting(phase):
             self._on_waiting(phase)
             reached_time = await restore_in_subprocess(config, self._staging_dir, restore_time)

@@ -33,7 +33,7 @@ from raftkv.consensus.lineage import new_lineage
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import (
     check_address,
-    check_name,
+    check_id,
     decode_membership,
     encode_membership,
 )
@@ -108,7 +108,7 @@ BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
 # -- creating the cluster ----------------------------------------------------------------------------------
 
 
-def build_local_member(
+def describe_local_member(
     config: Config, identity: NodeIdentity, restore_point: RestorePoint | None = None
 ) -> InitialMember:
     """Return the description of this node for the other initial members."""
@@ -186,7 +186,7 @@ def build_new_cluster(
     cluster_id: str,
     former_ids: Sequence[str],
     min_revision: int = 0,
-    replaces: Sequence[str] = (),
+    replaced_cluster_ids: Sequence[str] = (),
 ) -> InitialClusterState:
     """Build the initial state of a cluster of ``initial_members``, including its first log entries.
 
@@ -202,7 +202,7 @@ def build_new_cluster(
         base_membership.voters,
         addresses=base_membership.addresses,
         incarnations=tuple(incarnations),
-        cluster_ids=new_lineage(cluster_id, former_ids, replaces),
+        cluster_ids=new_lineage(cluster_id, former_ids, replaced_cluster_ids),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
     level = min(member.level for member in initial_members)
@@ -258,10 +258,10 @@ def decide_admission(
     and with the same data directory.
     """
     membership = memberships[-1]
-    rejection = _find_rejection_reason(initial_member, membership, has_started=has_started)
+    rejection = _find_rejection(initial_member, membership, has_started=has_started)
     if rejection is not None:
         may_still_be_admitted = any(
-            _find_rejection_reason(initial_member, possible, has_started=has_started) is None
+            _find_rejection(initial_member, possible, has_started=has_started) is None
             for possible in memberships
         )
         if may_still_be_admitted:
@@ -281,7 +281,7 @@ def decide_admission(
     return InitialClusterState(cluster_id, dict(membership.addresses), entries)
 
 
-def _find_rejection_reason(
+def _find_rejection(
     initial_member: InitialMember, membership: Membership, *, has_started: bool
 ) -> _Rejection | None:
     """Return why ``membership`` rejects the initial member, or None if it may join."""
@@ -437,7 +437,7 @@ def _parse_new_cluster(
 
 
 def _validate_name(value: Any) -> NodeId:
-    return check_name(_validate_text(value))
+    return check_id(_validate_text(value))
 
 
 def _validate_address(value: Any) -> str:

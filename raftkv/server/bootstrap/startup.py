@@ -33,7 +33,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.discard_marker import DiscardedLogError
 from raftkv.storage.files import FileSystem
-from raftkv.storage.identity import NodeIdentity, record_incarnation, replace_member_advice
+from raftkv.storage.identity import NodeIdentity, format_member_replacement_advice, record_incarnation
 from raftkv.storage.manifest import try_read_manifest
 from raftkv.storage.repair import execute_repair, plan_repair, remove_discarded_files
 from raftkv.storage.salvage import NotRepairable
@@ -75,7 +75,7 @@ class StartupState:
     snapshots: SnapshotStore
 
     # The last entry that ``machine`` has applied, or NO_SNAPSHOT if the machine is empty.
-    applied: SnapshotMeta
+    last_applied: SnapshotMeta
 
     # The membership in force at ``last_applied``.
     membership: Membership
@@ -125,7 +125,9 @@ def load_startup_state(
     snapshot_bytes = 0
     if storage.snapshot is not None:
         try:
-            membership, snapshot_bytes = restore_machine(machine, storage.snapshots, storage.snapshot)
+            membership, snapshot_bytes = load_snapshot_into_machine(
+                machine, storage.snapshots, storage.snapshot
+            )
         except Exception:
             storage.wal.close()
             raise
@@ -148,30 +150,28 @@ def load_startup_state(
         wal_boundary=recovered_log.boundary,
         machine=machine,
         snapshots=storage.snapshots,
-        applied=applied,
+        last_applied=applied,
         membership=membership,
         snapshot_bytes=snapshot_bytes,
-        lost_end=recovered_log.lost_end,
+        lost_end=recovered_log.log_end_before_repair,
         corruption_findings=findings,
     )
 
 
 def _report_corruption(storage: OpenedStorage, repaired_finding: str) -> tuple[str, ...]:
     """Log corrupt snapshots and a corrupt manifest. Return the findings for the node's status."""
-    for finding in storage.quarantined:
+    for finding in storage.quarantine_reasons:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=finding)
-    findings = (repaired_finding,) if repaired_finding else storage.quarantined
-    if storage.manifest_corruption:
-        logger.error(
-            "The manifest is damaged: replaced it. Check the disk", where=storage.manifest_corruption
-        )
-        findings += (storage.manifest_corruption,)
+    findings = (repaired_finding,) if repaired_finding else storage.quarantine_reasons
+    if storage.manifest_problem:
+        logger.error("The manifest is damaged: replaced it. Check the disk", where=storage.manifest_problem)
+        findings += (storage.manifest_problem,)
     return findings
 
 
 def _registered_incarnation_number(membership: Membership, identity: NodeIdentity) -> int:
     """Return the number of this node's latest startup that the cluster has registered, or 0 if none."""
-    registered = membership.get_incarnation(identity.owner.node_id)
+    registered = membership.get_incarnation(identity.file_owner.node_id)
 
     # Until a new member has caught up, its log may list a former member with the same node id.
     if registered is None or registered.directory != identity.directory:
@@ -182,14 +182,14 @@ def _registered_incarnation_number(membership: Membership, identity: NodeIdentit
 def _check_log_exists(files: FileSystem, config: Config, identity: NodeIdentity) -> None:
     """Raise ``FatalNodeError`` if the data directory has neither a WAL segment nor a valid WAL manifest."""
     directory = config.data_dir
-    owner = identity.owner
+    owner = identity.file_owner
     if parse_segment_names(files.list_directory(directory)):
         return
     manifest, _ = try_read_manifest(files, directory, owner)
     if manifest is None:
         raise FatalNodeError(
             f"{directory}: the log is missing, including the votes and entries of {owner.node_id}. "
-            f"{replace_member_advice(owner.node_id)}",
+            f"{format_member_replacement_advice(owner.node_id)}",
             EXIT_CORRUPT,
         )
 
@@ -202,7 +202,7 @@ def _open_or_repair_storage(
     Return the storage, and a description of the corruption that was repaired ("" if there was none).
     """
     directory = config.data_dir
-    owner = identity.owner
+    owner = identity.file_owner
     open_files = partial(
         open_storage,
         files,
@@ -238,7 +238,7 @@ def _open_or_repair_storage(
             "The data is damaged, repairing it. Check the disk",
             where=corruption.finding,
             kept_index=repair.retained_log_end.last_index,
-            needs_other_nodes=repair.needs_peers,
+            needs_other_nodes=repair.needs_entries_from_peers,
         )
     execute_repair(files, directory, owner, repair, config.segment_bytes)
     # Free the plan's entries before the log is read again.
@@ -257,7 +257,7 @@ def make_consensus_node(
         now_ms=environment.clock() * 1000,
         hard_state=state.hard_state,
         log=state.log,
-        applied=state.applied.index,
+        applied=state.last_applied.index,
         timing=config.timing,
         limits=limits,
         election=PaxosElection if config.consensus == "paxos" else RaftElection,
@@ -266,7 +266,7 @@ def make_consensus_node(
     )
 
 
-def restore_machine(
+def load_snapshot_into_machine(
     machine: KvMachine, snapshots: SnapshotStore, meta: SnapshotMeta
 ) -> tuple[Membership, int]:
     """Load a snapshot into ``machine``. Return the snapshot's membership and its file size in bytes."""
@@ -306,5 +306,5 @@ def _log_recovery_summary(
         logger.warning(
             "Removed an incomplete write from the end of the log: it was never acknowledged",
             dropped_bytes=recovery.torn_tail_bytes,
-            where=recovery.torn_tail,
+            where=recovery.torn_tail_description,
         )

@@ -13,7 +13,7 @@ class AlarmMonitor:
     def __init__(self, machine: KvMachine) -> None:
         self._machine = machine
         # The message of each active alarm that has been logged, by alarm name.
-        self._logged: dict[str, str] = {}
+        self._logged_alarms: dict[str, str] = {}
 
     def after_turn(self) -> None:
         """Log the alarms that were raised or disarmed since the last call.
@@ -21,12 +21,12 @@ class AlarmMonitor:
         This runs after each *turn* (an iteration of the loop that applies entries) rather than periodically,
         so that an alarm is logged even if the node is stopped immediately afterwards.
         """
-        if not (self._machine.etcd.alarms or self._logged):
+        if not (self._machine.etcd.alarms or self._logged_alarms):
             return
         active = alarms.describe_alarms(self._machine)
-        for name in sorted(active.keys() ^ self._logged.keys()):
+        for name in sorted(active.keys() ^ self._logged_alarms.keys()):
             if name in active:
                 logger.warning(active[name], alarm=name)
             else:
                 logger.info("Alarm disarmed", alarm=name)
-        self._logged = active
+        self._logged_alarms = active

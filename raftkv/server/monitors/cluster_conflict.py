@@ -12,7 +12,7 @@ from collections.abc import Callable
 from raftkv.base.logs import get_logger
 from raftkv.errors import FatalNodeError
 from raftkv.server.environment import NodeContext
-from raftkv.storage.cluster_conflict import record_conflict
+from raftkv.storage.cluster_conflict import write_conflict_marker
 from raftkv.storage.files import FileSystem
 from raftkv.transport.wire.control_frames import Hello
 
@@ -46,7 +46,7 @@ class ClusterConflictMonitor:
     def _is_only_member(self) -> bool:
         return self._node.membership.members == (self._node.node_id,)
 
-    def check_membership(self) -> None:
+    def on_membership_changed(self) -> None:
         """Once the cluster has other members, disable conflict detection and warn if ``--join`` is needed.
 
         Called at startup and after each membership change.
@@ -69,6 +69,6 @@ class ClusterConflictMonitor:
         self._stops_on_conflict = False
         other_cluster = f"cluster {hello.cluster_id} (according to {hello.node_id} at {hello.client_url})"
 
-        # ``record_conflict`` writes a marker file that prevents restarts, and returns the error to stop with.
+        # ``write_conflict_marker`` writes a marker file that prevents restarts, and returns the error to stop with.
         # The write blocks the event loop on purpose: the node must not serve requests meanwhile.
-        self._on_conflict(record_conflict(self._files, self._config.data_dir, other_cluster))
+        self._on_conflict(write_conflict_marker(self._files, self._config.data_dir, other_cluster))

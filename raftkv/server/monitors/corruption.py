@@ -23,13 +23,13 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.server.snapshots.throttle import TokenBucket
 from raftkv.storage.identity import IDENTITY_NAME, write_identity
 from raftkv.storage.manifest import MANIFEST_NAME
-from raftkv.storage.repair import remove_replaced_segments
+from raftkv.storage.repair import remove_quarantined_segments
 from raftkv.storage.scrub import CorruptFile, scrub
 from raftkv.storage.segment import translate_disk_errors
 
 logger = get_logger(__name__)
 
-BYTES_PER_S = 4 << 20
+SCRUB_BYTES_PER_S = 4 << 20
 _POLL_S = 0.25
 
 # The maximum delay before the next scrub while a corrupt file remains.
@@ -53,7 +53,7 @@ class CorruptionMonitor:
         self._wal = startup_state.wal
         self._directory = context.config.data_dir
         self._snapshots = snapshots
-        self._worker = worker
+        self._io_thread = worker
 
         # The corrupt files that haven't been replaced yet.
         self._corrupt_paths: set[Path] = set()
@@ -65,12 +65,12 @@ class CorruptionMonitor:
         )
         self._scrub_count = 0
 
-        self._old_log_may_exist = True
+        self._pre_repair_log_may_exist = True
 
         self._checked_bytes = 0
 
     @property
-    def has_work(self) -> bool:
+    def should_run(self) -> bool:
         """Whether ``run`` is needed: scrubbing or repairs are enabled, or a repair is in progress."""
         config = self._context.config
         return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
@@ -90,8 +90,8 @@ class CorruptionMonitor:
         await self._finish_repair()
         while interval_s := self._context.config.scrub_interval_s:
             await asyncio.sleep(min(interval_s, _RETRY_S) if self._corrupt_paths else interval_s)
-            if self._old_log_may_exist:
-                await self._remove_old_log()
+            if self._pre_repair_log_may_exist:
+                await self._remove_pre_repair_log()
             try:
                 await self._scrub()
                 if self._corrupt_paths:
@@ -110,22 +110,22 @@ class CorruptionMonitor:
             while self._node.is_repairing:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(_POLL_S)
             logger.info("Repair complete", last_index=self._node.log.last_index)
-        await self._remove_old_log()
+        await self._remove_pre_repair_log()
 
-    async def _remove_old_log(self) -> None:
+    async def _remove_pre_repair_log(self) -> None:
         """Remove the old log that a repair has replaced. A failed removal is retried before each scrub."""
         try:
-            await self._worker.run(lambda: remove_replaced_segments(self._files, self._directory))
-            self._old_log_may_exist = False
+            await self._io_thread.run(lambda: remove_quarantined_segments(self._files, self._directory))
+            self._pre_repair_log_may_exist = False
         except FatalNodeError as error:
             logger.error("Can't remove the damaged log", reason=str(error))
 
     async def _scrub(self) -> None:
         """Check all files once, at a limited rate, and update the set of corrupt files."""
-        results = scrub(self._files, self._snapshots.files, self._wal.durable_position)
-        rate_limiter = TokenBucket(BYTES_PER_S)
+        results = scrub(self._files, self._snapshots.files, self._wal.synced_path_and_offset)
+        rate_limiter = TokenBucket(SCRUB_BYTES_PER_S)
         corrupt_paths = set()
-        while (result := await self._worker.run(lambda: next(results, None))) is not None:
+        while (result := await self._io_thread.run(lambda: next(results, None))) is not None:
             match result:
                 case CorruptFile():
                     corrupt_paths.add(result.path)
@@ -151,46 +151,46 @@ class CorruptionMonitor:
         corrupt_segments = [path for path in paths if path.suffix == ".log"]
         for path in paths:
             if path.name == IDENTITY_NAME:
-                await self._worker.run(lambda: write_identity(files, directory, self._context.identity))
+                await self._io_thread.run(lambda: write_identity(files, directory, self._context.identity))
             elif path.name == MANIFEST_NAME:
                 # Only the WAL writer thread writes the manifest. Force a new segment, which makes it do so.
-                active_segment, _ = self._wal.durable_position
-                self._wal.retire_segment(active_segment)
-                await self._wait_for_disk()
+                active_segment, _ = self._wal.synced_path_and_offset
+                self._wal.request_rotation(active_segment)
+                await self._wait_for_log_writer()
             elif path not in corrupt_segments:
                 # Any other file that isn't a log segment is a snapshot. Rename it, so that it isn't used.
                 await self._snapshots.quarantine(path)
         if corrupt_segments:
-            await self._discard_log_through(corrupt_segments[-1])
+            await self._replace_segments_with_snapshot(corrupt_segments[-1])
         elif any(path.suffix == ".snap" for path in paths):
             await self._snapshots.take_snapshot()
         # Only log segments can remain, if the snapshot hasn't allowed their removal yet.
-        remaining_names = await self._worker.run(self._list_data_dir)
+        remaining_names = await self._io_thread.run(self._list_data_dir)
         self._corrupt_paths = {path for path in corrupt_segments if path.name in remaining_names}
         if not self._corrupt_paths:
             logger.info("Damaged files replaced", files=[path.name for path in paths])
 
-    async def _discard_log_through(self, segment: Path) -> None:
+    async def _replace_segments_with_snapshot(self, segment: Path) -> None:
         """Replace the log up to the end of ``segment`` with a snapshot."""
         replica = self._context.replica
         log = self._node.log
-        self._wal.retire_segment(segment)
+        self._wal.request_rotation(segment)
 
         # Wait until the current term and vote have been written to a new segment.
-        await self._wait_for_disk()
+        await self._wait_for_log_writer()
         # The snapshot must cover every entry of the segment, so wait until the current log is applied. A new
         # leader may truncate the log meanwhile, hence the ``min``.
         end_index = log.last_index
         while replica.last_applied < min(end_index, log.last_index):  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(_POLL_S)
         await self._snapshots.replace_log_with_snapshot()
-        await self._wait_for_disk()
+        await self._wait_for_log_writer()
 
-    async def _wait_for_disk(self) -> None:
+    async def _wait_for_log_writer(self) -> None:
         """Wait until the WAL writer thread has finished all operations queued so far."""
         done = asyncio.Event()
         # Index 0 drops no entries, so this call serves as a barrier.
-        self._context.disk.finalize_and_remove_through(Index(0), done.set)
+        self._context.log_writer.finalize_and_remove_through(Index(0), done.set)
         await done.wait()
 
     def _list_data_dir(self) -> list[str]:

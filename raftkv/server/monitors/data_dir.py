@@ -29,20 +29,20 @@ class DataDirMonitor:
         self._directory = context.config.data_dir
         self._wal = wal
         self._lock = lock
-        self._worker = worker
+        self._io_thread = worker
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(_INTERVAL_S)
             try:
-                await self._worker.run(self._check_wal_and_lock)
+                await self._io_thread.run(self._check_wal_and_renew_lock)
             except OSError as error:
                 logger.warning("Can't check the data directory, retrying", reason=str(error))
             except FatalNodeError as error:
                 self._driver.fail(error)
                 return
 
-    def _check_wal_and_lock(self) -> None:
+    def _check_wal_and_renew_lock(self) -> None:
         # Check the log first, to avoid recreating LOCK in a directory that is being removed.
         self._wal.check_files_not_replaced()
         renew_data_dir_lock(self._lock, self._directory)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftkv.base.logs import get_logger
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import ChecksumReport
 from raftkv.errors import FatalNodeError
@@ -40,7 +40,7 @@ class ChecksumMismatch:
     """The members whose checksum at ``revision`` differs from this node's."""
 
     revision: int
-    members: tuple[NodeId, ...]
+    differing_members: tuple[NodeId, ...]
 
     # The size of the largest set of members that agree on a different checksum.
     opposing_count: int
@@ -82,12 +82,12 @@ class DivergenceMonitor:
         self._node = context.replica.node
         self._machine = context.machine
         self._on_diverged = on_diverged
-        self._checksums: dict[NodeId, ChecksumsByRevision] = {}
+        self._checksums_by_node: dict[NodeId, ChecksumsByRevision] = {}
 
         # The differing members named in ``alarm``.
         self._alarm_members: tuple[NodeId, ...] = ()
 
-        self._is_divergence_confirmed = False
+        self._has_seen_opposing_majority = False
 
         self.alarm: str | None = None
 
@@ -109,25 +109,25 @@ class DivergenceMonitor:
             self._record_checksums(peer.node, peer.status or {})
         peer_checksums = {
             node: checksums
-            for node, checksums in self._checksums.items()
+            for node, checksums in self._checksums_by_node.items()
             if node in members and node != local_id
         }
         # Discard the checksums of nodes that are no longer members.
-        self._checksums = {local_id: self._checksums[local_id], **peer_checksums}
+        self._checksums_by_node = {local_id: self._checksums_by_node[local_id], **peer_checksums}
         if not members.issuperset(self._alarm_members):
             self.alarm = None
             self._alarm_members = ()
-        mismatch = find_checksum_mismatch(self._checksums[local_id], peer_checksums, members)
+        mismatch = find_checksum_mismatch(self._checksums_by_node[local_id], peer_checksums, members)
         if mismatch is not None:
-            self._handle_mismatch(mismatch, majority(len(members)))
+            self._handle_mismatch(mismatch, majority_size(len(members)))
 
     def _handle_mismatch(self, mismatch: ChecksumMismatch, quorum: int) -> None:
         """Set the alarm. Stop the node the second time that a majority contradicts it."""
         local_id = self._node.node_id
-        peer_names = ", ".join(mismatch.members)
+        peer_names = ", ".join(mismatch.differing_members)
         problem = f"the data of {local_id} and {peer_names} differs at revision {mismatch.revision}"
         if mismatch.opposing_count >= quorum:
-            if self._is_divergence_confirmed:
+            if self._has_seen_opposing_majority:
                 self._on_diverged(
                     FatalNodeError(
                         f"{problem}, and a majority of the members agrees that {local_id} is wrong. Keep a "
@@ -139,7 +139,7 @@ class DivergenceMonitor:
 
             # The first time, only set this flag, so that the peers receive another status report before this
             # node stops.
-            self._is_divergence_confirmed = True
+            self._has_seen_opposing_majority = True
             verdict = f"a majority agrees that {local_id} is wrong"
         elif mismatch.agreeing_count >= quorum:
             verdict = f"a majority agrees that {local_id} is right"
@@ -147,12 +147,12 @@ class DivergenceMonitor:
             verdict = "no majority agrees on either"
         if self.alarm is None:
             self.alarm = f"{problem}; {verdict}"
-            self._alarm_members = mismatch.members
+            self._alarm_members = mismatch.differing_members
             logger.error("This node's data differs from another member's", alarm=self.alarm)
 
     def _record_checksums(self, node: NodeId, report: Mapping[str, Any]) -> None:
         """Record the checksums in a status report, ignoring invalid fields, as a peer may send any JSON."""
-        checksums = self._checksums.setdefault(node, {})
+        checksums = self._checksums_by_node.setdefault(node, {})
         checkpoint = report.get("mark")
         # A report has up to two [revision, checksum] pairs: the current state and the checkpoint.
         pairs = [

@@ -115,7 +115,7 @@ class ArchiveHandoverGuard:
             report[_BLOCKED_FIELD] = True
         return report
 
-    def learner_status_fields(self, node: NodeId) -> dict[str, str]:
+    def describe_replacement_blocker(self, node: NodeId) -> dict[str, str]:
         """Return the member list field that explains why the learner ``node`` can't replace a member yet.
 
         The field is "blocked" if an operator must intervene, and "waiting" otherwise. The result is empty if
@@ -142,7 +142,7 @@ class ArchiveHandoverGuard:
         staying_coverages: dict[NodeId, ArchiveCoverage | None] = {}
         local_coverage = self._local_coverage()
         if local_id in target.members:
-            staying_coverages[local_id] = _parse_guaranteed_coverage(self.status_fields())
+            staying_coverages[local_id] = _parse_coverage_pessimistically(self.status_fields())
         else:
             leaving_coverages[local_id] = local_coverage
 
@@ -153,7 +153,9 @@ class ArchiveHandoverGuard:
                 leaving_coverages[peer.node] = _parse_coverage(report)
             elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
                 is_reliable = self._is_peer_caught_up(peer)
-                staying_coverages[peer.node] = _parse_guaranteed_coverage(report) if is_reliable else None
+                staying_coverages[peer.node] = (
+                    _parse_coverage_pessimistically(report) if is_reliable else None
+                )
         for node in leaving:
             coverage = leaving_coverages.get(node)
             if coverage is None:
@@ -194,7 +196,7 @@ def _parse_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
     return None
 
 
-def _parse_guaranteed_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
+def _parse_coverage_pessimistically(report: Mapping[str, Any]) -> ArchiveCoverage | None:
     """Parse the reported coverage, assuming the worst case if the archive is unusable."""
     coverage = _parse_coverage(report)
     return coverage.as_worst_case() if coverage is not None and report.get(_BLOCKED_FIELD) else coverage

@@ -46,23 +46,25 @@ class LeaderHousekeeper:
         self._context = context
         self._node = context.replica.node
         self._machine = context.machine
-        self._logged_level = context.machine.feature_level
+        self._logged_feature_level = context.machine.feature_level
 
         # Whether to drop the entire in-memory history because the disks are full.
-        self._drops_history = False
+        self._should_drop_history = False
 
         self._low_space_since_s: float | None = None
 
         # Trim the history at least up to this revision, so that a snapshot fits on a member's full disk.
-        self.trim_revision = 0
+        self.min_trim_revision = 0
 
     def after_turn(self) -> None:
         """Log the feature level if it has changed. Called after each iteration of the apply loop."""
-        if self._machine.feature_level != self._logged_level:
-            self._logged_level = self._machine.feature_level
-            logger.info("Enabled the features that all members support", feature_level=self._logged_level)
+        if self._machine.feature_level != self._logged_feature_level:
+            self._logged_feature_level = self._machine.feature_level
+            logger.info(
+                "Enabled the features that all members support", feature_level=self._logged_feature_level
+            )
 
-    def on_disk_space(self, *, is_low: bool) -> None:
+    def on_disk_space_measured(self, *, is_low: bool) -> None:
         """Decide whether to drop the history to save disk space.
 
         The history is dropped while ``is_low``, which means that no majority of the members has disk space
@@ -80,11 +82,11 @@ class LeaderHousekeeper:
             not view.connected for view in self._context.network.get_peer_views() if view.node in voters
         )
         if since_s is None:
-            self._drops_history = False
+            self._should_drop_history = False
         elif has_disconnected_voter:
-            self._drops_history = now_s - since_s >= _RESTART_GRACE_S
+            self._should_drop_history = now_s - since_s >= _RESTART_GRACE_S
         else:
-            self._drops_history = True
+            self._should_drop_history = True
 
     async def run(self, interval_s: float) -> None:
         """Every ``interval_s``, propose the commands that are due. Runs until cancelled."""
@@ -119,10 +121,10 @@ class LeaderHousekeeper:
             level = common_feature_level(others, self._context.network.get_peer_views())
             if level > machine.feature_level:
                 return Level(level)
-        if _tick_due_ms(machine) <= now_ms:
+        if _next_tick_at_ms(machine) <= now_ms:
             return Tick()
         # If the history needs a timestamp, any command provides one. A ``Tick`` is only the fallback.
-        needs_timestamp = machine.timeline.needs_timestamp(machine.wall_clock(), now_ms)
+        needs_timestamp = machine.timeline.needs_timestamped_entry(machine.wall_clock(), now_ms)
         trim = self._next_trim_command(now_ms)
         if trim is not None:
             return trim
@@ -132,22 +134,22 @@ class LeaderHousekeeper:
         """Return a ``Trim`` if the history exceeds its limits or disk space is needed, otherwise None."""
         machine = self._machine
         history = self._machine.store.history
-        if self._drops_history:
+        if self._should_drop_history:
             return Trim(machine.store.revision) if len(history) else None
         config = self._context.config
         last_import = machine.etcd.last_import
-        has_recent_import = bool(last_import.id) and now_ms < last_import.time_ms + config.history_ms
+        has_recent_import = bool(last_import.id) and now_ms < last_import.last_part_ms + config.history_ms
         if last_import.is_running or has_recent_import:
             # After an import from etcd, the whole history is needed to compare the copy with its source.
             return None
         revision = history.compactable_revision(
             config.history_changes, now_ms - config.history_ms, self.max_history_bytes
         )
-        revision = max(revision, self.trim_revision)
-        return Trim(revision) if revision > history.compacted else None
+        revision = max(revision, self.min_trim_revision)
+        return Trim(revision) if revision > history.compacted_revision else None
 
 
-def _tick_due_ms(machine: KvMachine) -> float:
+def _next_tick_at_ms(machine: KvMachine) -> float:
     """Return the cluster time at which the next ``Tick`` is due, or infinity if there are no leases.
 
     If all nodes fail, the time elapsed since the last entry is lost (``consensus/clock.py``), which extends

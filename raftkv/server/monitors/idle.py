@@ -28,7 +28,7 @@ _IDLE_FIELD = "idle"
 _BARRIER_TIMEOUT_S = 1.0
 
 # How long a stale read may wait for entries that the leader has deferred, in units of ``RaftTiming.pace_ms``.
-_CATCH_UP_PACES = 2
+_CATCH_UP_WAIT_FACTOR = 2
 
 
 class IdleMonitor:
@@ -44,25 +44,25 @@ class IdleMonitor:
         # Whether this node last reported itself as idle, and has had no client activity since.
         self._is_idle = False
 
-        self._had_client = False
+        self._had_activity_since_report = False
         self._busy_until_s = -inf
 
         # The last log index at each of the two most recent reports.
-        self._last_indexes = deque([self._node.log.last_index], maxlen=2)
+        self._last_index_samples = deque([self._node.log.last_index], maxlen=2)
 
         # Stale reads wait for this barrier, until the deadline.
         self._catch_up_barrier: asyncio.Future[None] | None = None
-        self._catch_up_until_s = -inf
+        self._catch_up_deadline_s = -inf
 
-    def update_and_report(self) -> dict[str, bool]:
+    def refresh_idle_status(self) -> dict[str, bool]:
         """Update the idle state, and return its status report fields. Call this once per report."""
         timing = self._node.timing
         now_s = self._loop.time()
-        if self._had_client or self._has_waiters():
-            self._had_client = False
+        if self._had_activity_since_report or self._has_waiters():
+            self._had_activity_since_report = False
             self._busy_until_s = now_s + timing.idle_after_ms / 1000
         self._is_idle = timing.pace_ms > 0 and now_s > self._busy_until_s
-        self._last_indexes.append(self._node.log.last_index)
+        self._last_index_samples.append(self._node.log.last_index)
         return {_IDLE_FIELD: True} if self._is_idle else {}
 
     def update_idle_peers(self) -> None:
@@ -77,7 +77,7 @@ class IdleMonitor:
 
     def on_client_activity(self) -> None:
         """Record that a client needs up-to-date data. If this node was idle, notify the leader."""
-        self._had_client = True
+        self._had_activity_since_report = True
         if not self._is_idle:
             return
         self._is_idle = False
@@ -85,27 +85,27 @@ class IdleMonitor:
             return
         now_s = self._loop.time()
         with suppress(RaftkvError):
-            barrier = self._context.driver.barrier(now_s + _BARRIER_TIMEOUT_S)
-            barrier.add_done_callback(self._on_caught_up)
+            barrier = self._context.driver.read_barrier(now_s + _BARRIER_TIMEOUT_S)
+            barrier.add_done_callback(self._on_barrier_done)
 
             # The leader defers entries only for a short time after sending some. Stale reads therefore need
             # to wait only if entries have arrived recently.
-            last_index_two_reports_ago = self._last_indexes[0]
+            last_index_two_reports_ago = self._last_index_samples[0]
             has_recent_entries = self._node.log.last_index != last_index_two_reports_ago
             if has_recent_entries:
                 self._catch_up_barrier = barrier
-                self._catch_up_until_s = now_s + _CATCH_UP_PACES * self._node.timing.pace_ms / 1000
+                self._catch_up_deadline_s = now_s + _CATCH_UP_WAIT_FACTOR * self._node.timing.pace_ms / 1000
 
     async def before_stale_read(self, deadline: float) -> None:
         """Record client activity, and wait briefly for any entries that the leader has deferred."""
         self.on_client_activity()
         if self._catch_up_barrier is None:
             return
-        wait_s = min(deadline, self._catch_up_until_s) - self._loop.time()
+        wait_s = min(deadline, self._catch_up_deadline_s) - self._loop.time()
         if wait_s > 0:
             await asyncio.wait([self._catch_up_barrier], timeout=wait_s)
 
-    def _on_caught_up(self, barrier: asyncio.Future[None]) -> None:
+    def _on_barrier_done(self, barrier: asyncio.Future[None]) -> None:
         self._catch_up_barrier = None
 
         # No client depends on the result. Retrieve any exception so that asyncio doesn't log it.

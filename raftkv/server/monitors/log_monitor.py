@@ -21,7 +21,7 @@ logger = get_logger(__name__)
 _MIN_STUCK_S = 5.0
 
 # Wait for this many election timeouts, because within one timeout another leader may solve the problem.
-_STUCK_TIMEOUTS = 2
+_STUCK_AFTER_ELECTION_TIMEOUTS = 2
 
 # A status report field.
 _STUCK_FIELD: Final = "log_stuck"
@@ -34,13 +34,15 @@ class StuckLogMonitor:
         self._replica = context.replica
         self._node = context.replica.node
         self._network = context.network
-        self._limit_s = max(_MIN_STUCK_S, _STUCK_TIMEOUTS * self._node.timing.election_timeout_max_ms / 1000)
+        self._stuck_after_s = max(
+            _MIN_STUCK_S, _STUCK_AFTER_ELECTION_TIMEOUTS * self._node.timing.election_timeout_max_ms / 1000
+        )
 
         # The applied index at the last check.
-        self._applied = context.replica.last_applied
+        self._previous_applied_index = context.replica.last_applied
 
         # How long this node, as the leader, has waited to apply the next entry.
-        self._waited_s = 0.0
+        self._no_progress_s = 0.0
 
     @property
     def is_stuck(self) -> bool:
@@ -50,7 +52,10 @@ class StuckLogMonitor:
         """
         leader = self._node.leader
         if leader == self._node.node_id:
-            return self._waited_s >= self._limit_s and self._replica.last_applied == self._applied
+            return (
+                self._no_progress_s >= self._stuck_after_s
+                and self._replica.last_applied == self._previous_applied_index
+            )
         reports = (view.status or {} for view in self._network.get_peer_views() if view.node == leader)
         return any(
             report.get(_STUCK_FIELD) is True and report.get("term") == self._node.current_term
@@ -68,16 +73,18 @@ class StuckLogMonitor:
         """
         node = self._node
         applied_index = self._replica.last_applied
-        was_stuck = self._waited_s >= self._limit_s
+        was_stuck = self._no_progress_s >= self._stuck_after_s
         is_leader = node.leader == node.node_id
         has_pending_entries = applied_index < node.log.last_index
 
         # A large entry is applied in several slices, so being in the middle of one counts as progress.
-        has_progressed = applied_index != self._applied or self._replica.is_mid_entry
+        has_progressed = (
+            applied_index != self._previous_applied_index or self._replica.has_partly_applied_entry
+        )
         is_waiting = is_leader and has_pending_entries and not has_progressed
-        self._applied = applied_index
-        self._waited_s = self._waited_s + interval_s if is_waiting else 0.0
-        if self._waited_s >= self._limit_s and not was_stuck:
+        self._previous_applied_index = applied_index
+        self._no_progress_s = self._no_progress_s + interval_s if is_waiting else 0.0
+        if self._no_progress_s >= self._stuck_after_s and not was_stuck:
             logger.error(
                 "The log is stuck, so all writes time out: check the disks of the members, and their links",
                 applied_index=applied_index,

@@ -9,9 +9,9 @@ from __future__ import annotations
 import shlex
 
 from raftkv.base.logs import get_logger
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 from raftkv.server.environment import NodeContext
-from raftkv.transport.hello import format_wrong_data_prefix
+from raftkv.transport.hello import format_data_dir_rejection_prefix
 
 logger = get_logger(__name__)
 
@@ -40,9 +40,9 @@ class LostMajorityMonitor:
             peer.node
             for peer in self._network.get_peer_views()
             if peer.node in voters
-            and peer.rejection_reason.startswith(format_wrong_data_prefix(local_id, peer.node))
+            and peer.rejection_reason.startswith(format_data_dir_rejection_prefix(local_id, peer.node))
         ]
-        can_form_quorum = len(voters) - len(lost_voters) >= majority(len(voters))
+        can_form_quorum = len(voters) - len(lost_voters) >= majority_size(len(voters))
         if self._has_logged or local_id not in voters or can_form_quorum:
             return
         self._has_logged = True

@@ -58,7 +58,7 @@ class MemberTracker:
 
     def __init__(self, context: NodeContext, on_removed: Callable[[], None]) -> None:
         """``on_removed`` is called once, when this node was removed and must stop."""
-        self._core = context
+        self._context = context
         self._node = context.replica.node
         self._driver = context.driver
         self._network = context.network
@@ -73,7 +73,7 @@ class MemberTracker:
         self._pending_removal: _PendingRemoval | None = None
 
         # Members whose data directory has changed in a later membership. See ``find_replaced_members``.
-        self._replaced: dict[NodeId, Incarnation] = {}
+        self._replaced_members: dict[NodeId, Incarnation] = {}
 
         self._has_triggered_stop = False
         self._register_task: asyncio.Task[None] | None = None
@@ -82,7 +82,7 @@ class MemberTracker:
         # Stored to avoid logging the same error on every retry.
         self._last_register_error = ""
 
-        self._has_warned = False
+        self._has_logged_id_conflict = False
 
     @property
     def is_member(self) -> bool:
@@ -98,7 +98,7 @@ class MemberTracker:
 
     def start(self) -> None:
         self._update_peer_connections()
-        if not (self.knows_members or self._node.is_repairing or self._core.config.add_self):
+        if not (self.knows_members or self._node.is_repairing or self._context.config.add_self):
             local_id = self._node.node_id
             logger.info(
                 "Waiting to be added to the cluster", run=f"raftkv member add {local_id} {self._peer_address}"
@@ -130,31 +130,33 @@ class MemberTracker:
 
         # The new membership may have added this node back, in which case this call cancels the pending stop.
         if self._pending_removal is not None:
-            self._check_removal()
+            self._update_removal_state()
 
-    def check(self) -> None:
+    def reconcile(self) -> None:
         """Handle replaced members, and this node's removal and registration.
 
         Called several times a second.
         """
         replaced = find_replaced_members(self._node, self._network.get_peer_views())
-        if replaced != self._replaced:
-            self._replaced = replaced
+        if replaced != self._replaced_members:
+            self._replaced_members = replaced
             self._update_peer_connections()
-        self._check_removal()
+        self._update_removal_state()
         self._maybe_register_incarnation()
         self._warn_if_id_in_use()
 
     def _update_peer_connections(self) -> None:
         membership = self._node.membership
         # A node without a membership only knows the addresses that it received when it joined.
-        addresses = dict(membership.addresses if membership.members else self._core.identity.contacts)
+        addresses = dict(membership.addresses if membership.members else self._context.identity.contacts)
         local_address = addresses.pop(self._node.node_id, "")
         # The network rejects peers that conflict with these incarnations. Only voters make that check.
-        incarnations = (dict(membership.incarnations) | self._replaced) if self._node.can_campaign else {}
+        incarnations = (
+            (dict(membership.incarnations) | self._replaced_members) if self._node.can_campaign else {}
+        )
         self._network.set_peers(addresses, local_address, incarnations)
 
-    def _check_removal(self) -> None:
+    def _update_removal_state(self) -> None:
         """Reject requests while this node appears to be removed, and stop it after the grace period.
 
         The grace period restarts whenever an entry is applied. A node that is added back in time accepts
@@ -163,7 +165,7 @@ class MemberTracker:
         if self._has_triggered_stop:
             return
         node = self._node
-        applied_index = self._core.replica.last_applied
+        applied_index = self._context.replica.last_applied
         is_removed = self._was_member and not self.is_member and applied_index >= node.membership_index
 
         # A node that is repairing its log doesn't stop, because the corrupt log may end between the node's
@@ -175,7 +177,7 @@ class MemberTracker:
         pending = self._pending_removal
         if pending is None or pending.applied_index != applied_index:
             # Requests can't succeed, because the leader ignores a removed node's messages.
-            self._driver.reject_new_requests("this node was removed from the cluster; use another one")
+            self._driver.set_rejection_message("this node was removed from the cluster; use another one")
             self._pending_removal = _PendingRemoval(applied_index, now_s)
         elif now_s - pending.started_at_s >= _REMOVAL_GRACE_S:
             self._has_triggered_stop = True
@@ -191,12 +193,12 @@ class MemberTracker:
         """Cancel the grace period, if any, and accept requests again."""
         if self._pending_removal is not None:
             self._pending_removal = None
-            self._driver.reject_new_requests(None)
+            self._driver.set_rejection_message(None)
 
     def _maybe_register_incarnation(self) -> None:
         """Register this node's address, incarnation and memory size, unless the log already has them."""
         node = self._node
-        incarnation = replace(self._core.identity.incarnation, memory_bytes=self._core.memory_bytes)
+        incarnation = replace(self._context.identity.incarnation, memory_bytes=self._context.memory_bytes)
         membership = node.membership
         registered_address = membership.get_address(node.node_id)
         address = self._peer_address or registered_address
@@ -208,7 +210,7 @@ class MemberTracker:
         is_registering = self._register_task is not None and not self._register_task.done()
         if node.leader is not None and not is_registering:
             self._register_task = asyncio.create_task(
-                self._register_incarnation(RegisterIncarnation(node.node_id, address, incarnation))
+                self._try_commit_registration(RegisterIncarnation(node.node_id, address, incarnation))
             )
 
     def _warn_if_id_in_use(self) -> None:
@@ -216,17 +218,17 @@ class MemberTracker:
 
         Nothing is logged with ``--add-self``, which resolves the conflict automatically.
         """
-        if self._has_warned or self.knows_members or self._core.config.add_self:
+        if self._has_logged_id_conflict or self.knows_members or self._context.config.add_self:
             return
         if any(code is CloseCode.WRONG_DATA for code, _ in self._network.get_rejections().values()):
             local_id = self._node.node_id
-            self._has_warned = True
+            self._has_logged_id_conflict = True
             logger.error(
                 "The members reject this node: its id belongs to a member with another data directory",
                 run=f"raftkv member remove {local_id}; raftkv member add {local_id} {self._peer_address}",
             )
 
-    async def _register_incarnation(self, change: RegisterIncarnation) -> None:
+    async def _try_commit_registration(self, change: RegisterIncarnation) -> None:
         """Try once to commit the registration. After a failure, a later ``reconcile`` retries it."""
         deadline = asyncio.get_running_loop().time() + _REGISTER_TIMEOUT_S
         try:

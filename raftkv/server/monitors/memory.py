@@ -47,7 +47,7 @@ _MAX_REPORT_AGE_MS = 2_000.0
 
 # The commit index is sampled four times a second. A member is catching up if it lags by more than this many
 # samples (two seconds).
-_BEHIND_CHECKS = 8
+_MAX_LAG_SAMPLES = 8
 
 
 class _MemberMemory(NamedTuple):
@@ -64,29 +64,29 @@ class MemoryMonitor:
         self, context: NodeContext, snapshots: SnapshotCoordinator, housekeeper: LeaderHousekeeper
     ) -> None:
         self.quota = Quota(context.config.quota_bytes or inf)
-        self._core = context
+        self._context = context
         self._snapshots = snapshots
-        self._housekeeping = housekeeper
+        self._housekeeper = housekeeper
 
         # None until a memory size is known.
         self._smallest_member: _MemberMemory | None = None
 
         # The state of the local log, as of the last call to ``_update_backpressure``.
-        self._is_log_full = False
-        self._blocks_writes = False
+        self._is_log_at_limit = False
+        self._blocks_cluster_writes = False
 
         # One sample per call to ``update_limits``, oldest first.
-        self._commit_indexes = deque([Index(0)], maxlen=_BEHIND_CHECKS + 1)
+        self._commit_index_samples = deque([Index(0)], maxlen=_MAX_LAG_SAMPLES + 1)
 
-    def check(self) -> None:
+    def update_limits(self) -> None:
         """Update the limits from the members' memory and reports. Called several times a second."""
-        context = self._core
+        context = self._context
         node = context.replica.node
         smallest = member_with_least_memory(node.membership, context.config.node_id, context.memory_bytes)
         if smallest != self._smallest_member and smallest is not None:
             self._smallest_member = smallest
             self._apply_budget(smallest.size_bytes, smallest.member)
-        self._commit_indexes.append(node.commit_index)
+        self._commit_index_samples.append(node.commit_index)
         self._update_backpressure()
         self.after_turn()
 
@@ -94,8 +94,8 @@ class MemoryMonitor:
         """Divide the memory of ``member``, the smallest member, among the log, the history and the store."""
         budget = MemoryBudget.from_total(memory_bytes)
         self._snapshots.set_log_budget(budget.log_bytes)
-        self._housekeeping.max_history_bytes = budget.history_bytes
-        if not self._core.config.quota_bytes:
+        self._housekeeper.max_history_bytes = budget.history_bytes
+        if not self._context.config.quota_bytes:
             self.quota.limit_bytes = budget.store_bytes
             self.quota.limiting_member = member
             logger.info("Quota set from the smallest member", quota_bytes=budget.store_bytes, member=member)
@@ -103,49 +103,49 @@ class MemoryMonitor:
     def after_turn(self) -> None:
         """Update the quota's overhead estimate and the backpressure. Called after entries are applied."""
         quota = self.quota
-        machine = self._core.machine
+        machine = self._context.machine
         # Overhead counts only towards a quota that is derived from memory, not towards ``--quota-bytes``.
         if quota.limiting_member is not None:
             key_overhead = KEY_OVERHEAD_BYTES * len(machine.store)
             lease_overhead = LEASE_OVERHEAD_BYTES * len(machine.leases)
             quota.overhead_bytes = key_overhead + lease_overhead
-        if self._is_log_full or self._snapshots.is_log_full:
+        if self._is_log_at_limit or self._snapshots.is_log_at_limit:
             self._update_backpressure()
 
     def _update_backpressure(self) -> None:
         """Decide which members block writes, and whether to avoid leadership or pause replication."""
-        node = self._core.replica.node
+        node = self._context.replica.node
         snapshots = self._snapshots
         local_id = node.node_id
-        self._is_log_full = snapshots.is_log_full
+        self._is_log_at_limit = snapshots.is_log_at_limit
         reports = {
-            **_recent_reports(self._core.network.get_peer_views()),
-            local_id: {_AT_LIMIT_FIELD: self._is_log_full},
+            **_recent_reports(self._context.network.get_peer_views()),
+            local_id: {_AT_LIMIT_FIELD: self._is_log_at_limit},
         }
-        required_index = self._commit_indexes[0]
+        required_index = self._commit_index_samples[0]
         blocking = members_blocking_writes(node.membership, node.leader, reports, required_index)
-        self._blocks_writes = local_id in blocking
+        self._blocks_cluster_writes = local_id in blocking
         self._set_write_blockers(blocking)
 
         # Under heavy load, every log reaches its limit at times, so a leader steps down only if its snapshot
         # is stalled.
         is_leader = node.leader == local_id
-        is_unhealthy = self._is_log_full and (snapshots.is_stalled or not is_leader)
-        node.avoid_leadership("memory", "its log is full" if is_unhealthy else None)
-        self._set_replication_paused(snapshots.is_log_overfull and not is_leader)
+        is_unhealthy = self._is_log_at_limit and (snapshots.is_stalled or not is_leader)
+        node.set_unhealthy_reason("memory", "its log is full" if is_unhealthy else None)
+        self._set_replication_paused(snapshots.is_log_over_hard_limit and not is_leader)
 
     def _set_write_blockers(self, cluster_blockers: Mapping[NodeId, str]) -> None:
         """Tell the quota which members, if any, the writes on this node must wait for."""
-        local_id = self._core.replica.node.node_id
+        local_id = self._context.replica.node.node_id
         descriptions = [f"{member} ({reason})" for member, reason in cluster_blockers.items()]
-        if not descriptions and self._is_log_full:
+        if not descriptions and self._is_log_at_limit:
             descriptions = [f"this node ({local_id})"]
-        self.quota.full_log_members = " and ".join(descriptions)
+        self.quota.blocking_members_text = " and ".join(descriptions)
 
     def _set_replication_paused(self, is_paused: bool) -> None:
-        if is_paused == self._core.replica.node.is_paused:
+        if is_paused == self._context.replica.node.is_replication_paused:
             return
-        self._core.driver.pause_replication(is_paused)
+        self._context.driver.pause_replication(is_paused)
         if is_paused:
             logger.warning("Replication paused until the snapshot is finished: the log is full")
         else:
@@ -154,20 +154,20 @@ class MemoryMonitor:
     def status_fields(self) -> MemoryReport:
         """Return the fields about the local log for the status report sent to peers."""
         report: MemoryReport = {}
-        if self._is_log_full:
+        if self._is_log_at_limit:
             report[_AT_LIMIT_FIELD] = True
-        if self._blocks_writes:
+        if self._blocks_cluster_writes:
             report[_BLOCKS_CLUSTER_WRITES_FIELD] = True
         return report
 
-    def status(self) -> MemoryStatus:
+    def usage_status(self) -> MemoryStatus:
         """Return the memory usage and limits as JSON types, or an empty dict if there is no quota."""
         quota = self.quota
         if quota.limit_bytes == inf:
             return {}
         return {
-            "memory_bytes": self._core.memory_bytes,
-            "store_bytes": self._core.machine.store.size_bytes + quota.overhead_bytes,
+            "memory_bytes": self._context.memory_bytes,
+            "store_bytes": self._context.machine.store.size_bytes + quota.overhead_bytes,
             "quota_bytes": quota.limit_bytes,
             "quota_member": quota.limiting_member,
         }

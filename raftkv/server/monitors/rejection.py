@@ -14,14 +14,14 @@ from typing import Any
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Incarnation, Index, NodeId
 from raftkv.database.status import MembershipReport
 from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
-from raftkv.storage.identity import replace_member_advice
+from raftkv.storage.identity import format_member_replacement_advice
 from raftkv.storage.segment import EXIT_CORRUPT
 from raftkv.transport.hello import CloseCode
 
@@ -62,7 +62,7 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     """
     latest = _latest_membership_report(peers)
     directory_ids = latest.get("directories")
-    if _members_index(latest) <= node.membership_index or not isinstance(directory_ids, dict):
+    if _reported_membership_index(latest) <= node.membership_index or not isinstance(directory_ids, dict):
         return {}
     return {
         # Reports contain only the directory, so the other fields have their "not registered yet" values.
@@ -98,17 +98,17 @@ class RejectionMonitor:
         self._on_removed = on_removed
 
         # For each data directory id, the highest committed index that its node has acknowledged.
-        self._acknowledged: dict[str, int] = {}
+        self._acked_index_by_directory_id: dict[str, int] = {}
 
         # The event loop time since which peers have reported a membership without this node, or None.
-        self._omitted_since_s: float | None = None
+        self._reported_removed_since_s: float | None = None
         self._has_triggered_stop = False
 
     def acknowledged_index(self, node: NodeId) -> int:
         """Return the highest committed index that ``node`` has acknowledged to this process."""
         self._record_acknowledgements()
         incarnation = self._node.membership.get_incarnation(node)
-        return 0 if incarnation is None else self._acknowledged.get(incarnation.directory, 0)
+        return 0 if incarnation is None else self._acked_index_by_directory_id.get(incarnation.directory, 0)
 
     @property
     def rejected_by(self) -> dict[str, str]:
@@ -134,7 +134,9 @@ class RejectionMonitor:
             if peer in incarnations:
                 directory_id = incarnations[peer].directory
                 index = min(progress.match_index, node.commit_index)
-                self._acknowledged[directory_id] = max(self._acknowledged.get(directory_id, 0), index)
+                self._acked_index_by_directory_id[directory_id] = max(
+                    self._acked_index_by_directory_id.get(directory_id, 0), index
+                )
 
     def _stop_if_rejected(self) -> bool:
         """Stop this node if a majority of the voters rejects its data. Return whether it is stopping."""
@@ -145,10 +147,10 @@ class RejectionMonitor:
             for node, (code, reason) in sorted(self._network.get_rejections().items())
             if code is CloseCode.WRONG_DATA and node in voters
         }
-        if not voters or len(reasons) < majority(len(voters)):
+        if not voters or len(reasons) < majority_size(len(voters)):
             return False
         problem = f"a majority of the members rejects this node's data: {'; '.join(reasons.values())}"
-        advice = replace_member_advice(local_id)
+        advice = format_member_replacement_advice(local_id)
         # Peers give this reason if another process was started from a copy of this node's data directory.
         if any("another process" in reason for reason in reasons.values()):
             advice = (
@@ -164,12 +166,12 @@ class RejectionMonitor:
         report = _latest_membership_report(self._network.get_peer_views()) if node.leader is None else {}
         now_s = asyncio.get_running_loop().time()
         if not _report_shows_removal(report, node):
-            self._omitted_since_s = None
+            self._reported_removed_since_s = None
             return False
-        self._replica.on_removal_reported(Index(_members_index(report)))
-        if self._omitted_since_s is None:
-            self._omitted_since_s = now_s
-        if now_s - self._omitted_since_s < _REMOVAL_GRACE_S:
+        self._replica.on_removal_reported(Index(_reported_membership_index(report)))
+        if self._reported_removed_since_s is None:
+            self._reported_removed_since_s = now_s
+        if now_s - self._reported_removed_since_s < _REMOVAL_GRACE_S:
             return False
         logger.warning("This node was removed from the cluster earlier, stopping")
         self._on_removed()
@@ -179,10 +181,10 @@ class RejectionMonitor:
 def _latest_membership_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
     """Return the report with the newest membership, because a lagging peer may miss recent additions."""
     reports = [peer.status for peer in peers if peer.connected and peer.status]
-    return max(reports, key=_members_index, default={})
+    return max(reports, key=_reported_membership_index, default={})
 
 
-def _members_index(status: Mapping[str, Any]) -> int:
+def _reported_membership_index(status: Mapping[str, Any]) -> int:
     """Return the log index of the membership in a status report."""
     index = status.get("members_index")
     return index if type(index) is int else _NO_MEMBERSHIP_INDEX
@@ -198,7 +200,7 @@ def _report_shows_removal(status: Mapping[str, Any], node: ConsensusNode) -> boo
     join_index = node.join_index
     return (
         join_index is not None
-        and _members_index(status) > join_index
+        and _reported_membership_index(status) > join_index
         and isinstance(members, list)
         and node.node_id not in members
     )

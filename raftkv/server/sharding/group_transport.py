@@ -75,10 +75,10 @@ _HEALTH_CHECK_STAGGER_S = 0.1
 _DEADLINE_GRACE_S = 0.1
 
 # No other node is tried if less than this fraction of the timeout remains.
-_MIN_SHARE_FOR_RETRY = 0.1
+_MIN_TIMEOUT_FRACTION_FOR_RETRY = 0.1
 
 # This limit is never reached, because each node has at most one check running.
-_MAX_CHECKS = 1024
+_MAX_CONCURRENT_HEALTH_CHECKS = 1024
 
 # By default, nodes reject a longer timeout.
 _MAX_RPC_TIMEOUT_S = 60.0
@@ -93,21 +93,21 @@ class _RemoteNode:
 
     url: str
     # The group that the node must belong to, or None to accept any cluster.
-    group: GroupIdentity | None
+    expected_group: GroupIdentity | None
 
     # When the node last responded. ``record_failure`` resets this to -inf.
     responded_at_s: float = -inf
 
     # When the node last failed, returned a node-specific error, or was slower than another node. Nodes are
     # tried in ascending order of this time.
-    failed_at_s: float = -inf
-    failure: str = "no response in time"
+    deprioritized_at_s: float = -inf
+    failure_reason: str = "no response in time"
     health_check: asyncio.Task[None] | None = None
 
     def record_failure(self, reason: object) -> None:
         self.responded_at_s = -inf
-        self.failed_at_s = _now()
-        self.failure = str(reason)
+        self.deprioritized_at_s = _now()
+        self.failure_reason = str(reason)
 
 
 class HttpGroupTransport:
@@ -138,7 +138,7 @@ class HttpGroupTransport:
         rpc_connections = max_connections // 4
         self._rpc_pool = GroupConnectionPool(tls, max(1, rpc_connections))
         self._forwarding_pool = GroupConnectionPool(tls, max_connections - rpc_connections)
-        self._health_check_pool = GroupConnectionPool(tls, _MAX_CHECKS)
+        self._health_check_pool = GroupConnectionPool(tls, _MAX_CONCURRENT_HEALTH_CHECKS)
         self._nodes: dict[tuple[str, GroupIdentity | None], _RemoteNode] = {}
 
     def has_credentials(self) -> bool:
@@ -172,12 +172,12 @@ class HttpGroupTransport:
             request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: unique_tokens})
         pool = self._rpc_pool if is_rpc else self._forwarding_pool
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
-        untried = sorted(nodes, key=lambda node: node.failed_at_s)
+        untried = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
         # Don't try another node once nearly all the time is used up, because a write sent that late could
         # only end with an unknown outcome.
         timeout_s = deadline - _now() - request.remaining_wait_s(_now())
-        retry_deadline = deadline - timeout_s * _MIN_SHARE_FOR_RETRY
+        retry_deadline = deadline - timeout_s * _MIN_TIMEOUT_FRACTION_FOR_RETRY
 
         # Set once an attempt at a write may have been applied. Later failures must not hide that.
         unknown_outcome_error: RaftkvError | None = None
@@ -212,7 +212,7 @@ class HttpGroupTransport:
                     if unknown_outcome_error is not None and not _is_definitive_response(response):
                         raise unknown_outcome_error
                     return response
-                node.failed_at_s = _now()
+                node.deprioritized_at_s = _now()
                 last_rejection = response
                 attempt_error = response.error
 
@@ -228,7 +228,7 @@ class HttpGroupTransport:
             raise unknown_outcome_error
         if last_rejection is not None:
             return last_rejection
-        reasons = "; ".join(f"{node.url}: {node.failure}" for node in nodes) or "it has no nodes"
+        reasons = "; ".join(f"{node.url}: {node.failure_reason}" for node in nodes) or "it has no nodes"
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
 
     async def close(self) -> None:
@@ -283,12 +283,12 @@ class HttpGroupTransport:
         Raises the same errors as ``GroupConnectionPool.send_request``.
         """
         identity_headers = {SENDER_HEADER: str(self.get_local_identity())}
-        if node.group:
-            identity_headers[RECEIVER_HEADER] = str(node.group)
+        if node.expected_group:
+            identity_headers[RECEIVER_HEADER] = str(node.expected_group)
         addressed_request = request._replace(headers={**request.headers, **identity_headers})
         response = await pool.send_request(node.url, addressed_request, headers_timeout_s)
-        responder = _parse_responder(response.headers)
-        if responder is not None and (node.group is None or node.group.matches(responder)):
+        responder = _parse_responder_identity(response.headers)
+        if responder is not None and (node.expected_group is None or node.expected_group.matches(responder)):
             node.responded_at_s = _now()
             return response
         response.close()
@@ -337,7 +337,7 @@ class HttpGroupTransport:
             for position, node in enumerate(candidates):
                 if is_alive(node):
                     for slower_node in candidates[:position]:
-                        slower_node.failed_at_s = _now()
+                        slower_node.deprioritized_at_s = _now()
                     return node
             if not has_more_nodes and (_now() >= deadline or not _running_health_checks(nodes)):
                 break
@@ -454,7 +454,7 @@ def _is_node_specific_error(error: RaftkvError) -> bool:
     return isinstance(error, TooManyRequests) or error.status in (NoQuorum.status, TimedOut.status)
 
 
-def _parse_responder(headers: Mapping[str, str]) -> GroupIdentity | None:
+def _parse_responder_identity(headers: Mapping[str, str]) -> GroupIdentity | None:
     try:
         return GroupIdentity.parse(headers.get(SENDER_HEADER.lower(), ""))
     except ValueError:

@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterator
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, SnapshotFailed, TooManyRequests
-from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, LogExcerpt, entry_wall_ms
+from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, LogExcerpt, decode_entry_wall_ms
 from raftkv.replica.replica import Replica
 from raftkv.server.machine_errors import log_machine_error
 from raftkv.server.snapshots.throttle import EventLoopThrottle
@@ -81,7 +81,7 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
         raise NoQuorum(
             "this node has no data yet: it has not heard from a leader", retry_after_ms=_RETRY_AFTER_MS
         )
-    meta = replica.node.log.meta_at(applied_index)
+    meta = replica.node.log.snapshot_meta_at(applied_index)
     try:
         export = machine.export()
     except CustomMachineError as error:
@@ -122,10 +122,10 @@ def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirm
     until_ms = confirmed_ms
     if has_more:
         # The first omitted entry may share the last timestamp, so the promise ends 1 ms before that.
-        newest_first = map(entry_wall_ms, reversed(entries))
+        newest_first = map(decode_entry_wall_ms, reversed(entries))
         last_wall_ms = next((wall_ms for wall_ms in newest_first if wall_ms), None)
         until_ms = _UNKNOWN_TIME_MS if last_wall_ms is None else last_wall_ms - 1
-    return LogExcerpt(log.meta_at(after), entries, machine.feature_level, until_ms, has_more)
+    return LogExcerpt(log.snapshot_meta_at(after), entries, machine.feature_level, until_ms, has_more)
 
 
 def _encode_snapshot(

@@ -50,23 +50,25 @@ class SnapshotCoordinator:
 
     def __init__(self, context: NodeContext, startup: StartupState, io_thread: IoThread) -> None:
         """``io_thread`` runs all calls that write snapshot files."""
-        self._core = context
+        self._context = context
         self._replica = context.replica
-        self._worker = io_thread
+        self._io_thread = io_thread
         self.files = startup.snapshots
         self.policy = SnapshotPolicy(context.config, context.machine.store, startup.snapshot_bytes)
         self.retention = LogRetention(asyncio.get_running_loop().time)
-        self.exporter = SnapshotExporter(context, self.files, io_thread, is_urgent=lambda: self.is_log_full)
+        self.exporter = SnapshotExporter(
+            context, self.files, io_thread, is_urgent=lambda: self.is_log_at_limit
+        )
         self._compactor = LogCompactor(context, self.policy, self.retention)
 
         self._task: asyncio.Task[DurableSnapshot | SnapshotFailed] | None = None
         self._stopped = False
 
         # The newest usable snapshot on disk. Its index is 0 if there is none.
-        self.newest = DurableSnapshot(startup.applied, startup.snapshot_bytes)
+        self.newest = DurableSnapshot(startup.last_applied, startup.snapshot_bytes)
 
         # The approximate size of the older retained snapshot.
-        self.older_bytes = startup.snapshot_bytes
+        self.older_snapshot_bytes = startup.snapshot_bytes
 
         # The index of the newest snapshot when ``_verify_newest_and_prune`` last succeeded.
         self._verified_index = Index(0)
@@ -79,7 +81,7 @@ class SnapshotCoordinator:
         self.is_receiving = False
 
         # When the leader's snapshot was last rejected for lack of disk space; None once one is installed.
-        self._rejected_at_s: float | None = None
+        self._disk_full_rejection_at_s: float | None = None
 
         # The size of the largest entry since startup.
         self.largest_entry_bytes = 0
@@ -91,7 +93,7 @@ class SnapshotCoordinator:
         if ready.installed_snapshot is not None:
             self._compactor.applied_bytes = 0
             self.policy.reset_growth()
-            self._rejected_at_s = None
+            self._disk_full_rejection_at_s = None
         if not ready.committed:
             return
         size_bytes = 0
@@ -102,14 +104,14 @@ class SnapshotCoordinator:
         self._compactor.applied_bytes += size_bytes
         self.policy.add_growth(size_bytes, len(ready.committed))
         if self.policy.should_snapshot(self.newest.size_bytes):
-            self._ensure_task()
+            self._get_or_start_task()
 
     async def take_snapshot(self) -> DurableSnapshot:
         """Take a snapshot now, or wait for the snapshot in progress. Raises ``SnapshotFailed``."""
         has_data = self._replica.last_applied > 0
         if self._task is None and has_data and self.newest.meta.index == self._replica.last_applied:
             return self.newest
-        task = self._ensure_task()
+        task = self._get_or_start_task()
         if task is None:
             raise SnapshotFailed("this node is stopping, or has no data yet")
         await asyncio.wait({task})
@@ -122,7 +124,7 @@ class SnapshotCoordinator:
             raise result
         return result
 
-    def abort(self) -> None:
+    def cancel_snapshot(self) -> None:
         """Cancel the snapshot in progress, because the leader's snapshot replaces the state."""
         if self._task is not None:
             self._task.cancel()
@@ -130,13 +132,13 @@ class SnapshotCoordinator:
     def stop(self) -> None:
         """Cancel the snapshot in progress, and start no more snapshots."""
         self._stopped = True
-        self.abort()
+        self.cancel_snapshot()
 
-    def _ensure_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
+    def _get_or_start_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
         """Return the snapshot task, starting it if necessary. A stopping or empty node starts none."""
         if self._task is None and not self._stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
-            self._task = asyncio.create_task(self._run(), name="snapshot")
+            self._task = asyncio.create_task(self._export_and_prune(), name="snapshot")
             self._task.add_done_callback(self._on_task_done)
         return self._task
 
@@ -144,7 +146,7 @@ class SnapshotCoordinator:
         self._task = None
         self.exporter.reset_progress()
 
-    async def _run(self) -> DurableSnapshot | SnapshotFailed:
+    async def _export_and_prune(self) -> DurableSnapshot | SnapshotFailed:
         """Take a snapshot. Errors are returned instead of raised, because the task may never be awaited."""
         covered_bytes = self.policy.grown_bytes
         covered_entries = self.policy.grown_entries
@@ -165,29 +167,32 @@ class SnapshotCoordinator:
             logger.error("Snapshot failed: the log grows until the next one", reason=str(error))
             return SnapshotFailed(f"no snapshot could be written: {error}")
         except Exception as error:
-            self._core.driver.fail(error)
+            self._context.driver.fail(error)
             return SnapshotFailed("this node has failed and is stopping")
 
     # -- snapshots from the leader -------------------------------------------------------------------------
 
-    def create_file(self, meta: SnapshotMeta, encoded_membership: bytes) -> AsyncSnapshotWriter:
+    def create_writer(self, meta: SnapshotMeta, encoded_membership: bytes) -> AsyncSnapshotWriter:
         """Return a writer for a new snapshot file."""
-        return AsyncSnapshotWriter(self._worker, self.files, meta, encoded_membership)
+        return AsyncSnapshotWriter(self._io_thread, self.files, meta, encoded_membership)
 
     def record_disk_full_rejection(self) -> None:
         """Record that the leader's snapshot didn't fit on the disk."""
-        self._rejected_at_s = asyncio.get_running_loop().time()
+        self._disk_full_rejection_at_s = asyncio.get_running_loop().time()
 
-    def is_rejecting_snapshots(self) -> bool:
+    def poll_disk_full_rejection(self) -> bool:
         """Expire an old rejection, and return whether the leader's snapshot still doesn't fit on the disk.
 
         Call this regularly.
         """
         now_s = asyncio.get_running_loop().time()
-        has_expired = self._rejected_at_s is not None and now_s > self._rejected_at_s + _RESEND_TIMEOUT_S
+        has_expired = (
+            self._disk_full_rejection_at_s is not None
+            and now_s > self._disk_full_rejection_at_s + _RESEND_TIMEOUT_S
+        )
         if has_expired and not self.is_receiving:
-            self._rejected_at_s = None
-        return self._rejected_at_s is not None
+            self._disk_full_rejection_at_s = None
+        return self._disk_full_rejection_at_s is not None
 
     # -- pruning -------------------------------------------------------------------------------------------
 
@@ -196,7 +201,7 @@ class SnapshotCoordinator:
         # After ``discard_log``, only a snapshot that covers the discarded entries is usable.
         min_index = self.discarded_index or self.newest.meta.index
         if snapshot is not self.newest and snapshot.meta.index >= min_index:
-            self.older_bytes = self.newest.size_bytes
+            self.older_snapshot_bytes = self.newest.size_bytes
             self.newest = snapshot
             self.discarded_index = None
             self.policy.schedule_next(snapshot.size_bytes)
@@ -208,7 +213,7 @@ class SnapshotCoordinator:
         """
         self.record_snapshot(snapshot)
         compactable_index = await self._compactor.compact(snapshot.meta.index)
-        await self._prune_files(compactable_index, retain=self.policy.retained_snapshots)
+        await self._prune_files(compactable_index, retain=self.policy.retained_snapshot_count)
 
     async def reclaim_disk_space(self) -> None:
         """Delete the files that the newest snapshot replaces, unless a snapshot is being taken.
@@ -223,21 +228,21 @@ class SnapshotCoordinator:
         newest = self.newest.meta
         if newest.index <= self._verified_index:
             return
-        await self._worker.run(lambda: self.files.verify(newest))
+        await self._io_thread.run(lambda: self.files.verify(newest))
         compactable_index = await self._compactor.compact(newest.index)
         await self._prune_files(compactable_index, retain=1)
         self._verified_index = newest.index
 
     async def _prune_files(self, compactable_index: Index, *, retain: int) -> None:
         """Delete all but the newest ``retain`` snapshots, and obsolete WAL up to ``compactable_index``."""
-        await self._worker.run(lambda: self.files.retain_newest(retain))
+        await self._io_thread.run(lambda: self.files.retain_newest(retain))
         if retain == 1:
-            self.older_bytes = 0
-        retained = await self._worker.run(self.files.list_metadata)
+            self.older_snapshot_bytes = 0
+        retained = await self._io_thread.run(self.files.list_metadata)
         # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
         if len(retained) >= retain:
             prune_index = self.policy.wal_prune_index(retained, compactable_index)
-            self._core.disk.finalize_and_remove_through(prune_index, lambda: None)
+            self._context.log_writer.finalize_and_remove_through(prune_index, lambda: None)
 
     # -- recovery from corruption and full disks -----------------------------------------------------------
 
@@ -247,7 +252,7 @@ class SnapshotCoordinator:
         Raises ``SnapshotFailed``, or ``FatalNodeError`` if the snapshot is corrupt too.
         """
         meta = (await self.take_snapshot()).meta
-        await self._worker.run(lambda: self.files.verify(meta))
+        await self._io_thread.run(lambda: self.files.verify(meta))
         await self._prune_files(min(meta.index, self._replica.last_applied), retain=1)
 
     async def quarantine(self, path: Path) -> None:
@@ -255,7 +260,7 @@ class SnapshotCoordinator:
         if path.name == snapshot_name(self.newest.meta):
             self.newest = NO_DURABLE_SNAPSHOT
         try:
-            await self._worker.run(lambda: self.files.quarantine(path))
+            await self._io_thread.run(lambda: self.files.quarantine(path))
         except FatalNodeError as error:
             logger.error("Can't rename a corrupt snapshot", reason=str(error))
 
@@ -271,8 +276,8 @@ class SnapshotCoordinator:
         """
         self.discarded_index = index
         self.newest = NO_DURABLE_SNAPSHOT
-        self.older_bytes = 0
-        self._core.disk.discard_through(index)
+        self.older_snapshot_bytes = 0
+        self._context.log_writer.discard_through(index)
 
     async def remove_discarded_snapshots(self) -> None:
         """Remove the snapshots that ``discard_log`` has made useless.
@@ -280,7 +285,7 @@ class SnapshotCoordinator:
         Raises ``FatalNodeError`` if the disk fails.
         """
         if self.is_log_discarded and not self.is_writing:
-            await self._worker.run(self.files.remove_all)
+            await self._io_thread.run(self.files.remove_all)
 
     # -- backpressure --------------------------------------------------------------------------------------
 
@@ -289,12 +294,12 @@ class SnapshotCoordinator:
         self.policy.set_log_budget(max_bytes, self.newest.size_bytes)
 
     @property
-    def is_log_full(self) -> bool:
+    def is_log_at_limit(self) -> bool:
         """Whether the log exceeds its memory budget, and a snapshot in progress will shrink it."""
         return self._task is not None and self._compactor.memory_bytes > self.policy.max_log_bytes
 
     @property
-    def is_log_overfull(self) -> bool:
+    def is_log_over_hard_limit(self) -> bool:
         """Whether the log also exceeds the headroom above its budget, while a snapshot is in progress."""
         return self._task is not None and self._compactor.memory_bytes > self.policy.hard_max_log_bytes
 

@@ -18,30 +18,30 @@ class SnapshotJobs:
     def __init__(self, context: NodeContext, startup: StartupState, environment: NodeEnvironment) -> None:
         write_thread = environment.create_io_thread("raftkv-snapshots")
         read_thread = environment.create_io_thread("raftkv-snapshot-reader")
-        self._workers = write_thread, read_thread
+        self._io_threads = write_thread, read_thread
         # Takes this node's own snapshots.
-        self.local = SnapshotCoordinator(context, startup, write_thread)
-        self._sender = SnapshotSender(context, self.local, read_thread)
-        self.receiver = SnapshotReceiver(context, self.local)
+        self.coordinator = SnapshotCoordinator(context, startup, write_thread)
+        self._sender = SnapshotSender(context, self.coordinator, read_thread)
+        self.receiver = SnapshotReceiver(context, self.coordinator)
 
     def after_turn(self, ready: Ready) -> None:
         """Start the snapshots and transfers that are due. Called after each driver iteration."""
-        self.local.after_turn(ready)
+        self.coordinator.after_turn(ready)
         self._sender.after_turn(ready)
 
     def status(self) -> dict[str, Any]:
         """Return the state of all snapshot jobs as JSON types."""
         return {
-            **self.local.status(),
+            **self.coordinator.status(),
             "sending": self._sender.status(),
             "receiving": self.receiver.status(),
         }
 
     def stop(self) -> None:
-        for job in (self.local, self._sender, self.receiver):
+        for job in (self.coordinator, self._sender, self.receiver):
             job.stop()
 
     def close(self) -> None:
         """Shut down the I/O threads once they have finished their queued calls."""
-        for io_thread in self._workers:
+        for io_thread in self._io_threads:
             io_thread.close()

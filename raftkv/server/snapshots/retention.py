@@ -52,7 +52,7 @@ class LogRetention:
     def __init__(self, clock: Callable[[], float]) -> None:
         """``clock`` returns the time in seconds."""
         self._clock = clock
-        self._inflight: list[_InflightSnapshot] = []
+        self._inflight_snapshots: list[_InflightSnapshot] = []
         self._last_progress: dict[NodeId, _LastProgress] = {}
 
     def record_backup_progress(self, index: Index) -> None:
@@ -69,11 +69,11 @@ class LogRetention:
         the retention lasts for up to ``STALL_TIMEOUT_S`` more, so that the peer can install the snapshot.
         """
         snapshot = _InflightSnapshot(peer, index)
-        self._inflight.append(snapshot)
+        self._inflight_snapshots.append(snapshot)
         try:
             yield
         except BaseException:
-            self._inflight.remove(snapshot)
+            self._inflight_snapshots.remove(snapshot)
             raise
         snapshot.expires_at_s = self._clock() + STALL_TIMEOUT_S
 
@@ -84,13 +84,13 @@ class LogRetention:
         because they need a snapshot anyway.
         """
         now_s = self._clock()
-        needed_after = self._member_retention_indexes(role, now_s) if isinstance(role, Leader) else {}
+        needed_after = self._refresh_member_retention(role, now_s) if isinstance(role, Leader) else {}
         backup_progress = self._last_progress.get(BACKUP_PEER_ID)
         if backup_progress is not None and backup_progress.is_recent(now_s):
             needed_after[BACKUP_PEER_ID] = backup_progress.acked_index
         return {peer: index for peer, index in needed_after.items() if index >= log_boundary}
 
-    def _member_retention_indexes(self, role: Leader, now_s: float) -> dict[NodeId, Index]:
+    def _refresh_member_retention(self, role: Leader, now_s: float) -> dict[NodeId, Index]:
         """Record the followers' progress, and return the index after which each active one needs the log."""
         needed_after: dict[NodeId, Index] = {}
         for peer, follower in role.progress.items():
@@ -99,9 +99,11 @@ class LogRetention:
                 self._last_progress[peer] = _LastProgress(follower.match_index, now_s)
             if follower.has_responded and self._last_progress[peer].is_recent(now_s):
                 needed_after[peer] = follower.match_index
-        self._inflight = [snapshot for snapshot in self._inflight if now_s < snapshot.expires_at_s]
+        self._inflight_snapshots = [
+            snapshot for snapshot in self._inflight_snapshots if now_s < snapshot.expires_at_s
+        ]
         # Until a peer has installed its snapshot, it needs the entries after that snapshot.
-        for snapshot in self._inflight:
+        for snapshot in self._inflight_snapshots:
             recipient = role.progress.get(snapshot.peer)
             is_installed = recipient is not None and recipient.match_index >= snapshot.index
             if not is_installed:

@@ -23,7 +23,7 @@ class EventLoopThrottle:
         self._pause_ratio = 1 / share - 1
         self._worked_s = 0.0
 
-        self.longest_s = 0.0
+        self.longest_step_s = 0.0
 
     @contextmanager
     def measure_work(self) -> Iterator[None]:
@@ -33,7 +33,7 @@ class EventLoopThrottle:
         finally:
             elapsed_s = self._clock() - start_s
             self._worked_s += elapsed_s
-            self.longest_s = max(self.longest_s, elapsed_s)
+            self.longest_step_s = max(self.longest_step_s, elapsed_s)
 
     async def pause(self, *, is_urgent: bool = False) -> None:
         """Sleep in proportion to the work since the last pause, or just yield if ``is_urgent``."""
@@ -50,11 +50,11 @@ class TokenBucket:
         self._loop = asyncio.get_running_loop()
 
         # The time at which all bytes acquired so far will have been sent at the limited rate.
-        self._free_at_s = 0.0
+        self._busy_until_s = 0.0
 
     async def acquire(self, size_bytes: int) -> None:
         """Wait until ``size_bytes`` may be sent. First come, first served."""
         now_s = self._loop.time()
-        self._free_at_s = max(self._free_at_s, now_s - _BURST_S) + size_bytes / self._bytes_per_s
-        if self._free_at_s > now_s:
-            await asyncio.sleep(self._free_at_s - now_s)
+        self._busy_until_s = max(self._busy_until_s, now_s - _BURST_S) + size_bytes / self._bytes_per_s
+        if self._busy_until_s > now_s:
+            await asyncio.sleep(self._busy_until_s - now_s)

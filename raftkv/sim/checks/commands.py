@@ -91,20 +91,20 @@ class GeneratedCommand:
     # The highest acknowledged revision when the command was first sent.
     min_revision: int
 
-    started_ms: float
+    first_sent_ms: float
 
     # A unique value that is written if and only if the command is applied. Only a single put without an
     # idempotency key has one.
-    value: bytes | None = None
+    unique_value: bytes | None = None
 
     # The command's own idempotency key. None if it has none, or deliberately reuses another command's key.
     idempotency_key: str | None = None
 
     # Releases a numbered idempotency key, which declares that the client won't retry the command.
-    release_key: Callable[[], object] | None = None
+    release_idempotency_key: Callable[[], object] | None = None
 
     # Whether this is a delayed duplicate that arrives after its idempotency key was released.
-    is_late: bool = False
+    is_late_duplicate: bool = False
     attempts: int = 0
 
     @property
@@ -125,16 +125,16 @@ class CommandGenerator:
 
         # The first result received for each idempotency key. The simulated clients fill this in.
         self.first_results: dict[str, Any] = {}
-        self._retries: deque[GeneratedCommand] = deque()
+        self._retry_queue: deque[GeneratedCommand] = deque()
         # Recent commands whose numbered keys were released. Delayed duplicates are drawn from these.
-        self._released: deque[GeneratedCommand] = deque(maxlen=20)
+        self._released_commands: deque[GeneratedCommand] = deque(maxlen=20)
         # Simulate two client programs, each with several concurrent writes.
-        self._key_generators = [self._new_key_generator() for _ in range(2)]
+        self._key_generators = [self._create_idempotency_key_generator() for _ in range(2)]
 
         # A counter that makes values, idempotency keys and lease ids unique.
-        self._count = 0
+        self._unique_counter = 0
 
-    def _new_key_generator(self) -> IdempotencyKeyGenerator:
+    def _create_idempotency_key_generator(self) -> IdempotencyKeyGenerator:
         """Create the key generator of a client that never changes its id or skips sequence numbers."""
         client_id = self._world.random.randbytes(16).hex()
         return IdempotencyKeyGenerator(lambda: client_id, draw_gap=lambda: 0, now_s=lambda: 0.0)
@@ -146,11 +146,13 @@ class CommandGenerator:
         known ``mod_revision``.
         """
         random = self._random
-        if self._retries and random.random() < 0.3:
-            command = self._retries.popleft()
+        if self._retry_queue and random.random() < 0.3:
+            command = self._retry_queue.popleft()
             self._world.probes["idempotency key repeated"] += 1
-        elif self._released and random.random() < 0.1:
-            command = replace(random.choice(self._released), release_key=None, is_late=True)
+        elif self._released_commands and random.random() < 0.1:
+            command = replace(
+                random.choice(self._released_commands), release_idempotency_key=None, is_late_duplicate=True
+            )
         else:
             kind = random.choices(list(_COMMAND_WEIGHTS), list(_COMMAND_WEIGHTS.values()))[0]
             if kind == "once":
@@ -167,21 +169,21 @@ class CommandGenerator:
 
         A numbered key is released once its command isn't retried, or is evicted from the full retry queue.
         """
-        if command.idempotency_key is None or command.is_late:
+        if command.idempotency_key is None or command.is_late_duplicate:
             return
         retry_probability = 0.9 if outcome != "ok" else 0.4
         if command.attempts < _MAX_ATTEMPTS and self._random.random() < retry_probability:
-            self._retries.append(command)
-            if len(self._retries) > _MAX_QUEUED_RETRIES:
-                self._release_numbered_key(self._retries.popleft())
+            self._retry_queue.append(command)
+            if len(self._retry_queue) > _MAX_QUEUED_RETRIES:
+                self._release_numbered_key(self._retry_queue.popleft())
         else:
             self._release_numbered_key(command)
 
     def _release_numbered_key(self, command: GeneratedCommand) -> None:
         """Declare that ``command`` won't be retried, if it has a numbered idempotency key."""
-        if command.release_key is not None:
-            command.release_key()
-            self._released.append(command)
+        if command.release_idempotency_key is not None:
+            command.release_idempotency_key()
+            self._released_commands.append(command)
 
     def _draw_idempotent_command(
         self, min_revision: int, mod_revisions: dict[bytes, int]
@@ -204,14 +206,14 @@ class CommandGenerator:
             idempotency_key = random.choice(user_chosen_keys)
             is_reused = True
         else:
-            idempotency_key = f"t{self._count}"
-        self._count += 1
+            idempotency_key = f"t{self._unique_counter}"
+        self._unique_counter += 1
         return GeneratedCommand(
-            make_idempotent(idempotency_key, fingerprint=b"%d" % self._count, command=write),
+            make_idempotent(idempotency_key, fingerprint=b"%d" % self._unique_counter, command=write),
             min_revision,
             self._world.now_ms,
             idempotency_key=None if is_reused else idempotency_key,
-            release_key=release,
+            release_idempotency_key=release,
         )
 
     def _allocate_numbered_key(self) -> tuple[str, Callable[[], object]]:
@@ -219,25 +221,25 @@ class CommandGenerator:
         client_index = self._random.randrange(len(self._key_generators))
         if self._random.random() < 0.05:
             # Simulate that the client program exits and a new one starts.
-            self._key_generators[client_index] = self._new_key_generator()
+            self._key_generators[client_index] = self._create_idempotency_key_generator()
         # The key stays allocated across retries, so a ``with`` block can't be used.
         allocation = self._key_generators[client_index].allocate_key()
         return allocation.__enter__(), partial(allocation.__exit__, None, None, None)
 
     def _draw_single_or_batch(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand | Batch:
         if kind != "batch":
-            return self._draw_single(kind, mod_revisions)
+            return self._draw_single_command(kind, mod_revisions)
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "expensive"), k=2)
-        parts = [self._draw_single(part_kind, mod_revisions) for part_kind in kinds]
+        parts = [self._draw_single_command(part_kind, mod_revisions) for part_kind in kinds]
         return Batch([*parts, Delete(self.draw_key())])
 
-    def _draw_single(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand:
+    def _draw_single_command(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand:
         random = self._random
         match kind:
             case "txn":
                 compares = [self._draw_compare(mod_revisions) for _ in range(random.choice((0, 1, 1, 2)))]
-                then = [self._draw_operation(depth=1) for _ in range(random.randint(1, 4))]
-                otherwise = [self._draw_operation(depth=1) for _ in range(random.randint(0, 4))]
+                then = [self._draw_txn_operation(depth=1) for _ in range(random.randint(1, 4))]
+                otherwise = [self._draw_txn_operation(depth=1) for _ in range(random.randint(0, 4))]
                 return Txn(compares, then, otherwise)
             case "put":
                 return self._draw_put(self._draw_unique_value())
@@ -246,10 +248,12 @@ class CommandGenerator:
             case "delete_range":
                 return self._draw_delete_range()
             case "grant":
-                self._count += 1
+                self._unique_counter += 1
                 # The state machine assigns lease ids above the highest id so far. Client-chosen ids are at
                 # least 1000 apart, so that the assigned ids don't reach the next one.
-                lease = random.choice((_ANY_LEASE, _ANY_LEASE, _ANY_LEASE, 1000 * self._count, REUSED_LEASE))
+                lease = random.choice(
+                    (_ANY_LEASE, _ANY_LEASE, _ANY_LEASE, 1000 * self._unique_counter, REUSED_LEASE)
+                )
                 return Grant(lease, random.choice(self._plan.features.ttl_ms))
             case "expensive":
                 return self._draw_expensive_operation()
@@ -258,7 +262,7 @@ class CommandGenerator:
             case _:
                 return Revoke(random.choice(self.recent_leases))
 
-    def _draw_operation(self, depth: int) -> Operation:
+    def _draw_txn_operation(self, depth: int) -> Operation:
         """Return a random operation for a transaction at nesting level ``depth``."""
         random = self._random
         match random.randrange(10):
@@ -278,7 +282,7 @@ class CommandGenerator:
                 end = random.choice((None, _ALL_KEYS_END, _SOME_KEYS_END))
                 return GetRange(start, end, limit, **flags)
             case 7 if depth < _MAX_TXN_DEPTH:
-                inner = [self._draw_operation(depth + 1) for _ in range(random.randint(0, 2))]
+                inner = [self._draw_txn_operation(depth + 1) for _ in range(random.randint(0, 2))]
                 exists = Compare(self.draw_key(), CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
                 return Txn([exists], then=inner, otherwise=inner[:1])
             case 8 if random.random() < 0.3:
@@ -329,9 +333,9 @@ class CommandGenerator:
         return b"k%d" % self._random.randrange(self._plan.keys)
 
     def _draw_unique_value(self) -> bytes:
-        self._count += 1
+        self._unique_counter += 1
         padding_bytes = self._random.randint(0, min(20, self._plan.value_bytes))
-        return b"v%d:" % self._count + bytes(padding_bytes)
+        return b"v%d:" % self._unique_counter + bytes(padding_bytes)
 
     def _draw_expensive_operation(self) -> Operation:
         """Return an operation whose cost is close to the work limit."""

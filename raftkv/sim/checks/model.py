@@ -26,7 +26,7 @@ from raftkv.sim.checks.model_state import (
     ModelBudgetExceeded,
     ModelWorkBudget,
     compute_read_cost,
-    count_full_kib,
+    count_whole_kibibytes,
     is_budget_exempt,
 )
 from raftkv.state_machine.commands.commands import (
@@ -101,7 +101,7 @@ _EXPIRY_WORK_DIVISOR = 8
 _POSTPONE_WORK_DIVISOR = 4
 
 # Reading a range costs one extra step per this many keys that the command has already changed.
-_PENDING_KEYS_PER_WORK_UNIT = 8
+_PENDING_KEYS_PER_STEP = 8
 
 # Counters are signed 64-bit integers, stored as decimal text.
 _MAX_NUMBER_CHARACTERS = 20
@@ -121,7 +121,7 @@ _MAX_RECEIPT_BYTES = 2048
 # Each claim increases a job's version, so version 1 means that the job was never claimed.
 _FIRST_CLAIMED_VERSION = 2
 
-_UNLIMITED = ModelWorkBudget(float("inf"))
+_UNLIMITED_BUDGET = ModelWorkBudget(float("inf"))
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
     CompareOperator.EQUAL: operator.eq,
     CompareOperator.NOT_EQUAL: operator.ne,
@@ -143,14 +143,14 @@ class ModelSummary(NamedTuple):
     """The model's state after a log entry, without the keys, for comparison with the real state machine."""
 
     revision: int = 0
-    level: int = 1  # determines the commands that the cluster supports
+    feature_level: int = 1  # determines the commands that the cluster supports
     time_ms: int = 0
-    compacted: int = 0  # the revision up to which history was discarded
+    compacted_revision: int = 0  # the revision up to which history was discarded
     checksum: int = 0  # of the keys
-    next_lease: int = 1
+    next_lease_id: int = 1
     leases: Mapping[int, ModelLease] = {}
 
-    idempotency_keys: int = 0
+    idempotency_key_count: int = 0
     # The results stored for clients' retries, by client.
     clients: Mapping[str, ClientResults] = {}
 
@@ -172,10 +172,10 @@ class StoreModel:
 
         # Called with the id of each lease that expires.
         self.on_lease_expired: Callable[[int], None] = lambda lease: None
-        self._level = 1
+        self._feature_level = 1
         self._time_ms = 0
-        self._compacted = 0
-        self._next_lease = 1
+        self._compacted_revision = 0
+        self._next_lease_id = 1
 
         # Copy-on-write, because ``ModelSummary`` objects share this dict.
         self._leases: dict[int, ModelLease] = {}
@@ -184,27 +184,27 @@ class StoreModel:
         self._written_values: set[bytes] = set()
         # The remaining fields describe the current entry and command.
         self._work_limit = 0  # per command
-        self._work_used = 0
-        self._budget = _UNLIMITED
+        self._entry_work_used = 0
+        self._budget = _UNLIMITED_BUDGET
         self._user = ""
         # The command's uncommitted changes (``ABSENT`` for a deletion), and the values that it has put.
-        self._pending: dict[bytes, KeyVersion] = {}
+        self._pending_changes: dict[bytes, KeyVersion] = {}
         self._pending_values: list[bytes] = []
 
     def summarize(self) -> ModelSummary:
         return ModelSummary(
             revision=self.keys.revision,
-            level=self._level,
+            feature_level=self._feature_level,
             time_ms=self._time_ms,
-            compacted=self._compacted,
+            compacted_revision=self._compacted_revision,
             checksum=self.keys.checksum,
-            next_lease=self._next_lease,
+            next_lease_id=self._next_lease_id,
             leases=self._leases,
-            idempotency_keys=len(self.idempotency.results_by_key),
+            idempotency_key_count=len(self.idempotency.results_by_key),
             clients=self.idempotency.clients,
         )
 
-    def has_written(self, value: bytes) -> bool:
+    def was_value_written(self, value: bytes) -> bool:
         """Return whether ``value`` was ever put. Simulated clients never put the same value twice.
 
         Values written by increments aren't recorded, because they can repeat.
@@ -216,7 +216,7 @@ class StoreModel:
         if time_ms < self._time_ms:
             raise InvariantViolation(f"cluster time goes back from {self._time_ms} to {time_ms}")
         self._work_limit = work_limit
-        self._work_used = 0
+        self._entry_work_used = 0
         self._time_ms = time_ms
         expired = [
             (lease.expires_ms, lease_id)
@@ -225,9 +225,9 @@ class StoreModel:
         ]
         expiry_threshold = min(work_limit, SHORT_WORK) // _EXPIRY_WORK_DIVISOR
         for _, lease_id in sorted(expired):
-            if self._work_used >= expiry_threshold:
+            if self._entry_work_used >= expiry_threshold:
                 break
-            self._work_used += OPERATION_COST
+            self._entry_work_used += OPERATION_COST
             self._revoke_lease(lease_id)
             self.on_lease_expired(lease_id)
 
@@ -235,9 +235,9 @@ class StoreModel:
         """Remove a lease and its keys, and return the number of deleted keys."""
         self._leases = {lease_id: state for lease_id, state in self._leases.items() if lease_id != lease}
         keys = sorted(key for key, version in self.keys.current.items() if version.lease == lease)
-        self._pending = dict.fromkeys(keys, ABSENT)
-        self._commit()
-        self._work_used += ROW_COST * len(keys)
+        self._pending_changes = dict.fromkeys(keys, ABSENT)
+        self._commit_pending_changes()
+        self._entry_work_used += ROW_COST * len(keys)
         return len(keys)
 
     def execute(self, command: Command) -> Result:
@@ -246,25 +246,25 @@ class StoreModel:
         ``ModelWorkBudget`` describes the cost rules.
         """
         if is_budget_exempt(command):
-            return self._execute_atomically(command, _UNLIMITED)
+            return self._execute_atomically(command, _UNLIMITED_BUDGET)
         postpone_threshold = min(self._work_limit, SHORT_WORK) // _POSTPONE_WORK_DIVISOR
-        if self._work_used > postpone_threshold and not isinstance(command, KeepAlive):
+        if self._entry_work_used > postpone_threshold and not isinstance(command, KeepAlive):
             return PostponedResult(command)
         budget = ModelWorkBudget(self._work_limit)
-        result = self._dispatch(command, budget)
-        self._work_used += int(self._work_limit - budget.remaining)
+        result = self._execute_with_budget(command, budget)
+        self._entry_work_used += int(self._work_limit - budget.remaining_steps)
         return result
 
-    def _dispatch(self, command: Command, budget: ModelWorkBudget) -> Result:
+    def _execute_with_budget(self, command: Command, budget: ModelWorkBudget) -> Result:
         revision = self.keys.revision
         match command:
             case Level(level):
-                self._level = max(self._level, level)
+                self._feature_level = max(self._feature_level, level)
                 return EmptyResult(revision)
             case Tick():
                 return EmptyResult(revision)
             case Batch(commands):
-                if budget.remaining < PLAIN_COST * len(commands):
+                if budget.remaining_steps < PLAIN_COST * len(commands):
                     return self._make_rejection(RejectionCode.TOO_COSTLY)
                 budget.spend(PLAIN_COST * len(commands))
                 results = tuple([self._execute_in_batch(subcommand, budget) for subcommand in commands])
@@ -277,15 +277,15 @@ class StoreModel:
                 self._user = ""
                 return result
             case Purge():
-                self._compacted = self.keys.revision
+                self._compacted_revision = self.keys.revision
                 # A purge consumes a revision that contains no changes.
                 self.keys.apply_changes({})
                 return EmptyResult(self.keys.revision)
             case Compact(target_revision) | Trim(target_revision):
                 if target_revision > revision:
                     return self._make_rejection(RejectionCode.FUTURE_REVISION)
-                self._compacted = max(self._compacted, target_revision)
-                return CompactResult(self._compacted, revision)
+                self._compacted_revision = max(self._compacted_revision, target_revision)
+                return CompactResult(self._compacted_revision, revision)
             case KeepAlive(lease) | Revoke(lease) if lease not in self._leases:
                 return self._make_rejection(RejectionCode.NO_SUCH_LEASE)
             case KeepAlive(lease):
@@ -305,11 +305,11 @@ class StoreModel:
 
     def _execute_in_batch(self, command: Command, budget: ModelWorkBudget) -> Result:
         if is_budget_exempt(command):
-            return self._execute_atomically(command, _UNLIMITED)
+            return self._execute_atomically(command, _UNLIMITED_BUDGET)
         # The batch's fixed cost per command already covers a read of less than a KiB.
         if isinstance(command, Get) and not compute_read_cost([self._get_current_version(command.key)]):
-            return self._execute_atomically(command, _UNLIMITED)
-        return self._dispatch(command, budget)
+            return self._execute_atomically(command, _UNLIMITED_BUDGET)
+        return self._execute_with_budget(command, budget)
 
     def _execute_idempotent(self, command: Once | OnceForClient) -> Result:
         """Execute a command that has an idempotency key, or return the stored result if this is a retry."""
@@ -331,24 +331,24 @@ class StoreModel:
     def _execute_atomically(self, command: Operation | Grant, budget: ModelWorkBudget) -> Result:
         """Execute and commit ``command``, or roll it back if it aborts or exceeds ``budget``."""
         saved_leases = self._leases
-        saved_next_lease = self._next_lease
+        saved_next_lease = self._next_lease_id
         self._budget = budget
         try:
             result: Result = self._execute_operation(command)
         except (_CommandAborted, ModelBudgetExceeded) as error:
             self._leases = saved_leases
-            self._next_lease = saved_next_lease
-            self._pending = {}
+            self._next_lease_id = saved_next_lease
+            self._pending_changes = {}
             self._pending_values = []
             if isinstance(error, _CommandAborted):
                 return error.result
             return self._make_rejection(RejectionCode.TOO_COSTLY)
-        self._commit()
+        self._commit_pending_changes()
         return result
 
-    def _commit(self) -> None:
+    def _commit_pending_changes(self) -> None:
         """Apply the pending changes, if any, as one revision, and check that no value is put twice."""
-        pending, self._pending = self._pending, {}
+        pending, self._pending_changes = self._pending_changes, {}
         written, self._pending_values = self._pending_values, []
         for value in written:
             if value in self._written_values:
@@ -375,13 +375,13 @@ class StoreModel:
                 self._budget.spend(
                     OPERATION_COST
                     + CHANGE_COST
-                    + WRITE_KIB_COST * count_full_kib(value)
+                    + WRITE_KIB_COST * count_whole_kibibytes(value)
                     + (GRANT_COST if ttl_ms else 0)
                 )
                 return self._put(key, value, condition, lease, ttl_ms)
             case Delete(key, condition):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
-                self._check_condition(key, condition)
+                self._abort_if_condition_unmet(key, condition)
                 existed = self._get_current_version(key).value is not None
                 if existed:
                     self._remove_key(key)
@@ -428,7 +428,7 @@ class StoreModel:
     def _put(
         self, key: bytes, value: bytes, condition: Condition | None, lease: int, ttl_ms: int
     ) -> PutResult:
-        self._check_condition(key, condition)
+        self._abort_if_condition_unmet(key, condition)
         if ttl_ms:
             lease = self._grant_lease(_ANY_LEASE, ttl_ms, is_implicit=True)
         elif lease and lease not in self._leases:
@@ -441,7 +441,7 @@ class StoreModel:
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool
     ) -> RangeResult:
         rows = [(key, _to_item(version)) for key, version in self._read_range(start, end)]
-        self._budget.spend_or_exhaust(ROW_COST * min(limit, len(rows)))
+        self._budget.spend_on_range_scan(ROW_COST * min(limit, len(rows)))
         if reverse:
             rows.reverse()
         if keys_only:
@@ -455,7 +455,7 @@ class StoreModel:
         is_page = limit != 0
         candidates = rows[:limit] if is_page else rows
         row_leases = [version.lease for _, version in candidates]
-        delete_count = self._budget.spend_on_deletion(row_leases, is_page=is_page)
+        delete_count = self._budget.spend_on_range_delete(row_leases, is_page=is_page)
         for key, _ in rows[:delete_count]:
             self._remove_key(key)
         return DeleteResult(delete_count, self._current_revision, more=delete_count < len(rows))
@@ -484,7 +484,7 @@ class StoreModel:
             return ClaimResult(None, self._current_revision)
         if waiter and self._get_current_version(waiter_key).value is not None:
             self._remove_key(waiter_key)
-        job = self._set_claim(job_key, lease)
+        job = self._mark_job_claimed(job_key, lease)
         return ClaimResult((job_key, job), self._current_revision)
 
     def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
@@ -497,7 +497,7 @@ class StoreModel:
         if job_key is None or self._get_current_version(job_key).version >= _FIRST_CLAIMED_VERSION:
             return ClaimResult(None, self._current_revision)
         self._remove_key(waiter_key)
-        job = self._set_claim(job_key, waiter.lease)
+        job = self._mark_job_claimed(job_key, waiter.lease)
         receipt_key = start + _RECEIPT_PREFIX + b"%d" % waiter.lease
         self._set_key(receipt_key, _encode_receipt(job_key, job.value), waiter.lease)
         return ClaimResult((job_key, job._replace(value=b"")), self._current_revision)
@@ -514,15 +514,17 @@ class StoreModel:
                 return key
         return None
 
-    def _set_claim(self, key: bytes, lease: int) -> Item:
+    def _mark_job_claimed(self, key: bytes, lease: int) -> Item:
         """Create the claim key for a job, and rewrite the job so that its version counts the claim."""
         job = self._get_current_version(key)
-        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_full_kib(job.value or b""))
+        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_whole_kibibytes(job.value or b""))
         self._set_key(key + _CLAIM_SUFFIX, b"", lease)
         version = self._set_key(key, job.value or b"", job.lease)
         # A job that the current command created still has version 1, but must count as claimed too.
-        self._pending[key] = self._pending[key]._replace(version=max(_FIRST_CLAIMED_VERSION, version))
-        return _to_item(self._pending[key])
+        self._pending_changes[key] = self._pending_changes[key]._replace(
+            version=max(_FIRST_CLAIMED_VERSION, version)
+        )
+        return _to_item(self._pending_changes[key])
 
     def _set_key(self, key: bytes, value: bytes, lease: int) -> int:
         """Set a key, and return its new version.
@@ -531,22 +533,24 @@ class StoreModel:
         """
         current = self._get_current_version(key)
         revision = self.keys.revision + 1
-        version = current.version if current.modified == revision else current.version + 1
-        self._pending[key] = KeyVersion(revision, value, current.created or revision, version, lease)
+        version = current.version if current.mod_revision == revision else current.version + 1
+        self._pending_changes[key] = KeyVersion(
+            revision, value, current.create_revision or revision, version, lease
+        )
         return version
 
     def _remove_key(self, key: bytes) -> None:
         if key in self.keys.current:
-            self._pending[key] = ABSENT
+            self._pending_changes[key] = ABSENT
         else:
             # The current command created the key, so the two changes cancel out.
-            del self._pending[key]
+            del self._pending_changes[key]
 
     def _grant_lease(self, lease: int, ttl_ms: int, *, is_implicit: bool) -> int:
         """Create a lease and return its id."""
         if lease == _ANY_LEASE:
-            lease = self._next_lease
-        self._next_lease = max(self._next_lease, lease + 1)
+            lease = self._next_lease_id
+        self._next_lease_id = max(self._next_lease_id, lease + 1)
         self._leases = {
             **self._leases,
             lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, is_implicit, self._user),
@@ -557,16 +561,16 @@ class StoreModel:
 
     @property
     def _current_revision(self) -> int:
-        return self.keys.revision + 1 if self._pending else self.keys.revision
+        return self.keys.revision + 1 if self._pending_changes else self.keys.revision
 
     def _get_current_version(self, key: bytes) -> KeyVersion:
         """Return the key's value and metadata, or ``ABSENT``. The ``version`` field counts writes."""
-        return self._pending.get(key) or self.keys.current.get(key, ABSENT)
+        return self._pending_changes.get(key) or self.keys.current.get(key, ABSENT)
 
     def _read_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
         """Return the existing keys of a range in order, and spend the cost of merging in pending changes."""
-        self._budget.spend(len(self._pending) // _PENDING_KEYS_PER_WORK_UNIT)
-        keys = sorted(key for key in {**self.keys.current, **self._pending} if key >= start)
+        self._budget.spend(len(self._pending_changes) // _PENDING_KEYS_PER_STEP)
+        keys = sorted(key for key in {**self.keys.current, **self._pending_changes} if key >= start)
         rows = [(key, self._get_current_version(key)) for key in keys if end is None or key < end]
         return [(key, version) for key, version in rows if version.value is not None]
 
@@ -576,11 +580,11 @@ class StoreModel:
     def _make_abort_error(self, reason: RejectionCode) -> _CommandAborted:
         return _CommandAborted(self._make_rejection(reason))
 
-    def _check_condition(self, key: bytes, condition: Condition | None) -> None:
-        mod_revision = self._get_current_version(key).modified
+    def _abort_if_condition_unmet(self, key: bytes, condition: Condition | None) -> None:
+        mod_revision = self._get_current_version(key).mod_revision
         if condition is not None and not _is_condition_met(condition.kind, condition.revisions, mod_revision):
             raise _CommandAborted(
-                ConditionNotMet(self.keys.current.get(key, ABSENT).modified, self.keys.revision)
+                ConditionNotMet(self.keys.current.get(key, ABSENT).mod_revision, self.keys.revision)
             )
 
     def _evaluate_compare(self, compare: Compare) -> bool:
@@ -593,21 +597,21 @@ class StoreModel:
             current = self._get_current_version(key)
             if target == CompareTarget.VALUE:
                 self._budget.spend(compute_read_cost([current]))
-            return _version_matches(current, target, relation, operand)
+            return _is_comparison_true(current, target, relation, operand)
         self._budget.spend(RANGE_COST)
         rows = self._read_range(key, end or None)
         visited = []
         # An empty range is compared like a single absent key.
-        holds = bool(rows) or _version_matches(ABSENT, target, relation, operand)
+        holds = bool(rows) or _is_comparison_true(ABSENT, target, relation, operand)
         for _, version in rows:
             visited.append(version)
-            holds = _version_matches(version, target, relation, operand)
+            holds = _is_comparison_true(version, target, relation, operand)
 
             # For EXISTS, the first row decides, because all other rows exist, too.
             if not holds or target == CompareTarget.EXISTS:
                 break
         read_cost = compute_read_cost(visited) if target == CompareTarget.VALUE else 0
-        self._budget.spend_or_exhaust(ROW_VISIT_COST * len(visited) + read_cost)
+        self._budget.spend_on_range_scan(ROW_VISIT_COST * len(visited) + read_cost)
         return holds
 
 
@@ -618,12 +622,12 @@ def _encode_receipt(job_key: bytes, job_value: bytes) -> bytes:
     return b"%d:" % len(job_key) + job_key + job_value
 
 
-def _version_matches(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
+def _is_comparison_true(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
     actual: Any = {
         CompareTarget.VALUE: version.value,
         CompareTarget.VERSION: version.version,
-        CompareTarget.CREATE_REVISION: version.created,
-        CompareTarget.MOD_REVISION: version.modified,
+        CompareTarget.CREATE_REVISION: version.create_revision,
+        CompareTarget.MOD_REVISION: version.mod_revision,
         CompareTarget.LEASE: version.lease,
         CompareTarget.EXISTS: int(version.value is not None),
     }[CompareTarget(target)]
@@ -643,8 +647,8 @@ def _to_item(version: KeyVersion) -> Item:
     assert version.value is not None
     return Item(
         version.value,
-        version.created,
-        version.modified,
+        version.create_revision,
+        version.mod_revision,
         version.version,
         content_type=None,
         lease=version.lease,

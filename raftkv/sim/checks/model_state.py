@@ -33,9 +33,9 @@ LEASED_FLAG = 1 << 31
 class KeyVersion(NamedTuple):
     """One version of a key. If the key doesn't exist, ``value`` is None and all other fields are 0."""
 
-    modified: int
+    mod_revision: int
     value: bytes | None
-    created: int
+    create_revision: int
     version: int  # the number of writes since the key was created
     lease: int  # the lease id, or 0 for none
 
@@ -56,7 +56,7 @@ class KeyHistory:
         self.checksum = 0
         self.current: dict[bytes, KeyVersion] = {}
         # Each key's versions, oldest first. A deletion is a version with a revision, but no value.
-        self._history: dict[bytes, list[KeyVersion]] = {}
+        self._versions_by_key: dict[bytes, list[KeyVersion]] = {}
 
     @property
     def revision(self) -> int:
@@ -64,14 +64,14 @@ class KeyHistory:
 
     def version_at(self, key: bytes, revision: int) -> KeyVersion:
         """Return the version of ``key`` at ``revision``, or ``ABSENT`` if the key didn't exist then."""
-        history = self._history.get(key, [])
-        position = bisect_right(history, revision, key=lambda version: version.modified)
+        history = self._versions_by_key.get(key, [])
+        position = bisect_right(history, revision, key=lambda version: version.mod_revision)
         latest = history[position - 1] if position else ABSENT
         return ABSENT if latest.value is None else latest
 
     def versions_at(self, revision: int) -> dict[bytes, KeyVersion]:
         """Return the versions of all keys that existed at ``revision``, sorted by key."""
-        versions = ((key, self.version_at(key, revision)) for key in sorted(self._history))
+        versions = ((key, self.version_at(key, revision)) for key in sorted(self._versions_by_key))
         return {key: version for key, version in versions if version.value is not None}
 
     def changes_between(self, after: int, upto: int) -> Iterator[KeyChange]:
@@ -90,15 +90,15 @@ class KeyHistory:
                 self.current[key] = after
             if after != before:
                 revision_changes[key] = before, after
-                self._history.setdefault(key, []).append(after._replace(modified=self.revision))
-                self.checksum = self._add_to_checksum(self.checksum, key, after)
+                self._versions_by_key.setdefault(key, []).append(after._replace(mod_revision=self.revision))
+                self.checksum = self._compute_next_checksum(self.checksum, key, after)
 
-    def _add_to_checksum(self, checksum: int, key: bytes, new: KeyVersion) -> int:
+    def _compute_next_checksum(self, checksum: int, key: bytes, new: KeyVersion) -> int:
         if new.value is None:
             return crc32(key, checksum ^ self.revision)
         lease_id = pack("<Q", new.lease) if new.lease else b""
         flags = LEASED_FLAG if new.lease else 0
-        header = pack("<QQQI", new.created, new.modified, new.version, flags)
+        header = pack("<QQQI", new.create_revision, new.mod_revision, new.version, flags)
         return crc32(header + lease_id + new.value, crc32(key, checksum))
 
 
@@ -115,9 +115,9 @@ class ClientResults(NamedTuple):
     """The stored results of a client that uses numbered idempotency keys: (client id, sequence number)."""
 
     # The cluster time of the client's latest command.
-    used_ms: int
+    last_used_ms: int
     # The client has *released* all lower sequence numbers: it won't retry their commands.
-    low: int
+    low_watermark: int
     results: Mapping[int, ModelStoredResult]  # by sequence number
 
 
@@ -159,13 +159,13 @@ class IdempotencyModel:
         client = self.clients.get(scoped_key)
         if client is None:
             return
-        low_watermark = max(command.low, client.low)
+        low_watermark = max(command.low, client.low_watermark)
         results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
         self.clients = {**self.clients, scoped_key: ClientResults(time_ms, low_watermark, results)}
 
     def is_key_released(self, scoped_key: str, command: OnceForClient) -> bool:
         client = self.clients.get(scoped_key)
-        return client is not None and command.seq < client.low
+        return client is not None and command.seq < client.low_watermark
 
     def get_stored_result(self, scoped_key: str, command: Once | OnceForClient) -> ModelStoredResult | None:
         if isinstance(command, Once):
@@ -205,19 +205,19 @@ class ModelWorkBudget:
     """
 
     def __init__(self, steps: float) -> None:
-        self.remaining = steps
+        self.remaining_steps = steps
 
     def spend(self, steps: int) -> None:
-        if steps > self.remaining:
+        if steps > self.remaining_steps:
             raise ModelBudgetExceeded
-        self.remaining -= steps
+        self.remaining_steps -= steps
 
-    def spend_or_exhaust(self, steps: int) -> None:
+    def spend_on_range_scan(self, steps: int) -> None:
         """Spend ``steps``. Unlike in ``spend``, a failure uses up the rest of the budget."""
         self._exhaust_and_raise_if_over_budget(steps)
-        self.remaining -= steps
+        self.remaining_steps -= steps
 
-    def spend_on_deletion(self, row_leases: Sequence[int], *, is_page: bool) -> int:
+    def spend_on_range_delete(self, row_leases: Sequence[int], *, is_page: bool) -> int:
         """Spend the cost of deleting the rows of a range, and return the number of rows to delete.
 
         ``row_leases`` holds each row's lease id, or 0. The budget must cover the base cost of all rows. A
@@ -229,14 +229,14 @@ class ModelWorkBudget:
         base_cost = ROW_COST + ROW_DELETE_COST
         self._exhaust_and_raise_if_over_budget(base_cost * len(row_leases))
         row_costs = [base_cost + (GRANT_COST if lease else 0) for lease in row_leases]
-        while is_page and len(row_costs) > 1 and sum(row_costs) > self.remaining:
+        while is_page and len(row_costs) > 1 and sum(row_costs) > self.remaining_steps:
             row_costs = row_costs[: len(row_costs) // 2]
-        self.spend_or_exhaust(sum(row_costs))
+        self.spend_on_range_scan(sum(row_costs))
         return len(row_costs)
 
     def _exhaust_and_raise_if_over_budget(self, steps: int) -> None:
-        if steps > self.remaining:
-            self.remaining = 0
+        if steps > self.remaining_steps:
+            self.remaining_steps = 0
             raise ModelBudgetExceeded
 
 
@@ -250,7 +250,7 @@ def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
     return total_bytes // _KIB
 
 
-def count_full_kib(value: bytes) -> int:
+def count_whole_kibibytes(value: bytes) -> int:
     """Return the size of ``value`` in full KiB, each of which costs ``WRITE_KIB_COST`` steps."""
     return len(value) // _KIB
 

@@ -30,27 +30,27 @@ class PaxosChecker:
         self._world = world
         self._entries = entries
         # The highest ballot that each acceptor has promised.
-        self._promised: dict[NodeId, Term] = {}
+        self._promised_ballots: dict[NodeId, Term] = {}
 
         # The last accepted index, by (acceptor, ballot).
-        self._last_accepted: dict[tuple[NodeId, Term], int] = {}
+        self._last_accepted_indexes: dict[tuple[NodeId, Term], int] = {}
 
         # Acceptor state by (index, node), for the slots that aren't chosen yet.
         self._acceptors: dict[tuple[int, NodeId], Acceptor[int]] = {}
         self._learners: dict[int, PaxosLearner[int]] = {}
         # All slots up to this index have been verified as chosen.
-        self._last_chosen = 0
+        self._last_chosen_index = 0
 
     def record_promise(self, acceptor: NodeId, ballot: Term) -> None:
-        self._promised[acceptor] = max(ballot, self._promised.get(acceptor, ballot))
+        self._promised_ballots[acceptor] = max(ballot, self._promised_ballots.get(acceptor, ballot))
 
     def record_ack(self, acceptor: NodeId, ballot: Term, match_index: int) -> None:
         """Record that the acceptor has persisted the log of ``ballot``'s leader up to ``match_index``."""
         # Only an entry of the leader's own term counts as accepted.
         if (match_index, ballot) not in self._entries:
             return
-        last_processed = max(self._last_accepted.get((acceptor, ballot), 0), self._last_chosen)
-        self._last_accepted[acceptor, ballot] = max(match_index, last_processed)
+        last_processed = max(self._last_accepted_indexes.get((acceptor, ballot), 0), self._last_chosen_index)
+        self._last_accepted_indexes[acceptor, ballot] = max(match_index, last_processed)
         # Walk the log backwards, following each entry's link to the previous entry's term.
         entry_term: int = ballot
         for index in range(match_index, last_processed, -1):
@@ -61,10 +61,14 @@ class PaxosChecker:
 
     def _accept_slot(self, name: NodeId, ballot: Term, index: int, value: int) -> None:
         acceptor = self._acceptors.setdefault((index, name), Acceptor())
-        acceptor.prepare(self._promised.get(name, Term(0)))
+        acceptor.prepare(self._promised_ballots.get(name, Term(0)))
         if not acceptor.accept(ballot, value):
-            raise InvariantViolation(f"paxos: {name} accepts {index} in {ballot} after {acceptor.promised}")
-        self._learners.setdefault(index, PaxosLearner()).learn(name, AcceptedProposal(ballot, value))
+            raise InvariantViolation(
+                f"paxos: {name} accepts {index} in {ballot} after {acceptor.promised_ballot}"
+            )
+        self._learners.setdefault(index, PaxosLearner()).record_acceptance(
+            name, AcceptedProposal(ballot, value)
+        )
         self._world.probes["slot accepted"] += 1
 
     def check_commit(
@@ -83,11 +87,11 @@ class PaxosChecker:
         """
         if leader_entries and leader_entries[-1].term == ballot:
             self.record_ack(leader, ballot, len(leader_entries))
-        for index in range(self._last_chosen + 1, commit_index + 1):
+        for index in range(self._last_chosen_index + 1, commit_index + 1):
             learner = self._learners.pop(index, None)
             if learner is None or learner.chosen_value(voter_sets) is None:
                 raise InvariantViolation(f"paxos: {leader} commits {index} in {ballot}, but it wasn't chosen")
             for voters in voter_sets:
                 for name in voters:
                     self._acceptors.pop((index, name), None)
-        self._last_chosen = max(commit_index, self._last_chosen)
+        self._last_chosen_index = max(commit_index, self._last_chosen_index)

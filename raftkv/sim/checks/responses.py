@@ -56,7 +56,7 @@ class ResponseChecker:
         self._world = world
         self._plan = plan
         self._reference = reference
-        self._commands = commands
+        self._command_generator = commands
 
         # The earliest time at which each lease may expire.
         self._earliest_expiry_ms: dict[int, float] = {}
@@ -69,12 +69,12 @@ class ResponseChecker:
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
             # A client releases an idempotency key when it stops retrying. Only a delayed duplicate of its
             # request can arrive after that.
-            if not command.is_late:
+            if not command.is_late_duplicate:
                 raise InvariantViolation("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
             return result.revision
         if command.idempotency_key is not None:
-            first_result = self._commands.first_results.setdefault(command.idempotency_key, result)
+            first_result = self._command_generator.first_results.setdefault(command.idempotency_key, result)
             if not _are_results_equivalent(first_result, result):
                 raise InvariantViolation(f"the first result for the same idempotency key was {first_result}")
         sent = command.data
@@ -87,20 +87,22 @@ class ResponseChecker:
                 self._world.probes["idempotency key of another request refused"] += 1
                 return result.revision
             sent = sent.command
-        self._record_lease(command, sent, result)
+        self._track_granted_lease(command, sent, result)
         revision = getattr(result, "revision", 0)
         # Linearizability: ``min_revision`` is the highest revision acknowledged before the command was sent.
         if not isinstance(result, LeaseResult) and revision < command.min_revision:
             raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
         if not isinstance(sent, Batch):
-            self._check_changes(command, sent, result)
+            self._check_revision_contains_writes(command, sent, result)
         # A batch's ``results`` are None if this is a retry, and they were too large to store.
         elif result.results is not None:
             for part, part_result in zip(sent.commands, result.results, strict=True):
-                self._check_changes(command, part, part_result)
+                self._check_revision_contains_writes(command, part, part_result)
         return int(revision)
 
-    def _check_changes(self, command: GeneratedCommand, part: UserCommand, result: Any) -> None:
+    def _check_revision_contains_writes(
+        self, command: GeneratedCommand, part: UserCommand, result: Any
+    ) -> None:
         """Check that the revision in ``result`` contains all changes made by ``part``.
 
         ``part`` is the command itself, or one command of its batch. It creates at most one revision.
@@ -120,7 +122,7 @@ class ResponseChecker:
         if any(actual.get(key) != value for key, value in expected.items()):
             raise InvariantViolation(f"revision {result.revision} is {actual!r}, not {expected!r}")
 
-    def _record_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
+    def _track_granted_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
         """Record the earliest permitted expiry of the lease that ``result`` grants or renews, if any."""
         if isinstance(result, LeaseResult):
             ttl_ms = result.ttl_ms
@@ -130,21 +132,21 @@ class ResponseChecker:
         else:
             return
         lease = result.lease
-        self._commands.recent_leases.append(lease)
+        self._command_generator.recent_leases.append(lease)
         # Clients grant ``REUSED_LEASE`` repeatedly, so that id doesn't identify a single lease.
         if lease != REUSED_LEASE:
             # A lease must last for its TTL from the time of the request, as measured by the fastest clock.
-            until_ms = command.started_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
+            until_ms = command.first_sent_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
             self._earliest_expiry_ms[lease] = max(self._earliest_expiry_ms.get(lease, until_ms), until_ms)
-            self._check_lease(lease)
+            self._check_no_early_expiry(lease)
 
     def _on_lease_expired(self, lease: int) -> None:
         """Record and check a lease's expiry time when the first node applies the expiry."""
         self._world.probes["lease ended"] += 1
         self._expired_at_ms[lease] = self._world.now_ms
-        self._check_lease(lease)
+        self._check_no_early_expiry(lease)
 
-    def _check_lease(self, lease: int) -> None:
+    def _check_no_early_expiry(self, lease: int) -> None:
         expired_ms = self._expired_at_ms.get(lease)
         until_ms = self._earliest_expiry_ms.get(lease)
         if expired_ms is not None and until_ms is not None and expired_ms < until_ms:
@@ -158,7 +160,7 @@ class ResponseChecker:
         random = self._world.random
         keys = self._reference.keys
         revision = random.randint(max(0, current_revision - _MAX_REVISIONS_BACK), current_revision)
-        key = self._commands.draw_key()
+        key = self._command_generator.draw_key()
         try:
             item = machine.store.get_at(key, revision)
             reader = RangeReader(machine.store, revision, _KEY_PREFIX, random.choice((None, _KEY_PREFIX_END)))
@@ -167,22 +169,22 @@ class ResponseChecker:
                 pass
             page = reader.read_page(_PAGE_LIMIT)
         except CompactedError as compacted:
-            if revision >= compacted.oldest:
+            if revision >= compacted.oldest_revision:
                 raise InvariantViolation(
-                    f"a read at {revision} fails as compacted, but revision {compacted.oldest} is retained"
+                    f"a read at {revision} fails as compacted, but revision {compacted.oldest_revision} is retained"
                 ) from None
             self._world.probes["history compacted"] += 1
             return
         self._world.probes["history read"] += 1
         expected = keys.version_at(key, revision)
         if item:
-            is_correct = (item.mod_revision, item.value) == (expected.modified, expected.value)
+            is_correct = (item.mod_revision, item.value) == (expected.mod_revision, expected.value)
         else:
             is_correct = expected.value is None
         if not is_correct:
             raise InvariantViolation(f"at revision {revision}, {key!r} is {item}, expected {expected}")
         expected_rows = {
-            row_key: (row.modified, row.value)
+            row_key: (row.mod_revision, row.value)
             for row_key, row in keys.versions_at(revision).items()
             if row_key.startswith(_KEY_PREFIX)
         }

@@ -30,7 +30,7 @@ from raftkv.consensus.invariants import (
 )
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader, LeaderTransfer
 from raftkv.consensus.types import (
@@ -89,11 +89,11 @@ class SafetyChecker:
         # The voter set, or the old and the new set during joint consensus. A majority of each set must have
         # all committed entries.
         self._voter_sets = initial.voter_sets
-        self._leaders: dict[Term, NodeId] = {}
+        self._leaders_by_term: dict[Term, NodeId] = {}
 
         # (index, term) -> (entry, term of the previous entry)
-        self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
-        self._paxos = PaxosChecker(world, self._entries)
+        self._seen_entries: dict[tuple[int, int], tuple[Entry, int]] = {}
+        self._paxos_checker = PaxosChecker(world, self._seen_entries)
         # (term, voter) -> candidate
         self._votes: dict[tuple[Term, NodeId], NodeId] = {}
 
@@ -103,7 +103,7 @@ class SafetyChecker:
         self._commit_indexes: dict[NodeId, Index] = {}
 
         # The log boundary: the entry immediately before the first entry of the node's log.
-        self._boundaries: dict[NodeId, SnapshotMeta] = {}
+        self._log_boundaries: dict[NodeId, SnapshotMeta] = {}
         self._memberships: dict[NodeId, Membership] = {}
 
         # Each leader's ongoing leadership transfer, and the last index of its log.
@@ -112,7 +112,7 @@ class SafetyChecker:
     @property
     def election_count(self) -> int:
         """The number of elections that were won."""
-        return len(self._leaders)
+        return len(self._leaders_by_term)
 
     @property
     def membership(self) -> Membership:
@@ -127,7 +127,7 @@ class SafetyChecker:
             (term, voter): candidate for (term, voter), candidate in self._votes.items() if voter != name
         }
 
-    def check_admission(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
+    def record_and_check_identity(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
         """Record and check a node's identity when it first starts from a disk.
 
         All disks must belong to the same cluster. Unless the node ``joins`` an existing cluster, its data
@@ -135,7 +135,7 @@ class SafetyChecker:
         """
         durable = self._disks[name]
         durable.cluster_id = identity.cluster_id
-        durable.directory = identity.directory
+        durable.directory_id = identity.directory
         if len({disk.cluster_id for disk in self._disks.values() if disk.cluster_id}) > 1:
             raise InvariantViolation(f"identity: {name} is in a second cluster, {identity.cluster_id}")
         for disk in self._disks.values():
@@ -156,7 +156,7 @@ class SafetyChecker:
         log = startup.log
         incarnation = startup.incarnation
         for boundary in (startup.wal_boundary, log.boundary):
-            self._check_boundary(name, boundary)
+            self._check_log_boundary(name, boundary)
         entries = self._reconstruct_full_log(startup)
         recovered = startup.hard_state, entries
 
@@ -176,15 +176,15 @@ class SafetyChecker:
             self._world.probes["unsynced batch survived"] += 1
         durable.hard_state, durable.entries = recovered
         durable.incarnation = incarnation
-        durable.unconfirmed = []
+        durable.unconfirmed_writes = []
         durable.snapshot_index = snapshot.index if snapshot else Index(0)
 
-        # ``installed_index`` is the lowest snapshot index that a later startup may use: the start of the log
+        # ``log_restart_index`` is the lowest snapshot index that a later startup may use: the start of the log
         # on disk. This replaces any estimate made by ``DurableState.record_interrupted_startup``.
-        durable.installed_index = startup.wal_boundary.index
+        durable.log_restart_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
-        self._boundaries[name] = log.boundary
+        self._log_boundaries[name] = log.boundary
         self.on_entries_replaced()
 
     def _reconstruct_full_log(self, startup: StartupState) -> list[Entry]:
@@ -202,7 +202,7 @@ class SafetyChecker:
         """
         durable = self._disks[name]
         entries = self._reconstruct_full_log(startup)
-        snapshot = startup.applied if startup.applied.index else None
+        snapshot = startup.last_applied if startup.last_applied.index else None
         possible_states = durable, durable.with_unconfirmed_writes()
         recovered = startup.hard_state, entries
         has_lost_nothing = any(recovered == state.predict_recovery(snapshot) for state in possible_states)
@@ -212,7 +212,7 @@ class SafetyChecker:
             raise InvariantViolation(
                 f"repair: {name} continues in {startup.hard_state} after {durable.hard_state}"
             )
-        # ``lost_end`` is where the node believes that its log ended before the corruption.
+        # ``log_end_before_repair`` is where the node believes that its log ended before the corruption.
         known_end = max(get_log_end(entries), startup.lost_end)
         if known_end < min(get_log_end(state.entries) for state in possible_states):
             raise InvariantViolation(
@@ -221,7 +221,7 @@ class SafetyChecker:
         durable.record_repair(startup.hard_state, entries, startup.lost_end)
         self._world.probes["damage repaired"] += 1
 
-    def _check_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
+    def _check_log_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
         """Check that a log starts at index 1, or immediately after a committed entry."""
         expected = NO_SNAPSHOT
         if 0 < boundary.index <= len(self.committed):
@@ -240,7 +240,8 @@ class SafetyChecker:
         last_committed = self.committed[-1]
         for voters in self._voter_sets:
             check_durability(
-                last_committed, [self._disks[voter].get_durable_entries(last_committed) for voter in voters]
+                last_committed,
+                [self._disks[voter].get_log_for_majority_check(last_committed) for voter in voters],
             )
 
     def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
@@ -249,20 +250,20 @@ class SafetyChecker:
         role = node.role
         if isinstance(role, Leader):
             if ready.membership is not None:
-                self._check_new_learners(node, role)
-            check_election_safety(self._leaders, name, node.current_term)
-            if node.current_term not in self._leaders:
-                self._check_new_leader(node, role)
+                self._check_new_learner_progress(node, role)
+            check_election_safety(self._leaders_by_term, name, node.current_term)
+            if node.current_term not in self._leaders_by_term:
+                self._record_and_check_election(node, role)
         self._check_log_compaction(node, ready)
         if ready.write is not None and ready.write.entries:
             self._check_log_matching(node, ready.write.entries)
             highest_commit = max(len(self.committed), node.commit_index)
             check_membership_changes(node, ready.write.entries, highest_commit, self.force_promoted)
-        self._check_commit_advance(node)
+        self._record_and_check_commits(node)
         self._memberships[name] = node.membership
-        self._check_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
+        self._check_leadership_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
         for entry in ready.committed:
-            self._check_committed(entry, f"state machine safety: {name} applies")
+            self._check_matches_committed_entry(entry, f"state machine safety: {name} applies")
 
     def _check_log_compaction(self, node: ConsensusNode, ready: Ready) -> None:
         """Check that a node installs only a snapshot that it needs, and compacts only up to a snapshot."""
@@ -272,13 +273,13 @@ class SafetyChecker:
             raise InvariantViolation(
                 f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
             )
-        if boundary is not self._boundaries.get(name):
-            self._check_boundary(name, boundary)
+        if boundary is not self._log_boundaries.get(name):
+            self._check_log_boundary(name, boundary)
             if boundary.index > self._disks[name].snapshot_index:
                 raise InvariantViolation(f"{name} removes its log up to {boundary} without a snapshot")
-            self._boundaries[name] = boundary
+            self._log_boundaries[name] = boundary
 
-    def _check_new_learners(self, node: ConsensusNode, leader: Leader) -> None:
+    def _check_new_learner_progress(self, node: ConsensusNode, leader: Leader) -> None:
         """Check that the leader's match index for a new learner doesn't exceed the learner's durable log.
 
         The leader could otherwise be using the progress of a removed member with the same id.
@@ -291,14 +292,14 @@ class SafetyChecker:
             if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
                 raise InvariantViolation(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
-    def _check_new_leader(self, node: ConsensusNode, leader: Leader) -> None:
+    def _record_and_check_election(self, node: ConsensusNode, leader: Leader) -> None:
         """Record an election, and check the winner's quorum and leader completeness."""
         name = node.node_id
         term = node.current_term
-        if self._leaders:
+        if self._leaders_by_term:
             self._world.probes["leader replaced"] += 1
-        self._leaders[term] = name
-        self._world.record_step(name, f"is elected leader of term {term}")
+        self._leaders_by_term[term] = name
+        self._world.record_story_step(name, f"is elected leader of term {term}")
         votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
         # The leader's own vote is read from its disk, because a single node sends no messages.
         votes[name] = self._disks[name].hard_state.voted_for
@@ -316,7 +317,9 @@ class SafetyChecker:
         check_leader_completeness(node.log, required_entries)
         self.on_election(name)
 
-    def _check_transfer(self, node: ConsensusNode, transfer: LeaderTransfer | None, ready: Ready) -> None:
+    def _check_leadership_transfer(
+        self, node: ConsensusNode, transfer: LeaderTransfer | None, ready: Ready
+    ) -> None:
         """Check a leadership transfer (section 3.10 of the Raft thesis).
 
         The leader appends nothing during the transfer, and the target must have the whole log on disk.
@@ -334,7 +337,9 @@ class SafetyChecker:
         for envelope in ready.messages:
             if isinstance(envelope.message, messages.TimeoutNow):
                 self._timeout_now_targets.setdefault(envelope.term, set()).add(envelope.receiver)
-                check_transfer_target(envelope, node.log.meta_at(last_index), self._disks[envelope.receiver])
+                check_transfer_target(
+                    envelope, node.log.snapshot_meta_at(last_index), self._disks[envelope.receiver]
+                )
 
     def has_sent_timeout_now(self, term: Term) -> bool:
         return term in self._timeout_now_targets
@@ -344,13 +349,13 @@ class SafetyChecker:
         leader, term = result
         self._world.probes["transfer completed"] += 1
         self._world.trace(f"{name} hears that {leader} leads term {term}")
-        if self._leaders.get(term) != leader:
+        if self._leaders_by_term.get(term) != leader:
             raise InvariantViolation(f"transfer: {leader} was never the leader of term {term}")
 
     def _check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
         previous_term = node.log.term_at(Index(entries[0].index - 1)) or 0
         for entry in entries:
-            recorded = self._entries.setdefault((entry.index, entry.term), (entry, previous_term))
+            recorded = self._seen_entries.setdefault((entry.index, entry.term), (entry, previous_term))
             known_entry, known_previous_term = recorded
             if (known_entry is not entry and known_entry != entry) or known_previous_term != previous_term:
                 raise InvariantViolation(
@@ -358,12 +363,12 @@ class SafetyChecker:
                 )
             previous_term = entry.term
 
-    def _check_committed(self, entry: Entry, error_prefix: str) -> None:
+    def _check_matches_committed_entry(self, entry: Entry, error_prefix: str) -> None:
         committed_entry = self.committed[entry.index - 1]
         if committed_entry is not entry and committed_entry != entry:
             raise InvariantViolation(f"{error_prefix} {entry}, but {committed_entry} was committed")
 
-    def _check_commit_advance(self, node: ConsensusNode) -> None:
+    def _record_and_check_commits(self, node: ConsensusNode) -> None:
         """Check any change of the node's commit index, and record the entries that it is first to commit."""
         name = node.node_id
         new_commit = node.commit_index
@@ -378,7 +383,7 @@ class SafetyChecker:
             if entry.index > len(self.committed):
                 self._record_committed_entry(entry, node.current_term)
             else:
-                self._check_committed(entry, f"commit: {name} commits")
+                self._check_matches_committed_entry(entry, f"commit: {name} commits")
         if len(self.committed) < new_commit:
             raise InvariantViolation(f"commit: {name} commits {new_commit}, beyond the end of its log")
         if len(self.committed) > old_cluster_commit:
@@ -396,14 +401,16 @@ class SafetyChecker:
         """Trace a commit that ``node`` is the first to make, and check that a quorum has the entries."""
         name = node.node_id
         self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
-        if self._world.has_details:
-            self._world.record_step(name, f"commits entry {new_commit}")
+        if self._world.is_story_detailed:
+            self._world.record_story_step(name, f"commits entry {new_commit}")
         # Use the voters from the node's previous turn, because the commit itself may have changed the
         # membership in this turn.
         self._voter_sets = self._memberships.get(name, node.membership).voter_sets
         if isinstance(node.role, Leader):
             durable_entries = self._disks[name].entries
-            self._paxos.check_commit(name, node.current_term, new_commit, durable_entries, self._voter_sets)
+            self._paxos_checker.check_commit(
+                name, node.current_term, new_commit, durable_entries, self._voter_sets
+            )
         self._check_durability()
         self.on_commit(name)
 
@@ -413,9 +420,9 @@ class SafetyChecker:
             message = envelope.message
             is_rejected_vote = isinstance(message, messages.RequestVoteReply) and not message.granted
             if isinstance(message, PROMISE_MESSAGES) and not is_rejected_vote:
-                self._check_promise(sender, envelope)
+                self._check_vote_or_ack_persisted(sender, envelope)
 
-    def _check_promise(self, sender: NodeId, promise: messages.Envelope) -> None:
+    def _check_vote_or_ack_persisted(self, sender: NodeId, promise: messages.Envelope) -> None:
         durable = self._disks[sender]
         message = promise.message
         term = promise.term
@@ -426,7 +433,7 @@ class SafetyChecker:
         same_term = on_disk.current_term == term
         match message:
             case messages.AppendEntriesReply():
-                self._paxos.record_ack(sender, term, message.match_index)
+                self._paxos_checker.record_ack(sender, term, message.match_index)
                 if same_term and message.match_index > len(durable.entries):
                     raise InvariantViolation(
                         f"{sender} acknowledges {message.match_index}, which isn't on disk"
@@ -449,7 +456,7 @@ class SafetyChecker:
         first_vote = self._votes.setdefault((term, voter), candidate)
         if first_vote != candidate:
             raise InvariantViolation(f"{voter} votes for {first_vote} and {candidate} in term {term}")
-        self._paxos.record_promise(voter, term)
+        self._paxos_checker.record_promise(voter, term)
         if on_disk.current_term == term and on_disk.voted_for != candidate:
             raise InvariantViolation(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
 
@@ -528,7 +535,7 @@ def check_election_quorum(
     """
     for voters in membership.voter_sets:
         supporters = [voter for voter in voters if votes[voter] == leader]
-        if len(supporters) < majority(len(voters)):
+        if len(supporters) < majority_size(len(voters)):
             raise InvariantViolation(f"{leader} leads, but only {supporters} of {voters} voted for it")
 
 

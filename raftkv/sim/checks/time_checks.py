@@ -64,12 +64,12 @@ class ClockedServer(Protocol):
 
 
 @dataclass(slots=True)
-class _LeaderState:
+class _LeaderObservation:
     """A leader's clock, cluster time and log position at one instant."""
 
     term: Term
-    at_ms: float  # by the leader's own clock
-    time_ms: int
+    clock_ms: float  # by the leader's own clock
+    cluster_time_ms: int
     commit_index: Index
     last_index: Index
     # When the latest heartbeat round that a quorum has confirmed started, by the leader's clock.
@@ -80,24 +80,24 @@ class ClusterTimeChecker:
     """A checker for the cluster time invariants listed in the module docstring."""
 
     def __init__(self, clock_drift: float) -> None:
-        self._max_rate = 1 + clock_drift
+        self._max_clock_rate = 1 + clock_drift
 
         # The latest heartbeat that each node has received since it started.
-        self._heartbeats: dict[NodeId, _TermAndTime] = {}
+        self._last_heartbeats: dict[NodeId, _TermAndTime] = {}
 
         # The latest heartbeat received by any node that granted its vote, by (candidate, term).
-        self._voters_heartbeats: dict[tuple[NodeId, Term], _TermAndTime] = {}
+        self._last_voter_heartbeats: dict[tuple[NodeId, Term], _TermAndTime] = {}
 
         # Each leader as observed at its election, or when it last proved that it is able to commit.
-        self._leaders: dict[NodeId, _LeaderState] = {}
-        self._term = Term(0)
+        self._leader_baselines: dict[NodeId, _LeaderObservation] = {}
+        self._last_commit_term = Term(0)
 
         # The lowest value of (cluster time - fastest possible clock) at any commit so far.
         self._min_ahead_ms = float("inf")
 
     def on_node_started(self, name: NodeId) -> None:
-        self._heartbeats.pop(name, None)
-        self._leaders.pop(name, None)
+        self._last_heartbeats.pop(name, None)
+        self._leader_baselines.pop(name, None)
 
     def on_message_received(self, node: ConsensusNode, envelope: Envelope) -> None:
         """Record the cluster time that a message conveys. Must be called before ``node`` handles it."""
@@ -105,16 +105,16 @@ class ClusterTimeChecker:
         if isinstance(message, Heartbeat) and envelope.term >= node.current_term:
             name = node.node_id
             heartbeat = _TermAndTime(envelope.term, message.time_ms)
-            self._heartbeats[name] = max(self._heartbeats.get(name, _NO_HEARTBEAT), heartbeat)
+            self._last_heartbeats[name] = max(self._last_heartbeats.get(name, _NO_HEARTBEAT), heartbeat)
         elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
-            voter_heartbeat = self._heartbeats.get(envelope.sender, _NO_HEARTBEAT)
+            voter_heartbeat = self._last_heartbeats.get(envelope.sender, _NO_HEARTBEAT)
             if envelope.term == node.current_term and voter_heartbeat.term < envelope.term:
                 candidacy = node.node_id, envelope.term
-                self._voters_heartbeats[candidacy] = max(
-                    self._voters_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
+                self._last_voter_heartbeats[candidacy] = max(
+                    self._last_voter_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
                 )
 
-    def check_leader(self, leader: ClockedServer, node: ConsensusNode, role: Leader) -> None:
+    def check_leader_time(self, leader: ClockedServer, node: ConsensusNode, role: Leader) -> None:
         """Check the leader's cluster time.
 
         Must be called whenever the leader may have learned that it is able to commit.
@@ -122,47 +122,47 @@ class ClusterTimeChecker:
         cluster_time_ms = node.cluster_time_ms
         clock_ms = leader.clock_ms
         assert cluster_time_ms is not None
-        current = _LeaderState(
+        current = _LeaderObservation(
             node.current_term,
             clock_ms,
             cluster_time_ms,
             node.commit_index,
             node.log.last_index,
-            role.confirmed_ms,
+            role.confirmed_round_started_ms,
         )
-        baseline = self._leaders.get(node.node_id)
+        baseline = self._leader_baselines.get(node.node_id)
         if baseline is None or baseline.term != current.term:
-            self._check_term_start(node, role, cluster_time_ms)
-            self._leaders[node.node_id] = current
+            self._check_time_at_term_start(node, role, cluster_time_ms)
+            self._leader_baselines[node.node_id] = current
             return
         has_committed = current.commit_index > baseline.commit_index
-        elapsed_ms = clock_ms - baseline.at_ms
+        elapsed_ms = clock_ms - baseline.clock_ms
         max_advance_ms = min(elapsed_ms, node.timing.election_timeout_min_ms)
-        if cluster_time_ms > baseline.time_ms + max_advance_ms + SLACK_MS:
+        if cluster_time_ms > baseline.cluster_time_ms + max_advance_ms + SLACK_MS:
             raise InvariantViolation(f"cluster time: {node.node_id} advances it from {baseline} to {current}")
         if has_committed:
-            fastest_clock_ms = leader.to_world_ms(clock_ms) * self._max_rate
-            self._check_rate(node, ahead_ms=cluster_time_ms - fastest_clock_ms)
+            fastest_clock_ms = leader.to_world_ms(clock_ms) * self._max_clock_rate
+            self._check_not_faster_than_clocks(node, ahead_ms=cluster_time_ms - fastest_clock_ms)
         # An idle leader has nothing to commit, but a confirmation by a quorum proves that it could.
         was_idle = baseline.commit_index == baseline.last_index
         is_newly_confirmed = current.confirmed_ms > baseline.confirmed_ms
         if has_committed or (was_idle and is_newly_confirmed):
-            self._leaders[node.node_id] = current
+            self._leader_baselines[node.node_id] = current
 
-    def _check_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
+    def _check_time_at_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
         """Check that a new leader continues from the latest cluster time known to it or its voters."""
-        entry = node.log.meta_at(Index(role.term_start_index - 1))
+        entry = node.log.snapshot_meta_at(Index(role.term_start_index - 1))
         name = node.node_id
         term = node.current_term
         heartbeats = (
-            self._heartbeats.get(name, _NO_HEARTBEAT),
-            self._voters_heartbeats.get((name, term), _NO_HEARTBEAT),
+            self._last_heartbeats.get(name, _NO_HEARTBEAT),
+            self._last_voter_heartbeats.get((name, term), _NO_HEARTBEAT),
         )
         latest_ms = max(*heartbeats, _TermAndTime(entry.term, entry.time_ms)).cluster_time_ms
         if time_ms < latest_ms:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
-    def _check_rate(self, node: ConsensusNode, ahead_ms: float) -> None:
+    def _check_not_faster_than_clocks(self, node: ConsensusNode, ahead_ms: float) -> None:
         """Check, at a commit, that cluster time hasn't run faster than a real clock.
 
         ``ahead_ms`` is cluster time minus the fastest possible clock, so it must never grow. For example, if
@@ -170,9 +170,9 @@ class ClusterTimeChecker:
 
         Older terms are skipped, because a deposed leader may learn of a commit late.
         """
-        if node.current_term < self._term:
+        if node.current_term < self._last_commit_term:
             return
-        self._term = node.current_term
+        self._last_commit_term = node.current_term
         if ahead_ms > self._min_ahead_ms + SLACK_MS:
             excess_ms = ahead_ms - self._min_ahead_ms
             raise InvariantViolation(f"cluster time: {excess_ms:.0f} ms too fast when {node.node_id} commits")

@@ -15,7 +15,9 @@ def _noop(*args: object, **options: object) -> None:
 
 
 class NullSafetyChecker(SafetyChecker):
-    check_admission = check_restart = check_repair = check_sent_messages = on_entries_replaced = _noop
+    record_and_check_identity = check_restart = check_repair = check_sent_messages = on_entries_replaced = (
+        _noop
+    )
 
     def __init__(self, world: SimWorld, membership: Membership) -> None:
         super().__init__(world, disks={}, committed=[], initial=membership)

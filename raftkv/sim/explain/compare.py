@@ -30,32 +30,32 @@ class ComparisonScenario:
     # A description of the cluster at the start of the recording.
     situation: str
     explanation: str
-    size: int
+    node_count: int
     play: Callable[[LockstepCluster], None]
 
 
 def play_scenario(scenario: ComparisonScenario, algorithm: str) -> ProtocolRecording:
     """Run ``scenario`` with one of the ``ALGORITHMS``, and return the recording."""
-    cluster = LockstepCluster(scenario.size, ALGORITHMS[algorithm])
+    cluster = LockstepCluster(scenario.node_count, ALGORITHMS[algorithm])
     scenario.play(cluster)
     return replace(cluster.finish_recording(), title=f"{scenario.name} with {algorithm.title()}")
 
 
-def _play_stale_hub(cluster: LockstepCluster) -> None:
+def _play_stale_hub_scenario(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
     cluster.propose_entry()
-    cluster.connect_only("n1", "n2", "n4", "n5")
+    cluster.set_star_topology("n1", "n2", "n4", "n5")
     cluster.propose_entry()
     cluster.propose_entry()
-    cluster.connect_only("n1")
+    cluster.set_star_topology("n1")
     # Wait for the isolated leader n1 to step down.
     cluster.run(duration_ms=1_000)
     cluster.begin_recording()
-    cluster.connect_only("n3", "n1", "n2", "n4", "n5")
+    cluster.set_star_topology("n3", "n1", "n2", "n4", "n5")
     cluster.run_until_converged()
 
 
-def _play_killed_leader(cluster: LockstepCluster) -> None:
+def _play_killed_leader_scenario(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
     cluster.propose_entry()
     cluster.begin_recording()
@@ -63,14 +63,14 @@ def _play_killed_leader(cluster: LockstepCluster) -> None:
     cluster.run_until_converged()
 
 
-def _play_lagging_successor(cluster: LockstepCluster) -> None:
+def _play_lagging_successor_scenario(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
     cluster.propose_entry()
-    cluster.connect_only("n1", "n3")
+    cluster.set_star_topology("n1", "n3")
     cluster.propose_entry()
     cluster.begin_recording()
     cluster.kill("n1")
-    cluster.connect_only("n2", "n3")
+    cluster.set_star_topology("n2", "n3")
     cluster.run_until_converged()
 
 
@@ -86,8 +86,8 @@ SCENARIOS = {
             "can get all votes, but lacks entries 3 and 4, which are committed. A Raft leader never takes "
             "entries from others, so these two would be lost: n3 must not lead, and there is no leader until "
             "more links work. In Paxos the voters send n3 what it lacks, together with their votes.",
-            size=5,
-            play=_play_stale_hub,
+            node_count=5,
+            play=_play_stale_hub_scenario,
         ),
         ComparisonScenario(
             "killed-leader",
@@ -96,8 +96,8 @@ SCENARIOS = {
             "connections to it break.",
             "Only the names differ: Raft's RequestVote is called Prepare in Paxos. If the candidate has all "
             "entries, both take the same steps at the same cost.",
-            size=3,
-            play=_play_killed_leader,
+            node_count=3,
+            play=_play_killed_leader_scenario,
         ),
         ComparisonScenario(
             "lagging-successor",
@@ -108,8 +108,8 @@ SCENARIOS = {
             "sends n2 the missing entry. In Paxos, n2 gets entry 3 together with the vote. That saves a few "
             "milliseconds, which is no reason to prefer Paxos: if all links work, Raft always elects a "
             "leader, too.",
-            size=3,
-            play=_play_lagging_successor,
+            node_count=3,
+            play=_play_lagging_successor_scenario,
         ),
     )
 }

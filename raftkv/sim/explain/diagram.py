@@ -58,14 +58,14 @@ class SequenceDiagram:
         # ``first_logs`` holds each node's initial log. It is empty if the story doesn't show logs.
         self._lane_width = LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
         # The character position of each lane.
-        self._columns: dict[str, int] = {}
+        self._lane_columns: dict[str, int] = {}
         self._header = ""
         for lane in story.lanes:
-            self._columns[lane] = len(self._header)
+            self._lane_columns[lane] = len(self._header)
             self._header += f"{lane} ".ljust(self._lane_width or _MIN_LANE_WIDTH)
         # The state of each lane, such as "down", as of the last rendered step.
-        self._states: dict[str, str] = {}
-        self._in_seconds = any(step.at_ms >= 1000 for step in story.steps) and not story.first_logs
+        self._lane_states: dict[str, str] = {}
+        self._shows_seconds = any(step.at_ms >= 1000 for step in story.steps) and not story.first_logs
         time_width = max(TIME_WIDTH, len(self._format_time(story.end_ms)))
         self._is_wide = width >= time_width + 1 + len(self._header) + TEXT_WIDTH
         self._grid = Table.grid(padding=(0, 1, 0, 0))
@@ -77,7 +77,7 @@ class SequenceDiagram:
     def render(self) -> Table:
         story = self._story
         logs = story.first_logs
-        self._add_row("s" if self._in_seconds else "ms", Text(self._header, style="bold"))
+        self._add_row("s" if self._shows_seconds else "ms", Text(self._header, style="bold"))
         if logs:
             self._add_row("log", self._render_logs(logs))
         for step in story.steps:
@@ -86,7 +86,7 @@ class SequenceDiagram:
                 self._add_row("log", self._render_logs(logs))
             self._add_row(self._format_time(step.at_ms), self._render_arrows(step), _render_caption(step))
             if step.state:
-                self._states[step.node] = step.state
+                self._lane_states[step.node] = step.state
         if logs != story.last_logs:
             self._add_row("log", self._render_logs(story.last_logs))
         if story.omitted_steps:
@@ -96,7 +96,7 @@ class SequenceDiagram:
         return self._grid
 
     def _format_time(self, at_ms: int) -> str:
-        return f"{at_ms / 1000:.3f}" if self._in_seconds else str(at_ms)
+        return f"{at_ms / 1000:.3f}" if self._shows_seconds else str(at_ms)
 
     def _add_row(self, time: str, line: Text = EMPTY_TEXT, caption: Text = EMPTY_TEXT) -> None:
         """Add a row. The caption goes beside ``line`` in a wide diagram, and below it otherwise."""
@@ -111,7 +111,7 @@ class SequenceDiagram:
     def _render_logs(self, logs: Mapping[str, LogView]) -> Text:
         """Render each log as its entries' terms, in subscript unless the node knows they are committed."""
         line = Text()
-        for node in self._columns:
+        for node in self._lane_columns:
             log = logs.get(node, LogView(terms=(), committed=0))
             terms = "".join(map(str, log.terms))
             line.append(terms[: log.committed], style="green")
@@ -126,15 +126,15 @@ class SequenceDiagram:
         ``step.node`` is empty for an event that concerns no particular node.
         """
         cells = [" "] * len(self._header)
-        for node, column in self._columns.items():
-            cells[column] = LANE_SYMBOLS.get(self._states.get(node, ""), "│")
+        for node, column in self._lane_columns.items():
+            cells[column] = LANE_SYMBOLS.get(self._lane_states.get(node, ""), "│")
         if not step.node:
             return Text("".join(cells), style="dim cyan")
-        node_column = self._columns[step.node]
-        endpoints = [node_column, *(self._columns[other] for other in step.others)]
+        node_column = self._lane_columns[step.node]
+        endpoints = [node_column, *(self._lane_columns[other] for other in step.others)]
         cells[min(endpoints) : max(endpoints)] = "─" * (max(endpoints) - min(endpoints))
         for other, accepted in step.others.items():
-            other_column = self._columns[other]
+            other_column = self._lane_columns[other]
             # None marks an outgoing request. True and False mark a reply that accepts or rejects.
             if accepted is None:
                 cells[other_column] = "◀" if other_column < node_column else "▶"

@@ -37,7 +37,7 @@ class LockstepCluster:
         self._now_ms = 0
 
         # The messages sent in the current millisecond.
-        self._sent: list[Envelope] = []
+        self._messages_in_flight: list[Envelope] = []
         # Node outputs whose disk writes complete in the next millisecond.
         self._pending_writes: list[tuple[ConsensusNode, Ready]] = []
         self.begin_recording()
@@ -69,7 +69,7 @@ class LockstepCluster:
         for node in self._nodes.values():
             node.on_peer_lost(dead.node_id)
 
-    def connect_only(self, hub: str, *others: str) -> None:
+    def set_star_topology(self, hub: str, *others: str) -> None:
         """Connect ``hub`` to each of ``others``, and cut all other links."""
         self._links = {frozenset((NodeId(hub), NodeId(other))) for other in others}
 
@@ -91,15 +91,15 @@ class LockstepCluster:
         while self._now_ms < end_ms and not until():
             self._now_ms = min(next_ms, end_ms)
             self._step()
-            self._recorder.advance_to(self._now_ms, self._sent)
+            self._recorder.record_tick(self._now_ms, self._messages_in_flight)
             next_ms = self._now_ms + 1
             # While nothing is in flight, skip ahead to the next timer.
-            if not self._sent and not self._pending_writes:
-                next_ms = max(next_ms, ceil(min(node.due_ms for node in self._nodes.values())))
+            if not self._messages_in_flight and not self._pending_writes:
+                next_ms = max(next_ms, ceil(min(node.next_tick_due_ms for node in self._nodes.values())))
 
     def _step(self) -> None:
         """Deliver the last millisecond's messages, complete its writes, and collect each node's output."""
-        arrived, self._sent = self._sent, []
+        arrived, self._messages_in_flight = self._messages_in_flight, []
         written, self._pending_writes = self._pending_writes, []
         for envelope in arrived:
             if envelope.receiver in self._nodes:
@@ -119,6 +119,6 @@ class LockstepCluster:
                 self._pending_writes.append((node, ready))
 
     def _send(self, envelopes: Iterable[Envelope]) -> None:
-        self._sent += [
+        self._messages_in_flight += [
             envelope for envelope in envelopes if {envelope.sender, envelope.receiver} in self._links
         ]

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftkv.consensus import ConsensusNode, Envelope, messages
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, Index, NodeId
 from raftkv.sim.world.story import LaneState, LogView, Story, StoryStep
@@ -47,7 +47,7 @@ class ProtocolRecorder:
         logs = capture_logs(nodes)
         self._recording = ProtocolRecording(lanes=list(logs), first_logs=logs)
         self._started_ms = self._now_ms = now_ms
-        self._committed = max(log.committed for log in logs.values())
+        self._commit_index = max(log.committed for log in logs.values())
         self._leader = find_leader(nodes)
         if self._leader is not None:
             self.record_event(self._leader, f"is the leader of term {self._leader.current_term}.")
@@ -68,9 +68,11 @@ class ProtocolRecorder:
         at_ms = self._now_ms - self._started_ms
         # An empty state leaves the lane unchanged.
         state: LaneState = "" if name in nodes else "down"
-        self._add_step(StoryStep(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state))
+        self._add_step_unless_repeated(
+            StoryStep(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state)
+        )
 
-    def advance_to(self, now_ms: int, sent: Sequence[Envelope]) -> None:
+    def record_tick(self, now_ms: int, sent: Sequence[Envelope]) -> None:
         """Advance to ``now_ms``, and record the messages ``sent`` since the last call."""
         recording = self._recording
         nodes = self._nodes
@@ -89,12 +91,12 @@ class ProtocolRecorder:
             if isinstance(message, messages.AppendEntries | messages.Promise):
                 recording.entries += len(message.entries)
         for step in _build_message_steps(now_ms - self._started_ms, nodes, sent):
-            self._add_step(step)
-        if self._leader is not None and self._leader.commit_index > self._committed:
-            self._committed = self._leader.commit_index
-            self.record_event(self._leader, f"commits entry {self._committed}: a majority has it on disk.")
+            self._add_step_unless_repeated(step)
+        if self._leader is not None and self._leader.commit_index > self._commit_index:
+            self._commit_index = self._leader.commit_index
+            self.record_event(self._leader, f"commits entry {self._commit_index}: a majority has it on disk.")
 
-    def _add_step(self, step: StoryStep) -> None:
+    def _add_step_unless_repeated(self, step: StoryStep) -> None:
         if any(_make_dedup_key(step) == _make_dedup_key(earlier) for earlier in self._recording.steps):
             self._recording.omitted_steps += 1
         else:
@@ -143,7 +145,9 @@ def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope])
 
             # The candidate votes for itself.
             votes = 1 + list(others.values()).count(True)
-            texts.append(f"{votes} of {voters} votes: {'a' if votes >= majority(voters) else 'no'} majority.")
+            texts.append(
+                f"{votes} of {voters} votes: {'a' if votes >= majority_size(voters) else 'no'} majority."
+            )
         steps.append(
             StoryStep(at_ms, requester, " ".join(texts), capture_logs(nodes), message_type.__name__, others)
         )
@@ -182,8 +186,10 @@ def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
         case messages.PreVoteReply() | messages.RequestVoteReply():
             candidate_log = nodes[envelope.receiver].log
             voter_log = nodes[envelope.sender].log
-            # ``is_up_to_date`` tests whether the given log end is at least as recent as the voter's.
-            is_behind = not voter_log.is_up_to_date(candidate_log.last_index, candidate_log.last_term)
+            # ``is_candidate_up_to_date`` tests whether the given log end is at least as recent as the voter's.
+            is_behind = not voter_log.is_candidate_up_to_date(
+                candidate_log.last_index, candidate_log.last_term
+            )
             return "Rejected: entries are missing." if is_behind else "Rejected."
         case messages.AppendEntries(entries=entries) if entries:
             return f"append {_format_entry_range(entries)}."

@@ -79,15 +79,15 @@ class DiskFaults:
     def inject_fsync_error(self) -> None:
         """Make a node's next fsync call fail, or its next three."""
         server = self._injector.random.choice(self._injector.servers)
-        server.files.fail_syncs = self._injector.random.choice((1, 1, 3))
+        server.files.syncs_to_fail = self._injector.random.choice((1, 1, 3))
 
     def inject_write_error(self) -> None:
-        self._injector.random.choice(self._injector.servers).files.fail_writes = 1
+        self._injector.random.choice(self._injector.servers).files.writes_to_fail = 1
 
     def inject_read_error(self) -> None:
         """Make a node's next read fail, and kill the node, because the log is read at startup."""
         server = self._injector.random.choice(self._injector.servers)
-        server.files.fail_reads = 1
+        server.files.reads_to_fail = 1
         server.kill()
 
     def inject_flipped_bit(self) -> None:
@@ -107,7 +107,7 @@ class DiskFaults:
         """
         if not self._can_corrupt(server):
             return False
-        self._world.trace(f"{server.name} disk flips {server.files.flip_bit(suffix)}")
+        self._world.trace(f"{server.name} disk flips {server.files.flip_random_bit(suffix)}")
         return True
 
     def _can_corrupt(self, server: SimServer) -> bool:
@@ -152,8 +152,13 @@ class DiskFaults:
     def on_server_exit(self, server: SimServer) -> None:
         """Apply any pending corruption if the shutdown was graceful. Called whenever a process exits."""
         corrupt = self._pending_corruption.pop(server, None)
-        was_graceful = server.disk is not None and server.disk.is_stopped
-        if corrupt is not None and was_graceful and not self._injector.stopped and self._can_corrupt(server):
+        was_graceful = server.disk is not None and server.disk.was_closed_cleanly
+        if (
+            corrupt is not None
+            and was_graceful
+            and not self._injector.is_stopped
+            and self._can_corrupt(server)
+        ):
             corrupt()
             self._world.probes["log lost its end after an orderly stop"] += 1
 
@@ -204,24 +209,24 @@ class DiskFaults:
         Called at each step of taking, sending or receiving a snapshot. Transfers are rarer, so their steps
         have a higher failure probability.
         """
-        if self._world.now_ms < self._snapshots_fail_until_ms and not self._injector.stopped:
+        if self._world.now_ms < self._snapshots_fail_until_ms and not self._injector.is_stopped:
             flip_bit = partial(self._try_flip_bit, suffix=".snap") if is_transfer else self._try_flip_bit
             failures = self._injector.cut_power, self._injector.disconnect, SimServer.kill, flip_bit, flip_bit
             if self._injector.random.random() < (0.5 if is_transfer else self._snapshot_failure_rate):
-                self._injector.fail_soon(
+                self._injector.fail_after_current_event(
                     server, probe="fault during a snapshot", fail=self._injector.random.choice(failures)
                 )
 
     def inject_isolate_long(self) -> None:
         """Partition a follower while the other nodes take snapshots and discard log entries."""
-        follower = self._injector.pick_from(
+        follower = self._injector.pick_server_from(
             [server for server in self._injector.running_servers() if not server.is_leader]
         )
         cut_links = self._network.cut_links(self._network.node_links(follower.name))
         self._world.trace("cut for long " + follower.name)
         duration_ms = self._injector.random.uniform(2, 6) * self._plan.outage_ms
         self._injector.call_later(duration_ms / 2, self._take_snapshots)
-        self._injector.call_later(duration_ms, partial(self._reconnect, cut_links))
+        self._injector.call_later(duration_ms, partial(self._maybe_corrupt_snapshot_and_reconnect, cut_links))
         if not cut_links:
             raise FaultNotApplicable
 
@@ -229,7 +234,7 @@ class DiskFaults:
         for server in self._injector.running_servers():
             server.take_snapshot()
 
-    def _reconnect(self, cut_links: list[Link]) -> None:
+    def _maybe_corrupt_snapshot_and_reconnect(self, cut_links: list[Link]) -> None:
         """Reconnect a lagging follower, sometimes after corrupting the leader's snapshot it may need."""
         if self._injector.random.random() < 0.6:
             for server in self._injector.current_leaders():
@@ -241,7 +246,7 @@ class DiskFaults:
         leader = self._injector.pick_leader()
         if not self._can_corrupt(leader):
             raise FaultNotApplicable
-        follower = self._injector.pick_from(self._injector.other_servers(leader))
+        follower = self._injector.pick_server_from(self._injector.other_servers(leader))
         cut_links = self._network.cut_links(self._network.node_links(follower.name))
         self._world.trace(f"cut {follower.name} until it needs a snapshot")
 

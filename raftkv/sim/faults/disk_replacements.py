@@ -2,7 +2,7 @@
 
 This may also happen while all nodes are down. The other members must reject the node, and no acknowledged
 write may be lost. A majority of the disks always stays intact. A server with a replaced disk has
-``is_replaced`` set, and also ``is_foreign`` if every member can detect the replacement.
+``has_replaced_disk`` set, and also ``has_foreign_disk`` if every member can detect the replacement.
 
 An older copy is restored only in the two cases in which it can be detected (docs/reference/guarantees.md,
 "What raftkv doesn't guarantee"):
@@ -67,7 +67,7 @@ class DiskReplacementFaults:
         if is_before_bootstrap:
             # Assume that the member hasn't been queried yet, and can join. If the cluster rejects it after
             # all, ``handle_rejection_if_justified`` marks its disk as replaced again.
-            server.is_replaced = server.is_foreign = False
+            server.has_replaced_disk = server.has_foreign_disk = False
             self._wiped_at_ms[server.name] = self._world.now_ms
 
     def _can_lose_disk(self, server: SimServer) -> bool:
@@ -82,9 +82,9 @@ class DiskReplacementFaults:
             max_lost = (self._plan.size - 1) // 2
         if not self._cluster_exists():
             # A single node has nothing to lose before bootstrap.
-            return self._plan.size == 1 or len(self._find_recently_wiped()) < max_lost
+            return self._plan.size == 1 or len(self._find_wiped_during_bootstrap()) < max_lost
         return (
-            self.operator.replacing is None
+            self.operator.server_being_replaced is None
             and not server.has_lost_data
             and self.count_lost_disks() < max_lost
         )
@@ -92,7 +92,7 @@ class DiskReplacementFaults:
     def count_lost_disks(self) -> int:
         """Return the number of members that have lost their data, which must remain a minority."""
         lost = [server for server in self._injector.servers if server.has_lost_data]
-        return len(lost) + len(self._find_recently_wiped())
+        return len(lost) + len(self._find_wiped_during_bootstrap())
 
     def _maybe_cut_all_power(self) -> None:
         if self._injector.random.random() < 0.5:
@@ -117,21 +117,21 @@ class DiskReplacementFaults:
         self._world.trace(f"{server.name} gets {description}")
         server.replace_disk(disk, is_foreign=is_foreign)
         if self._plan.replaces_members and self._cluster_exists():
-            self.operator.replace(server)
+            self.operator.start_replacement(server)
             if self._plan.size >= 5:
                 # With five or more members, a majority remains even if a second member is partitioned.
                 bystander = self._injector.random.choice(self._injector.other_servers(server))
                 cut_links = self._network.cut_links(self._network.node_links(bystander.name))
-                self._keep_disconnected(server, cut_links)
+                self._hold_partition_until_replaced(server, cut_links)
 
-    def _keep_disconnected(self, replaced: SimServer, cut_links: list[Link]) -> None:
+    def _hold_partition_until_replaced(self, replaced: SimServer, cut_links: list[Link]) -> None:
         """Keep a node partitioned during a member replacement, so that it doesn't learn of the new disk.
 
         Afterwards, request a leadership transfer to the ``replaced`` member, and then heal the partition.
         """
-        if self.operator.replacing is not None:
+        if self.operator.server_being_replaced is not None:
             self._injector.call_later(
-                self._plan.outage_ms / 4, partial(self._keep_disconnected, replaced, cut_links)
+                self._plan.outage_ms / 4, partial(self._hold_partition_until_replaced, replaced, cut_links)
             )
             return
         for leader in self._injector.current_leaders():
@@ -146,12 +146,12 @@ class DiskReplacementFaults:
         The list is empty if all members that haven't joined have lost their disks.
         """
         unjoined = [server for server in self._injector.servers if server.durable.is_blank]
-        all_replaced = all(server.is_replaced for server in unjoined)
+        all_replaced = all(server.has_replaced_disk for server in unjoined)
         return [] if all_replaced else [server for server in unjoined if server.is_up]
 
     def inject_fail_initial_member(self) -> None:
         """Cut the power of an initial member that hasn't joined yet, or wipe its disk."""
-        server = self._injector.pick_from(self._running_unjoined_members())
+        server = self._injector.pick_server_from(self._running_unjoined_members())
         if self._injector.random.random() < 0.5 and self._can_lose_disk(server):
             self._wipe_disk(server)
         else:
@@ -181,9 +181,9 @@ class DiskReplacementFaults:
             random_candidate = self._injector.random.choice(candidates)
             server = self._injector.random.choice((candidates[0], random_candidate))
             self._wipe_disk(server)
-            self._injector.restart(server)
+            self._injector.restart_if_down(server)
 
-    def may_reject_initial_member(self, server: SimServer) -> bool:
+    def handle_rejection_if_justified(self, server: SimServer) -> bool:
         """Handle the cluster's rejection of the initial member ``server``. Return False if it is unjustified.
 
         There are two valid reasons:
@@ -197,21 +197,23 @@ class DiskReplacementFaults:
         configs = [entry for entry in server.durable.committed if entry.kind is EntryKind.CONFIG]
         was_removed = any(server.name not in decode_membership(entry.data).members for entry in configs)
         if was_removed:
-            server.joins = True
+            server.starts_as_new_member = True
             return True
-        if server not in self._find_recently_wiped():
+        if server not in self._find_wiped_during_bootstrap():
             return False
-        server.is_replaced = True
+        server.has_replaced_disk = True
         if self._plan.replaces_members:
-            self.operator.replace(server)
+            self.operator.start_replacement(server)
         return True
 
-    def _find_recently_wiped(self) -> list[SimServer]:
+    def _find_wiped_during_bootstrap(self) -> list[SimServer]:
         """Return the unjoined members that may have been wiped after they responded to a bootstrap query."""
         # A response can't be older than ``TIMEOUT_S``, the timeout of the bootstrap queries.
         earliest_query_ms = (self._cluster_created_at_ms or self._world.now_ms) - TIMEOUT_S * 1000
         unjoined = [
-            server for server in self._injector.servers if server.durable.is_blank and not server.is_replaced
+            server
+            for server in self._injector.servers
+            if server.durable.is_blank and not server.has_replaced_disk
         ]
         return [
             server
@@ -240,12 +242,12 @@ class DiskReplacementFaults:
         if not self._can_lose_disk(server):
             if self._plan.replaces_members:
                 # The restore may become possible later.
-                self._schedule_restore(server, server.copy_disk() if server.is_replaced else copy)
-        elif self._is_newer_incarnation_replicated(server, copy.durable):
+                self._schedule_restore(server, server.copy_disk() if server.has_replaced_disk else copy)
+        elif self._can_all_detect_stale_copy(server, copy.durable):
             self._world.probes["copy from before a known start"] += 1
             self._maybe_cut_all_power()
             self._replace_disk(server, copy, "an older copy, as all know,", is_foreign=True)
-        elif self._has_acked_later_entries(server, copy.durable):
+        elif self._can_leader_detect_stale_copy(server, copy.durable):
             self._world.probes["copy from before an acknowledgement"] += 1
             self._replace_disk(server, copy, "an older copy, as the leader knows,", is_foreign=False)
         else:
@@ -257,7 +259,7 @@ class DiskReplacementFaults:
                 copy = server.copy_disk()
             self._schedule_restore(server, copy)
 
-    def _is_newer_incarnation_replicated(self, server: SimServer, copy: DurableState) -> bool:
+    def _can_all_detect_stale_copy(self, server: SimServer, copy: DurableState) -> bool:
         """Return whether all logs register a later incarnation than ``copy``, or another data directory."""
         # The membership entry that made the copy outdated.
         outdated_by: Entry | None = None
@@ -266,16 +268,16 @@ class DiskReplacementFaults:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)
                 is_copy_acceptable = registered is None or (
-                    registered.directory == copy.directory and registered.number <= copy.incarnation
+                    registered.directory == copy.directory_id and registered.number <= copy.incarnation
                 )
                 if is_copy_acceptable:
                     outdated_by = None
                 elif outdated_by is None:
                     outdated_by = entry
-        members = [member for member in self._injector.servers if not member.is_foreign]
+        members = [member for member in self._injector.servers if not member.has_foreign_disk]
         return outdated_by is not None and all(member.durable.has_entry(outdated_by) for member in members)
 
-    def _has_acked_later_entries(self, server: SimServer, copy: DurableState) -> bool:
+    def _can_leader_detect_stale_copy(self, server: SimServer, copy: DurableState) -> bool:
         """Return whether a leader knows that ``server`` acknowledged committed entries that ``copy`` lacks.
 
         The hard state and the incarnation must be unchanged, and all other members must have the server's
@@ -285,7 +287,7 @@ class DiskReplacementFaults:
         has_changed = (copy.hard_state, copy.incarnation) != (current.hard_state, current.incarnation)
         if has_changed or not current.entries:
             return False
-        others = [other for other in self._injector.other_servers(server) if not other.is_foreign]
+        others = [other for other in self._injector.other_servers(server) if not other.has_foreign_disk]
         if not all(other.durable.has_entry(current.entries[-1]) for other in others):
             return False
         nodes = [other.consensus for other in others if other.consensus is not None]

@@ -67,7 +67,7 @@ class HistoryFaults:
         for server in servers:
             if skew_ms < server.clock_skew_ms:
                 self._world.probes["clock set back"] += 1
-            self._world.record_step(server.name, f"has a clock that is {skew_ms / 1000:+.0f} s off")
+            self._world.record_story_step(server.name, f"has a clock that is {skew_ms / 1000:+.0f} s off")
             server.clock_skew_ms = skew_ms
 
     def inject_flip_archive_bits(self) -> None:
@@ -76,8 +76,8 @@ class HistoryFaults:
         Nonzero bytes are preferred, because most of the file is unused.
         """
         random = self._injector.random
-        server = self._injector.pick_from(self._injector.servers)
-        data = bytearray(server.archive.read())
+        server = self._injector.pick_server_from(self._injector.servers)
+        data = bytearray(server.archive.close_and_read())
         if not data:
             raise FaultNotApplicable
         flip_probability = random.choice((0.1, 0.3, 1.0))
@@ -86,44 +86,44 @@ class HistoryFaults:
                 candidates = (page_start + random.randrange(_PAGE_BYTES) for _ in range(100))
                 offset = next((candidate for candidate in candidates if data[candidate]), page_start)
                 data[offset] ^= 1 << random.randrange(8)
-        self._world.record_step(server.name, "has flipped bits in its archive")
+        self._world.record_story_step(server.name, "has flipped bits in its archive")
         self.corrupted_servers.add(server.name)
-        server.archive.corrupt(bytes(data))
+        server.archive.write_corrupted_data(bytes(data))
 
     def inject_lose_archive(self) -> None:
         """Kill a node and delete its archive, as an operator might."""
-        server = self._injector.pick_from(self._injector.servers)
+        server = self._injector.pick_server_from(self._injector.servers)
         server.kill()
-        self._world.record_step(server.name, "loses its archive")
+        self._world.record_story_step(server.name, "loses its archive")
         self.corrupted_servers.add(server.name)
         server.archive.delete()
 
     def inject_short_of_space(self) -> None:
         """Simulate another program that fills a disk, completely or nearly, for a few seconds."""
-        server = self._injector.pick_from(self._injector.servers)
+        server = self._injector.pick_server_from(self._injector.servers)
         free_bytes = self._injector.random.choice(_FREE_BYTES)
-        self._world.record_step(server.name, f"has {free_bytes} bytes left on its disk")
+        self._world.record_story_step(server.name, f"has {free_bytes} bytes left on its disk")
         self.degraded_servers.add(server.name)
         server.files.fill_disk(free_bytes)
         self._schedule_recovery(server.files.restore_free_space)
 
     def inject_block_archive(self) -> None:
         """Make every access to an archive fail for a few seconds, sometimes with a snapshot meanwhile."""
-        server = self._injector.pick_from(self._injector.servers)
-        error = server.archive.error = self._injector.random.choice(_TRANSIENT_ERRORS)
-        self._world.record_step(server.name, f"gets {error.__name__} from its archive")
+        server = self._injector.pick_server_from(self._injector.servers)
+        error = server.archive.injected_error = self._injector.random.choice(_TRANSIENT_ERRORS)
+        self._world.record_story_step(server.name, f"gets {error.__name__} from its archive")
         self.degraded_servers.add(server.name)
         if self._injector.random.random() < 0.5:
             self._injector.call_later(1_000, server.take_snapshot)
-        self._schedule_recovery(partial(setattr, server.archive, "error", None))
+        self._schedule_recovery(partial(setattr, server.archive, "injected_error", None))
 
     def inject_slow_archive(self) -> None:
         """Slow down a disk for a few seconds: slightly for the log, and severely for the archive."""
-        server = self._injector.pick_from(self._injector.servers)
-        self._world.record_step(server.name, "has a slow disk")
-        server.archive.slow_ms = self._injector.random.choice((200.0, 1_500.0))
+        server = self._injector.pick_server_from(self._injector.servers)
+        self._world.record_story_step(server.name, "has a slow disk")
+        server.archive.wakeup_delay_ms = self._injector.random.choice((200.0, 1_500.0))
         self._injector.slow_down_disk(server, fsync_delay_ms=100.0)
-        self._schedule_recovery(partial(setattr, server.archive, "slow_ms", 0.0))
+        self._schedule_recovery(partial(setattr, server.archive, "wakeup_delay_ms", 0.0))
 
     def _schedule_recovery(self, recover: Callable[[], object]) -> None:
         self._injector.call_later(self._injector.random.uniform(1_000, 6_000), recover)
@@ -131,12 +131,12 @@ class HistoryFaults:
     def inject_miss_changes(self) -> None:
         """Partition a follower until the other nodes have discarded the entries that it lacks."""
         injector = self._injector
-        follower = injector.pick_from(
+        follower = injector.pick_server_from(
             [server for server in injector.running_servers() if not server.is_leader]
         )
         cut_links = injector.network.cut_links(injector.network.node_links(follower.name))
         duration_ms = injector.random.uniform(3_000, 8_000)
-        self._world.record_step(follower.name, "is cut off for long")
+        self._world.record_story_step(follower.name, "is cut off for long")
         # Take two snapshots, because a node retains its log back to the older of its two newest snapshots.
         for before_healing_ms in (1_000, 500):
             injector.call_later(duration_ms - before_healing_ms, self._take_snapshots)

@@ -36,14 +36,14 @@ class FaultInjector:
         self.network = context.network
         self.servers_by_name = servers
         self.servers = list(servers.values())
-        self.names = list(servers)
-        self.stopped = False
+        self.server_names = list(servers)
+        self.is_stopped = False
 
     def call_later(self, delay_ms: float, callback: Callable[[], object]) -> None:
         """Schedule ``callback``, but skip it if fault injection has stopped by then."""
 
         def call_unless_stopped() -> None:
-            if not self.stopped:
+            if not self.is_stopped:
                 callback()
 
         self.world.call_later(delay_ms, call_unless_stopped)
@@ -60,7 +60,7 @@ class FaultInjector:
     def other_servers(self, server: SimServer) -> list[SimServer]:
         return [other for other in self.servers if other.name != server.name]
 
-    def pick_from(self, servers: list[SimServer]) -> SimServer:
+    def pick_server_from(self, servers: list[SimServer]) -> SimServer:
         """Pick one of ``servers`` at random. Raises ``FaultNotApplicable`` if there are none."""
         if not servers:
             raise FaultNotApplicable
@@ -76,13 +76,13 @@ class FaultInjector:
 
     def pick_server_name(self) -> NodeId:
         """Pick the name of a running server, or return the first name if all servers are down."""
-        return self.pick_running_server().name if self.running_servers() else self.names[0]
+        return self.pick_running_server().name if self.running_servers() else self.server_names[0]
 
     def pick_leader(self) -> SimServer:
         """Pick a leader. Requires at least three nodes, so that the others can elect a successor."""
-        return self.pick_from(self.current_leaders() if len(self.names) >= 3 else [])
+        return self.pick_server_from(self.current_leaders() if len(self.server_names) >= 3 else [])
 
-    def restart(self, server: SimServer) -> None:
+    def restart_if_down(self, server: SimServer) -> None:
         """Start ``server`` if it is down, occasionally with a power cut during startup."""
         if not server.is_up:
             self.world.probes["restart"] += 1
@@ -92,16 +92,18 @@ class FaultInjector:
 
     def slow_down_disk(self, server: SimServer, fsync_delay_ms: float) -> None:
         """Delay each of the server's fsync calls, for the duration of an outage."""
-        server.fsync_delay_ms = fsync_delay_ms
-        self.call_after_outage(partial(setattr, server, "fsync_delay_ms", 0.0))
+        server.extra_fsync_delay_ms = fsync_delay_ms
+        self.call_after_outage(partial(setattr, server, "extra_fsync_delay_ms", 0.0))
 
     def request_transfer(self, server: SimServer, target: NodeId | None) -> None:
         """Request a leadership transfer through ``server``. If ``target`` is None, the leader chooses."""
-        if server.accepts_requests and not self.stopped:
+        if server.accepts_requests and not self.is_stopped:
             self.world.trace(f"{server.name} is asked to let {target or 'another'} lead")
             server.transfer_leadership(target, self.plan.timeout_ms)
 
-    def fail_soon(self, server: SimServer, probe: str, fail: Callable[[SimServer], object]) -> None:
+    def fail_after_current_event(
+        self, server: SimServer, probe: str, fail: Callable[[SimServer], object]
+    ) -> None:
         """Call ``fail`` right after the current event, without any simulated time passing.
 
         The call increments the coverage counter named ``probe``. It is skipped if the server's current
@@ -124,16 +126,16 @@ class FaultInjector:
         """Cut the server's outgoing links, its incoming links, or both."""
         network = self.network
         get_links = self.random.choice((network.outgoing_links, network.incoming_links, network.node_links))
-        self.cut_links(get_links(server.name))
+        self.cut_links_temporarily(get_links(server.name))
 
-    def cut_links(self, links: Iterable[Link]) -> bool:
+    def cut_links_temporarily(self, links: Iterable[Link]) -> bool:
         """Cut ``links`` for the duration of an outage, and return whether there were any.
 
         A random subset of the receivers is notified of the broken connection.
         """
         cut_links = self.network.cut_links(links)
         # The empty name marks a step that concerns no particular node.
-        self.world.record_step("", f"cut {format_links(cut_links)}")
+        self.world.record_story_step("", f"cut {format_links(cut_links)}")
         notify_probability = self.random.choice((0.0, 0.5, 1.0))
         for sender, receiver in cut_links:
             if self.random.random() < notify_probability:
@@ -142,5 +144,5 @@ class FaultInjector:
         return bool(cut_links)
 
     def heal_links(self, links: list[Link]) -> None:
-        self.world.record_step("", f"heal {format_links(links)}")
+        self.world.record_story_step("", f"heal {format_links(links)}")
         self.network.heal_links(links)

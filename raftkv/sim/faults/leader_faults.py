@@ -63,16 +63,16 @@ class LeaderFaults:
         self._plan = injector.plan
         self._network = injector.network
         # When the "fail_on_progress" fault ends. *Progress* means winning an election or committing an entry.
-        self._progress_fails_until_ms = float("-inf")
+        self._fail_on_progress_until_ms = float("-inf")
         self._current_fork: _LogFork | None = None
 
     def inject_leader_churn(self) -> None:
         """Make leaders fail soon after their election and then return, as in figure 8 of the Raft paper."""
         until_ms = self._world.now_ms + self._injector.random.uniform(1, 4) * self._plan.outage_ms
         mean_interval_ms = self._injector.random.choice((2.0, 10.0, 60.0))
-        self._fail_leaders(until_ms, mean_interval_ms, self._injector.random)
+        self._fail_leaders_repeatedly(until_ms, mean_interval_ms, self._injector.random)
 
-    def _fail_leaders(self, until_ms: float, mean_interval_ms: float, random: Random) -> None:
+    def _fail_leaders_repeatedly(self, until_ms: float, mean_interval_ms: float, random: Random) -> None:
         """Crash or disconnect all current leaders, and repeat at random intervals until ``until_ms``."""
         if self._world.now_ms > until_ms:
             return
@@ -80,7 +80,9 @@ class LeaderFaults:
             fail = random.choice((self._injector.cut_power, self._injector.disconnect))
             fail(server)
         delay_ms = random.expovariate(1 / mean_interval_ms)
-        self._injector.call_later(delay_ms, partial(self._fail_leaders, until_ms, mean_interval_ms, random))
+        self._injector.call_later(
+            delay_ms, partial(self._fail_leaders_repeatedly, until_ms, mean_interval_ms, random)
+        )
 
     def inject_fail_on_progress(self) -> None:
         """For a while, make nodes fail before their peers learn of their election or commit.
@@ -88,30 +90,30 @@ class LeaderFaults:
         Together with the "leader_churn" fault, this covers figure 8 of the Raft paper.
         """
         duration_ms = self._injector.random.uniform(0.2, 2) * self._plan.outage_ms
-        self._progress_fails_until_ms = self._world.now_ms + duration_ms
+        self._fail_on_progress_until_ms = self._world.now_ms + duration_ms
 
     def on_election(self, name: NodeId) -> None:
         """Advance any log fork, and possibly disconnect the new leader before it replicates an entry."""
-        self._on_election_during_fork(name)
+        self._advance_log_fork(name)
         if self._injector.random.random() < 0.5:
-            self._fail_after_progress(name, self._cut_outgoing_or_all_links)
+            self._maybe_fail_after_election_or_commit(name, self._cut_outgoing_or_all_links)
 
     def on_commit(self, name: NodeId) -> None:
         """Possibly make ``name`` fail. Called when it is the first node to commit an entry."""
-        self._fail_after_progress(
+        self._maybe_fail_after_election_or_commit(
             name, self._injector.random.choice((self._injector.cut_power, self._cut_outgoing_or_all_links))
         )
 
-    def _fail_after_progress(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
-        if self._world.now_ms < self._progress_fails_until_ms:
-            self._injector.fail_soon(
+    def _maybe_fail_after_election_or_commit(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
+        if self._world.now_ms < self._fail_on_progress_until_ms:
+            self._injector.fail_after_current_event(
                 self._injector.servers_by_name[name], probe="fault after an election or commit", fail=fail
             )
 
     def _cut_outgoing_or_all_links(self, server: SimServer) -> None:
         """Cut the server's outgoing links, or all of its links. Messages in flight are lost too."""
         get_links = self._injector.random.choice((self._network.outgoing_links, self._network.node_links))
-        self._injector.cut_links(get_links(server.name))
+        self._injector.cut_links_temporarily(get_links(server.name))
 
     def inject_reelect_leader(self) -> None:
         """Partition a leader until another node is elected, and then transfer leadership back to it.
@@ -123,14 +125,16 @@ class LeaderFaults:
         cut_links = self._network.cut_links(self._list_bidirectional_links(leader))
         self._world.trace(f"{leader.name} is cut off until another one leads")
         until_ms = self._world.now_ms + 4 * self._plan.timing.election_timeout_max_ms
-        self._await_successor(leader, cut_links, until_ms)
+        self._transfer_back_after_election(leader, cut_links, until_ms)
 
-    def _await_successor(self, old_leader: SimServer, cut_links: list[Link], until_ms: float) -> None:
+    def _transfer_back_after_election(
+        self, old_leader: SimServer, cut_links: list[Link], until_ms: float
+    ) -> None:
         """Poll for a new leader until ``until_ms``, then heal the links and request a transfer back."""
         successors = [server for server in self._injector.current_leaders() if server is not old_leader]
         if not successors and self._world.now_ms < until_ms:
             self._injector.call_later(
-                POLL_MS, partial(self._await_successor, old_leader, cut_links, until_ms)
+                POLL_MS, partial(self._transfer_back_after_election, old_leader, cut_links, until_ms)
             )
             return
         self._injector.heal_links(cut_links)
@@ -168,12 +172,12 @@ class LeaderFaults:
         reply_delay_ms = random.uniform(0.6, 1) * (timing.election_timeout_min_ms - timing.heartbeat_ms)
         cut_delay_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
         self._network.clog_links(incoming, now_ms + reply_delay_ms)
-        self._cut_silently(cut_delay_ms, outgoing)
+        self._schedule_silent_link_cut(cut_delay_ms, outgoing)
         followers = [follower for _, follower in outgoing]
         self._injector.call_later(
             cut_delay_ms + _JUST_AFTER_MS, partial(self._notify_leader_lost, leader, followers)
         )
-        self._cut_silently(reply_delay_ms + _JUST_AFTER_MS, incoming)
+        self._schedule_silent_link_cut(reply_delay_ms + _JUST_AFTER_MS, incoming)
 
     def _isolate_and_notify_followers(self, leader: SimServer) -> None:
         """Partition the leader, and notify all followers of the broken connection.
@@ -186,7 +190,7 @@ class LeaderFaults:
             )
             for server in self._injector.other_servers(leader):
                 self._injector.slow_down_disk(server, fsync_delay_ms)
-        self._cut_silently(delay_ms=0.0, links=self._list_bidirectional_links(leader))
+        self._schedule_silent_link_cut(delay_ms=0.0, links=self._list_bidirectional_links(leader))
         for other in self._injector.other_servers(leader):
             self._network.disconnect(leader.name, other.name, notified=[other.name])
 
@@ -210,8 +214,8 @@ class LeaderFaults:
             for sender, receiver in links
             if sender in partitioned_names or receiver in partitioned_names
         ]
-        self._cut_silently(delay_ms=0.0, links=partitioned_links, duration_ms=delay_ms)
-        self._cut_silently(delay_ms, links)
+        self._schedule_silent_link_cut(delay_ms=0.0, links=partitioned_links, duration_ms=delay_ms)
+        self._schedule_silent_link_cut(delay_ms, links)
         to_restart = [server for server in others if server not in partitioned]
         self._injector.call_later(delay_ms, partial(self._kill_and_restart, to_restart))
         self._injector.call_later(delay_ms, partial(self._notify_leader_lost, leader, partitioned_names))
@@ -220,7 +224,7 @@ class LeaderFaults:
         for server in servers:
             if server.is_up:
                 server.kill()
-                self._injector.restart(server)
+                self._injector.restart_if_down(server)
 
     def _delay_leadership_transfer(self, leader: SimServer) -> None:
         """Delay the messages to a transfer's target until the leader may have chosen another target."""
@@ -235,7 +239,9 @@ class LeaderFaults:
             self._injector.call_later(
                 random.uniform(0, delay_ms), partial(self._injector.request_transfer, leader, leader.name)
             )
-        self._cut_silently(random.uniform(0.9, 1) * delay_ms, self._network.incoming_links(leader.name))
+        self._schedule_silent_link_cut(
+            random.uniform(0.9, 1) * delay_ms, self._network.incoming_links(leader.name)
+        )
 
     def _list_bidirectional_links(self, server: SimServer) -> list[Link]:
         return self._network.outgoing_links(server.name) + self._network.incoming_links(server.name)
@@ -245,7 +251,9 @@ class LeaderFaults:
         for other in others:
             self._network.on_peer_lost(other, leader.name)
 
-    def _cut_silently(self, delay_ms: float, links: list[Link], duration_ms: float | None = None) -> None:
+    def _schedule_silent_link_cut(
+        self, delay_ms: float, links: list[Link], duration_ms: float | None = None
+    ) -> None:
         """Cut ``links`` after ``delay_ms``, without notifying any node.
 
         The default duration is long enough to elect another leader.
@@ -257,7 +265,7 @@ class LeaderFaults:
             )
 
         def cut() -> None:
-            self._world.record_step("", f"cut {format_links(links)}")
+            self._world.record_story_step("", f"cut {format_links(links)}")
             cut_links = self._network.cut_links(links)
             self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut_links))
 
@@ -267,51 +275,51 @@ class LeaderFaults:
         """Start a log fork: partition the leader, and make it append entries that it can't replicate."""
         if self._current_fork is not None:
             raise FaultNotApplicable
-        leader = self._injector.pick_from(self._injector.current_leaders())
+        leader = self._injector.pick_server_from(self._injector.current_leaders())
         hub = self._injector.random.choice(self._injector.other_servers(leader))
         fork = self._current_fork = _LogFork(leader, hub)
-        self._connect_only(fork, (link for link in self._network.links if leader.name not in link))
+        self._cut_all_links_except(fork, (link for link in self._network.links if leader.name not in link))
         for number in range(1, FORK_ENTRIES + 1):
             # Compacting revision 1 appends an entry that changes nothing.
             append_noop = partial(leader.compact, 1, self._plan.timeout_ms)
             self._injector.call_later(number * self._plan.network.mean_delay_ms, append_noop)
         duration_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
-        self._injector.call_later(duration_ms, partial(self._end_fork, fork))
+        self._injector.call_later(duration_ms, partial(self._end_log_fork, fork))
 
-    def _on_election_during_fork(self, name: NodeId) -> None:
+    def _advance_log_fork(self, name: NodeId) -> None:
         """Isolate the fork's second leader when it is elected, or schedule the end if the hub wins."""
         fork = self._current_fork
-        if fork is None or self._injector.stopped:
+        if fork is None or self._injector.is_stopped:
             return
         if name == fork.hub.name:
             # Keep the partition for a few of the hub's slow fsyncs, so that only the fork's two leaders have
             # acknowledged the hub's entries when its first write completes.
-            self._injector.call_later(4 * fork.hub.fsync_delay_ms, partial(self._end_fork, fork))
+            self._injector.call_later(4 * fork.hub.extra_fsync_delay_ms, partial(self._end_log_fork, fork))
         elif fork.second_leader is None:
             fork.second_leader = self._injector.servers_by_name[name]
-            self._connect_only(fork, links=())
+            self._cut_all_links_except(fork, links=())
             # Give the second leader time to write its first entry.
             self._injector.call_later(
-                3 * self._plan.fsync_ms, partial(self._connect_hub, fork, fork.second_leader)
+                3 * self._plan.fsync_ms, partial(self._connect_hub_to_both_leaders, fork, fork.second_leader)
             )
 
-    def _connect_hub(self, fork: _LogFork, second_leader: SimServer) -> None:
+    def _connect_hub_to_both_leaders(self, fork: _LogFork, second_leader: SimServer) -> None:
         """Restart the second leader, slow down the hub's disk, and connect the hub to both leaders."""
         if fork is not self._current_fork:
             return
         second_leader.kill()
-        self._injector.restart(second_leader)
-        fork.hub.fsync_delay_ms = (
+        self._injector.restart_if_down(second_leader)
+        fork.hub.extra_fsync_delay_ms = (
             self._injector.random.uniform(0.1, 0.3) * self._plan.timing.election_timeout_min_ms
         )
 
         # Slow down the second leader's disk too, so that its Paxos promise arrives after the first leader's.
-        second_leader.fsync_delay_ms = fork.hub.fsync_delay_ms / 4
+        second_leader.extra_fsync_delay_ms = fork.hub.extra_fsync_delay_ms / 4
         from_hub = [(fork.hub.name, leader.name) for leader in (fork.first_leader, second_leader)]
         to_hub = [(leader, hub) for hub, leader in from_hub]
-        self._connect_only(fork, from_hub + to_hub)
+        self._cut_all_links_except(fork, from_hub + to_hub)
 
-    def _connect_only(self, fork: _LogFork, links: Iterable[Link]) -> None:
+    def _cut_all_links_except(self, fork: _LogFork, links: Iterable[Link]) -> None:
         """Cut all links except ``links``, replacing the fork's previous cuts."""
         previous_cuts = fork.cut_links
         connected = {*links}
@@ -321,9 +329,9 @@ class LeaderFaults:
         self._network.heal_links(previous_cuts)
         self._world.trace(f"fork: left are {format_links(sorted(connected))}")
 
-    def _end_fork(self, fork: _LogFork) -> None:
+    def _end_log_fork(self, fork: _LogFork) -> None:
         if fork is self._current_fork:
             self._current_fork = None
-            self._connect_only(fork, self._network.links)
+            self._cut_all_links_except(fork, self._network.links)
             for server in self._injector.servers:
-                server.fsync_delay_ms = 0.0
+                server.extra_fsync_delay_ms = 0.0

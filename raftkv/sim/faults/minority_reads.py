@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from raftkv.consensus.quorum import majority
+from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import AddLearner, Membership
 from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable, format_links
 from raftkv.sim.node.server import SimServer
@@ -39,46 +39,48 @@ class MinorityReadFaults:
         members = [server for server in others if server.name in membership.members]
         peers = [server for server in members if _has_quorum_without(membership, leader, server)]
         if peers:
-            self._partition(leader, self._injector.pick_from(peers))
+            self._partition_and_schedule_reads(leader, self._injector.pick_server_from(peers))
             return
         if self._plan.spares:
-            spare = self._injector.pick_from([server for server in others if server not in members])
+            spare = self._injector.pick_server_from([server for server in others if server not in members])
             change = AddLearner(spare.name, address=f"{spare.name}:1", promote=False)
             self._world.trace(f"{leader.name} is asked for {change}")
             leader.change_members(change, force=False, timeout_ms=self._plan.timeout_ms)
         raise FaultNotApplicable
 
-    def _partition(self, leader: SimServer, peer: SimServer) -> None:
+    def _partition_and_schedule_reads(self, leader: SimServer, peer: SimServer) -> None:
         minority = (leader.name, peer.name)
         cut_links = self._network.cut_links(
             (sender, receiver)
             for sender, receiver in self._network.links
             if (sender in minority) != (receiver in minority)
         )
-        self._world.record_step("", f"cut {format_links(cut_links)}")
-        for name in self._injector.names:
+        self._world.record_story_step("", f"cut {format_links(cut_links)}")
+        for name in self._injector.server_names:
             if name not in minority:
                 self._network.disconnect(leader.name, name, notified=[name])
         duration_ms = self._plan.timing.election_timeout_max_ms
         for number in range(READS_PER_PARTITION):
             self._injector.call_later(
-                number * duration_ms / READS_PER_PARTITION, partial(self._send_requests, leader, peer)
+                number * duration_ms / READS_PER_PARTITION, partial(self._attempt_stale_read, leader, peer)
             )
         self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut_links))
 
-    def _send_requests(self, old_leader: SimServer, peer: SimServer) -> None:
+    def _attempt_stale_read(self, old_leader: SimServer, peer: SimServer) -> None:
         """Send a write to the new leader, if there is one, and a read to ``peer``."""
         for leader in self._injector.current_leaders():
             if leader is not old_leader:
-                self._clients.send(ONE_SHOT_CLIENT, leader, self._plan.timeout_ms, is_read=False)
-        read = self._clients.send(ONE_SHOT_CLIENT, peer, self._plan.timeout_ms, is_read=True)
+                self._clients.send_random_request(
+                    ONE_SHOT_CLIENT, leader, self._plan.timeout_ms, is_read=False
+                )
+        read = self._clients.send_random_request(ONE_SHOT_CLIENT, peer, self._plan.timeout_ms, is_read=True)
         node = old_leader.consensus
         # For coverage, count the reads that hit the window: the read is pending (it has no outcome), and the
         # old leader still leads, but lacks commits that preceded the read.
         if (
             node is not None
             and old_leader.is_leader
-            and node.commit_index < read.commit_index
+            and node.commit_index < read.commit_index_at_start
             and not read.outcome
         ):
             role = "learner" if node.membership.get_learner(peer.name) else "follower"
@@ -87,5 +89,6 @@ class MinorityReadFaults:
 
 def _has_quorum_without(membership: Membership, leader: SimServer, peer: SimServer) -> bool:
     return all(
-        len({*voters} - {leader.name, peer.name}) >= majority(len(voters)) for voters in membership.voter_sets
+        len({*voters} - {leader.name, peer.name}) >= majority_size(len(voters))
+        for voters in membership.voter_sets
     )

@@ -22,7 +22,7 @@ class NetworkFaults:
 
     def _partition(self, links: Iterable[Link]) -> None:
         """Cut ``links`` for a random time. Raises ``FaultNotApplicable`` if ``links`` is empty."""
-        if not self._injector.cut_links(links):
+        if not self._injector.cut_links_temporarily(links):
             raise FaultNotApplicable
 
     def inject_isolate(self) -> None:
@@ -36,7 +36,7 @@ class NetworkFaults:
 
     def _pick_node_subset(self) -> list[NodeId]:
         """Pick a nonempty subset of the nodes that omits at least one, unless there is only one node."""
-        names = self._injector.random.sample(self._injector.names, len(self._injector.names))
+        names = self._injector.random.sample(self._injector.server_names, len(self._injector.server_names))
         return names[: self._injector.random.randint(1, max(1, len(names) - 1))]
 
     def inject_split(self) -> None:
@@ -51,16 +51,16 @@ class NetworkFaults:
     def inject_bridge(self) -> None:
         """Partition the nodes into two sides, except for one node that stays connected to both."""
         side = self._pick_node_subset()
-        bridge = self._injector.random.choice(self._injector.names)
+        bridge = self._injector.random.choice(self._injector.server_names)
         links = [link for link in self._network.links if bridge not in link]
         self._partition(
             (sender, receiver) for sender, receiver in links if (sender in side) != (receiver in side)
         )
 
     def _pick_link(self) -> Link:
-        if len(self._injector.names) < 2:
+        if len(self._injector.server_names) < 2:
             raise FaultNotApplicable
-        sender, receiver = self._injector.random.sample(self._injector.names, 2)
+        sender, receiver = self._injector.random.sample(self._injector.server_names, 2)
         return sender, receiver
 
     def inject_cut_pair(self) -> None:
@@ -87,7 +87,7 @@ class NetworkFaults:
 
     def inject_swizzle(self) -> None:
         """Clog and unclog nodes at different times, like FoundationDB's swizzle-clogging."""
-        for name in self._injector.names:
+        for name in self._injector.server_names:
             if self._injector.random.random() < 0.5:
                 delay_ms = self._injector.random.uniform(0, self._plan.outage_ms)
                 duration_ms = self._injector.random.uniform(0, 2 * self._plan.outage_ms)
@@ -95,7 +95,7 @@ class NetworkFaults:
                 self._injector.call_later(
                     delay_ms, partial(self._network.clog_links, self._network.node_links(name), until_ms)
                 )
-        if len(self._injector.names) == 1:
+        if len(self._injector.server_names) == 1:
             # A single node has no links, so nothing was clogged.
             raise FaultNotApplicable
 

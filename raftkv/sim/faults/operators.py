@@ -42,7 +42,7 @@ class MemberReplacer:
     """A simulated operator that replaces one member at a time, even after fault injection has stopped.
 
     ``server.joins`` (the equivalent of ``--join``) marks the phase: False while the old member is being
-    removed, and True while the new member is being added. ``server.is_replaced`` marks a server whose *disk*
+    removed, and True while the new member is being added. ``server.has_replaced_disk`` marks a server whose *disk*
     was replaced, until it is a voter again.
     """
 
@@ -53,52 +53,56 @@ class MemberReplacer:
         self._plan = context.plan
         # A separate generator. ``outage_ms`` merely serves as a seed that varies from run to run.
         self._random = Random(context.plan.outage_ms)
-        self.replacing: SimServer | None = None
+        self.server_being_replaced: SimServer | None = None
         self._requested_change_type: type[MembershipChange] | None = None
 
         # The timeout of each membership change request.
         self.timeout_ms = context.plan.timeout_ms
 
-        self._timeout_at_ms = 0.0
+        self._request_deadline_ms = 0.0
 
-    def replace(self, server: SimServer) -> None:
+    def start_replacement(self, server: SimServer) -> None:
         """Start replacing ``server`` after a random delay. ``server_being_replaced`` is None once done."""
-        assert self.replacing is None
-        self.replacing = server
+        assert self.server_being_replaced is None
+        self.server_being_replaced = server
         self._requested_change_type = None
-        server.joins = False
+        server.starts_as_new_member = False
         self._world.call_later(self._random.expovariate(1 / self._plan.outage_ms), self._advance_replacement)
 
     def _advance_replacement(self) -> None:
         """Request the next membership change, and poll until the server is a voter again."""
-        server = self.replacing
+        server = self.server_being_replaced
         assert server is not None
         # The last committed membership.
         membership = self._checks.membership
-        if server.joins and not membership.is_joint and server.name in membership.voters:
+        if server.starts_as_new_member and not membership.is_joint and server.name in membership.voters:
             self._world.probes["member replaced"] += 1
             self._world.trace(f"{server.name} is a member again")
-            server.is_replaced = server.durable.is_replaced = False
-            self.replacing = None
+            server.has_replaced_disk = server.durable.is_replaced = False
+            self.server_being_replaced = None
             return
-        change = None if membership.is_joint else self._next_change(server, membership)
+        change = None if membership.is_joint else self._choose_next_membership_change(server, membership)
         # Repeat a request only after it has timed out, because it may still take effect until then.
-        is_pending = type(change) is self._requested_change_type and self._world.now_ms < self._timeout_at_ms
+        is_pending = (
+            type(change) is self._requested_change_type and self._world.now_ms < self._request_deadline_ms
+        )
         if change is not None and not is_pending:
             self._requested_change_type = type(change)
-            self._timeout_at_ms = self._world.now_ms + self.timeout_ms
+            self._request_deadline_ms = self._world.now_ms + self.timeout_ms
             if isinstance(change, AddLearner):
                 self._prepare_empty_disk(server)
             self._request_change(change)
-        if server.joins:
+        if server.starts_as_new_member:
             server.start()
         self._world.call_later(POLL_MS, self._advance_replacement)
 
-    def _next_change(self, server: SimServer, membership: Membership) -> MembershipChange | None:
+    def _choose_next_membership_change(
+        self, server: SimServer, membership: Membership
+    ) -> MembershipChange | None:
         """Return the next change to request, or None while the new member waits for its promotion."""
         if server.name not in membership.members:
             return AddLearner(server.name, address=f"{server.name}:1", promote=True)
-        return None if server.joins else RemoveMember(server.name)
+        return None if server.starts_as_new_member else RemoveMember(server.name)
 
     def _prepare_empty_disk(self, server: SimServer) -> None:
         """Give ``server`` an empty data directory, so that it joins as a new member."""
@@ -106,10 +110,10 @@ class MemberReplacer:
         # A "foreign" disk is one that the members must reject, whereas they must accept this one.
         server.replace_disk(disk=None, is_foreign=False)
         self._checks.discard_votes(server.name)
-        server.joins = True
+        server.starts_as_new_member = True
 
     def _request_change(self, change: MembershipChange) -> None:
-        members = [server for server in self._servers.values() if not server.is_replaced]
+        members = [server for server in self._servers.values() if not server.has_replaced_disk]
         available = [server for server in members if server.accepts_requests]
         if available:
             leaders = [server for server in available if server.is_leader]

@@ -43,13 +43,15 @@ class ProcessFaults:
     def on_slice(self, server: SimServer) -> None:
         """Randomly inject a queued crash or snapshot request. Called between two slices of a command."""
         injector = self._injector
-        if self._pending_slice_faults and not injector.stopped and injector.random.random() < 0.2:
+        if self._pending_slice_faults and not injector.is_stopped and injector.random.random() < 0.2:
             self._pending_slice_faults -= 1
             if server.accepts_requests and injector.random.random() < 0.5:
-                injector.fail_soon(server, "snapshot requested between slices", SimServer.take_snapshot)
+                injector.fail_after_current_event(
+                    server, "snapshot requested between slices", SimServer.take_snapshot
+                )
             else:
                 crash = injector.random.choice((injector.cut_power, SimServer.kill))
-                injector.fail_soon(server, "crash between slices", crash)
+                injector.fail_after_current_event(server, "crash between slices", crash)
 
     def inject_mass_power_cut(self) -> None:
         probability = self._injector.random.choice((0.5, 1.0))
@@ -69,11 +71,11 @@ class ProcessFaults:
         duration_ms = self._injector.random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
         for server in servers:
             server.pause()
-        self._injector.call_later(duration_ms, partial(self._resume, servers))
+        self._injector.call_later(duration_ms, partial(self._resume_servers, servers))
         if not servers:
             raise FaultNotApplicable
 
-    def _resume(self, servers: list[SimServer]) -> None:
+    def _resume_servers(self, servers: list[SimServer]) -> None:
         for server in servers:
             server.resume()
 
@@ -87,9 +89,11 @@ class ProcessFaults:
     def inject_rolling_restart(self) -> None:
         """Restart all nodes one by one, as in an upgrade, but without waiting for each to catch up."""
         shuffled = self._injector.random.sample(self._injector.servers, len(self._injector.servers))
-        self._restart_next(shuffled, self._injector.random.choice((0.0, 0.3)) * self._plan.outage_ms)
+        self._continue_rolling_restart(
+            shuffled, self._injector.random.choice((0.0, 0.3)) * self._plan.outage_ms
+        )
 
-    def _restart_next(self, remaining: list[SimServer], delay_ms: float) -> None:
+    def _continue_rolling_restart(self, remaining: list[SimServer], delay_ms: float) -> None:
         if not remaining:
             self._world.probes["rolling restart completed"] += 1
             return
@@ -97,7 +101,7 @@ class ProcessFaults:
         self._world.trace(f"{server.name}'s turn to be restarted")
         if server.is_up and not server.is_stopping:
             server.stop()
-        restart_next = partial(self._restart_next, remaining, delay_ms)
+        restart_next = partial(self._continue_rolling_restart, remaining, delay_ms)
         on_restarted = partial(self._injector.call_later, delay_ms, restart_next)
         self._restart_after_exit(server, server.process_number, on_restarted)
 
@@ -110,7 +114,7 @@ class ProcessFaults:
                 POLL_MS, partial(self._restart_after_exit, server, process_number, on_restarted)
             )
         else:
-            self._injector.restart(server)
+            self._injector.restart_if_down(server)
             on_restarted()
 
     def _pick_serving_server(self) -> SimServer:
@@ -126,15 +130,17 @@ class ProcessFaults:
         in the same term.
         """
         server = self._pick_serving_server()
-        self._injector.request_transfer(server, self._injector.random.choice([*self._injector.names, None]))
+        self._injector.request_transfer(
+            server, self._injector.random.choice([*self._injector.server_names, None])
+        )
         for _ in range(self._injector.random.choice((0, 0, 3))):
             delay_ms = self._injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
-            target = self._injector.random.choice(self._injector.names)
+            target = self._injector.random.choice(self._injector.server_names)
             self._injector.call_later(delay_ms, partial(self._injector.request_transfer, server, target))
 
     def inject_change_members(self) -> None:
         server = self._pick_serving_server()
-        change = draw_membership_change(self._injector.random, self._injector.names)
+        change = draw_membership_change(self._injector.random, self._injector.server_names)
         force = self._injector.random.random() < 0.2
         self._world.trace(f"{server.name} is asked for {change}{' by force' if force else ''}")
         server.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)

@@ -40,9 +40,9 @@ class FaultScheduler:
         injector = self._injector = FaultInjector(context, servers)
         # The faults attempted so far, including those that weren't applicable.
         self.injected: tuple[ScheduledFault, ...] = ()
-        self.operator = MemberReplacer(context, servers)
-        self.replacements = DiskReplacementFaults(injector, self.operator)
-        self.disks = DiskFaults(injector, self.replacements.count_lost_disks)
+        self.member_replacer = MemberReplacer(context, servers)
+        self.disk_replacements = DiskReplacementFaults(injector, self.member_replacer)
+        self.disks = DiskFaults(injector, self.disk_replacements.count_lost_disks)
         self.leaders = LeaderFaults(injector)
         self.processes = ProcessFaults(injector)
         self.history = HistoryFaults(injector)
@@ -53,22 +53,22 @@ class FaultScheduler:
             self.disks,
             self.leaders,
             MinorityReadFaults(injector, clients),
-            self.replacements,
+            self.disk_replacements,
         )
 
     def start(self, schedule: Sequence[ScheduledFault]) -> None:
         for fault in schedule:
-            self._world.call_at(fault.at_ms, partial(self._inject, fault))
+            self._world.call_at(fault.at_ms, partial(self._inject_scheduled_fault, fault))
 
     def stop(self) -> None:
         """Stop injecting faults and restarting processes. Faults that are in effect aren't healed."""
-        self._injector.stopped = True
+        self._injector.is_stopped = True
 
-    def _inject(self, fault: ScheduledFault) -> None:
-        if self._injector.stopped:
+    def _inject_scheduled_fault(self, fault: ScheduledFault) -> None:
+        if self._injector.is_stopped:
             return
         self.injected += (fault,)
-        self._world.record_step("", f"fault {fault.number} {fault.kind}")
+        self._world.record_story_step("", f"fault {fault.number} {fault.kind}")
         # Each fault has its own seed, so that omitting one doesn't change the random choices of the others.
         self._injector.random = Random(fault.seed)
         method_name = f"inject_{fault.kind}"
@@ -90,4 +90,4 @@ class FaultScheduler:
         for other in injector.other_servers(server):
             notified = [other.name] if injector.random.random() < 0.7 else []
             injector.network.disconnect(server.name, other.name, notified)
-        injector.call_after_outage(partial(injector.restart, server))
+        injector.call_after_outage(partial(injector.restart_if_down, server))

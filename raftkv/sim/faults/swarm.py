@@ -59,7 +59,7 @@ _MIN_DISK_TIMEOUT_FSYNCS = 15
 
 # *Urgent* messages, up to ``max_urgent_bytes``, share the heartbeats' connection, and so can delay them. For
 # example, if followers tolerate a heartbeat that is 100 ms late, urgent messages may delay it by 40 ms.
-_URGENT_SHARE = 0.4
+_MAX_HEARTBEAT_DELAY_FRACTION = 0.4
 
 # Nodes are configured to expect links this many times slower than a bandwidth-limited link.
 _SLOWEST_LINK_FACTOR = 5
@@ -67,28 +67,28 @@ _SLOWEST_LINK_FACTOR = 5
 
 def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationPlan:
     """Return the plan for ``seed``. ``random`` is the main generator, which the run continues to use."""
-    plan = with_spare_servers(draw_base_plan(random), Random(f"members of {seed}"))
-    plan = with_stale_leaders(plan, Random(f"traps of {seed}"))
-    plan = with_disk_replacements(plan, Random(f"disks of {seed}"))
-    plan = with_bootstrap(plan, Random(f"initial members of {seed}"))
-    plan = with_gray_failures(plan, Random(f"gray failures of {seed}"))
+    plan = maybe_add_spare_servers(draw_base_plan(random), Random(f"members of {seed}"))
+    plan = maybe_add_stale_leaders(plan, Random(f"traps of {seed}"))
+    plan = maybe_add_disk_replacements(plan, Random(f"disks of {seed}"))
+    plan = maybe_add_bootstrap_faults(plan, Random(f"initial members of {seed}"))
+    plan = maybe_add_gray_failures(plan, Random(f"gray failures of {seed}"))
     # The interval between messages to followers that aren't needed for a quorum. 0 disables this pacing.
     pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
     # Clients use all nodes, so followers become idle only if the idle threshold is short.
     idle_after_ms = Random(f"idleness of {seed}").choice((1.0, 1.0, 100.0, plan.timing.idle_after_ms))
     plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms, idle_after_ms=idle_after_ms))
-    plan = with_lost_log_tails(plan, Random(f"ends of logs of {seed}"))
-    plan = with_features(plan, Random(f"machine of {seed}"))
-    plan = with_disk_shortages(plan, Random(f"shortages of {seed}"))
-    plan = with_minority_reads(plan, Random(f"minority reads of {seed}"))
-    plan = with_corrupt_snapshots(plan, Random(f"snapshots of {seed}"))
+    plan = maybe_add_lost_log_tails(plan, Random(f"ends of logs of {seed}"))
+    plan = maybe_add_kv_features(plan, Random(f"machine of {seed}"))
+    plan = maybe_add_disk_shortages(plan, Random(f"shortages of {seed}"))
+    plan = maybe_add_minority_reads(plan, Random(f"minority reads of {seed}"))
+    plan = maybe_add_corrupt_snapshots(plan, Random(f"snapshots of {seed}"))
     if consensus != "raft":
-        plan = with_divergent_logs(plan, Random(f"forks of {seed}"))
-    plan = with_low_memory(plan, Random(f"memory of {seed}"))
-    return with_snapshot_entries(plan, Random(f"snapshot entries of {seed}"))
+        plan = maybe_add_divergent_logs(plan, Random(f"forks of {seed}"))
+    plan = maybe_add_low_memory(plan, Random(f"memory of {seed}"))
+    return maybe_add_snapshot_entry_limit(plan, Random(f"snapshot entries of {seed}"))
 
 
-def with_snapshot_entries(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_snapshot_entry_limit(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add the entry count trigger to some of the plans that take automatic snapshots."""
     if not plan.snapshots.log_bytes:
         return plan
@@ -106,7 +106,7 @@ def draw_base_plan(random: Random) -> SimulationPlan:
     return SimulationPlan(
         size=pick((3, 3, 3, 5) if is_figure_8 else CLUSTER_SIZES),
         timing=timing,
-        limits=_draw_small_limits(random, is_figure_8) if has_small_limits else RaftLimits(),
+        limits=_draw_small_raft_limits(random, is_figure_8) if has_small_limits else RaftLimits(),
         replica_limits=_draw_small_replica_limits(random) if random.random() < 0.4 else ReplicaLimits(),
         network=NetworkPlan(
             min_delay_ms=uniform(0.05, 1.5),
@@ -156,7 +156,7 @@ def _draw_timing(random: Random) -> RaftTiming:
     )
 
 
-def _draw_small_limits(random: Random, is_figure_8: bool) -> RaftLimits:
+def _draw_small_raft_limits(random: Random, is_figure_8: bool) -> RaftLimits:
     """Return limits that are low enough for a short run to reach."""
     return RaftLimits(
         max_append_bytes=random.choice((1, 100, 3000)),
@@ -208,7 +208,7 @@ def _draw_faults(random: Random, timing: RaftTiming) -> _FaultRates:
 # -- optional features -------------------------------------------------------------------------------------
 
 
-def with_spare_servers(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_spare_servers(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add spare servers and membership changes.
 
     Disk corruption is excluded, because the nodes with corrupt disks could become a majority as the voters
@@ -226,7 +226,7 @@ def _exclude_corruption_faults(plan: SimulationPlan) -> _FaultRates:
     return tuple((kind, rate) for kind, rate in plan.faults if kind != "flipped_bit")
 
 
-def with_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add leaders that are replaced without noticing (``leader_faults.py``)."""
     has_leases = plan.timing.lease_ms > 0
     if random.random() >= (0.6 if has_leases else 0.3):
@@ -238,7 +238,7 @@ def with_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
     return replace(plan, faults=faults, lease_reads=lease_reads)
 
 
-def with_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add partitions that leave the leader with one peer, which clients read from (``minority_reads.py``).
 
     The remaining nodes must form a majority, which requires five voters, or three voters and a learner. Plans
@@ -254,7 +254,7 @@ def with_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
     )
 
 
-def with_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are lost or restored from an old copy (``disk_replacements.py``)."""
     if plan.spares or plan.size < 3 or random.random() >= 0.4:
         return plan
@@ -273,7 +273,7 @@ def with_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPl
     return replace(plan, faults=faults, replaces_members=replaces_members)
 
 
-def with_lost_log_tails(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_lost_log_tails(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add faults that destroy the tail of a node's log while the node is down (``disk_faults.py``).
 
     In most of these plans, nodes repair their logs.
@@ -285,7 +285,7 @@ def with_lost_log_tails(plan: SimulationPlan, random: Random) -> SimulationPlan:
     return replace(plan, faults=faults, repairs=random.random() < 0.8)
 
 
-def with_disk_shortages(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_disk_shortages(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are temporarily low on space, full or slow (``disk_faults.py``)."""
     if random.random() >= 0.1:
         return plan
@@ -295,7 +295,7 @@ def with_disk_shortages(plan: SimulationPlan, random: Random) -> SimulationPlan:
     return replace(plan, faults=tuple(rates.items()), value_bytes=2000)
 
 
-def with_corrupt_snapshots(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Make leaders send corrupt snapshots to their followers (``disk_faults.py``).
 
     All other faults are omitted, because the sender must remain the leader until it has read the snapshot.
@@ -307,7 +307,7 @@ def with_corrupt_snapshots(plan: SimulationPlan, random: Random) -> SimulationPl
     return replace(plan, faults=faults, snapshots=replace(plan.snapshots, margin=0))
 
 
-def with_bootstrap(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_bootstrap_faults(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Make the initial members bootstrap the cluster while faults occur."""
     if random.random() >= 0.2:
         return plan
@@ -315,7 +315,7 @@ def with_bootstrap(plan: SimulationPlan, random: Random) -> SimulationPlan:
     return replace(plan, latest_start_ms=random.uniform(1, 1000), faults=(*plan.faults, bootstrap_faults))
 
 
-def with_gray_failures(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add gray failures (Huang et al., HotOS 2017): part of a node fails while its heartbeats continue."""
     if random.random() >= 0.3:
         return plan
@@ -344,10 +344,10 @@ def min_bandwidth_bytes_per_ms(limits: RaftLimits, timing: RaftTiming) -> float:
     The result scales with ``limits`` and ``timing``. For the defaults, it corresponds to a 10 Mbit/s link.
     """
     heartbeat_tolerance_ms = timing.election_timeout_min_ms - timing.heartbeat_ms
-    return limits.max_urgent_bytes / (_URGENT_SHARE * heartbeat_tolerance_ms)
+    return limits.max_urgent_bytes / (_MAX_HEARTBEAT_DELAY_FRACTION * heartbeat_tolerance_ms)
 
 
-def with_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_kv_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add leases, transactions, watches and reads of earlier revisions."""
     if random.random() >= 0.4:
         return plan
@@ -369,7 +369,7 @@ def with_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
     return replace(plan, features=features, faults=faults)
 
 
-def with_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add slow disks, and a memory limit so low that logs fill up while a snapshot is being taken."""
     if plan.trial or plan.size < 3 or not plan.snapshots.log_bytes or random.random() >= 0.15:
         return plan
@@ -377,7 +377,7 @@ def with_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan:
     return replace(plan, memory_bytes=LOW_MEMORY_BYTES, value_bytes=2000, faults=faults, trial=SLOW_MEMBER)
 
 
-def with_divergent_logs(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add faults that make the logs diverge (``leader_faults.py``), for Paxos.
 
     These faults need five voters, because two of three are already a majority.

@@ -26,10 +26,10 @@ from raftkv.state_machine.commands.operations import Put
 
 # After the disk timeout, a leader with a hung disk must be replaced within this many maximum election
 # timeouts.
-REPLACEMENT_TIMEOUTS = 10
+FAILOVER_ELECTION_TIMEOUTS = 10
 
 # Duration of the low-bandwidth trial, in maximum election timeouts.
-LOW_BANDWIDTH_TIMEOUTS = 10
+LOW_BANDWIDTH_ELECTION_TIMEOUTS = 10
 # Size of a large value, as a multiple of ``max_urgent_bytes``: the limit for entries on the *urgent*
 # connection, which also carries heartbeats. Larger messages use a separate *bulk* connection.
 LARGE_VALUE_FACTOR = 10
@@ -37,7 +37,7 @@ POLL_MS = 5.0
 _MAX_PENDING_REQUESTS_PER_SERVER = 3
 
 # The number of the simulated client that sends the trials' requests.
-_CLIENT = 0
+_CLIENT_NUMBER = 0
 _NO_BYTE_LIMIT = 1 << 62
 _NO_BANDWIDTH_LIMIT = 0.0
 # Makes ``check_availability`` skip the write. Each element is the ``is_read`` of one request.
@@ -45,7 +45,7 @@ _READS_ONLY = (True,)
 
 # The slow-member trial writes enough to fill the log ``_LOG_FILL_COUNT`` times, with ``_VALUES_PER_LOG``
 # values each time.
-_WRITTEN_LOGS = 6
+_LOG_FILL_COUNT = 6
 _VALUES_PER_LOG = 10
 
 # Maximum growth of a slow member's log, as a multiple of its size limit. The log may exceed the limit by a
@@ -53,7 +53,7 @@ _VALUES_PER_LOG = 10
 _MAX_LOG_GROWTH_FACTOR = 3
 
 # Every node checks its free disk space within this time.
-_SPACE_CHECKED_MS = 600.0
+_MAX_SPACE_CHECK_DELAY_MS = 600.0
 
 # A node is considered slow for this many disk timeouts after a slow write.
 _SLOW_DISK_TIMEOUTS = 10
@@ -119,9 +119,11 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     working = [server for server in servers if server not in hung]
     for server in hung:
         server.fsync_gate.hang()
-    write = sim.clients.send(_CLIENT, leader, timeout_ms=timing.disk_timeout_ms, is_read=False)
-    within_ms = timing.disk_timeout_ms + REPLACEMENT_TIMEOUTS * timing.election_timeout_max_ms
-    if _are_majority(sim, working):
+    write = sim.clients.send_random_request(
+        _CLIENT_NUMBER, leader, timeout_ms=timing.disk_timeout_ms, is_read=False
+    )
+    within_ms = timing.disk_timeout_ms + FAILOVER_ELECTION_TIMEOUTS * timing.election_timeout_max_ms
+    if _form_voter_majority(sim, working):
         sim.world.probes["leader with a hung disk replaced"] += 1
         sim.run_until(
             within_ms,
@@ -179,18 +181,20 @@ def _run_large_value_load(
     The load is throttled, because a leader that is the only voter could commit more than its links can carry.
     """
     world = sim.world
-    value_bytes = sim.clients.value_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
+    value_bytes = sim.clients.max_padding_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
     # The number of large values that a link can carry within the recovery timeout.
     max_backlog = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
-    end_ms = world.now_ms + LOW_BANDWIDTH_TIMEOUTS * sim.plan.timing.election_timeout_max_ms
+    end_ms = world.now_ms + LOW_BANDWIDTH_ELECTION_TIMEOUTS * sim.plan.timing.election_timeout_max_ms
     pending_requests: dict[SimServer, list[ClientRequest]] = {server: [] for server in servers}
     while world.now_ms < end_ms:
         for server, requests in pending_requests.items():
             requests[:] = [request for request in requests if not request.outcome]
-            backlog = _max_lag(servers) + sum(map(len, pending_requests.values()))
+            backlog = _max_log_lag_entries(servers) + sum(map(len, pending_requests.values()))
             has_capacity = len(requests) < _MAX_PENDING_REQUESTS_PER_SERVER and backlog < max_backlog
             if has_capacity and world.random.random() < 0.1:
-                requests.append(sim.clients.send(_CLIENT, server, sim.recovery_timeout_ms))
+                requests.append(
+                    sim.clients.send_random_request(_CLIENT_NUMBER, server, sim.recovery_timeout_ms)
+                )
         world.run(world.now_ms + POLL_MS)
         if _has_duplicate_batches(leader):
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
@@ -229,11 +233,11 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
             servers,
             error="the leader's disk is full, and no node with space replaced it",
         )
-    if _are_majority(sim, with_space):
-        space_checked_at_ms = sim.world.now_ms + _SPACE_CHECKED_MS
+    if _form_voter_majority(sim, with_space):
+        space_checked_at_ms = sim.world.now_ms + _MAX_SPACE_CHECK_DELAY_MS
         sim.run_until(
-            _SPACE_CHECKED_MS + sim.recovery_timeout_ms,
-            lambda: sim.world.now_ms >= space_checked_at_ms and all(map(_accepts_writes, servers)),
+            _MAX_SPACE_CHECK_DELAY_MS + sim.recovery_timeout_ms,
+            lambda: sim.world.now_ms >= space_checked_at_ms and all(map(_try_consume_disk_budget, servers)),
             servers,
             error="a majority has disk space, but writes are rejected",
         )
@@ -256,22 +260,22 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     random = sim.world.random
     leader = _find_leader(servers)
     slow = random.choice([server for server in servers if server is not leader] or [leader])
-    if slow is leader or not _are_majority(sim, [server for server in servers if server is not slow]):
+    if slow is leader or not _form_voter_majority(sim, [server for server in servers if server is not slow]):
         return
     if random.random() < 0.5:
         slow.fsync_gate.hang()
     else:
-        slow.fsync_delay_ms = 2 * sim.plan.timing.election_timeout_max_ms
+        slow.extra_fsync_delay_ms = 2 * sim.plan.timing.election_timeout_max_ms
     limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
     max_bytes = _measure_log_bytes(slow) + _MAX_LOG_GROWTH_FACTOR * limit_bytes
-    for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
-        _write_data(sim, servers, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
+    for _ in range(_LOG_FILL_COUNT * _VALUES_PER_LOG):
+        _require_write_succeeds(sim, servers, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
         if _measure_log_bytes(slow) > max_bytes:
             raise InvariantViolation(
                 f"{slow.name} has {_measure_log_bytes(slow)} bytes of log, limit {limit_bytes}"
             )
     slow.fsync_gate.resume()
-    slow.fsync_delay_ms = 0.0
+    slow.extra_fsync_delay_ms = 0.0
     sim.run_until_converged(servers)
     sim.run_until(
         sim.recovery_timeout_ms,
@@ -282,7 +286,9 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     sim.check_availability(servers)
 
 
-def _write_data(sim: ClusterUnderTest, servers: Sequence[SimServer], server: SimServer, value: bytes) -> None:
+def _require_write_succeeds(
+    sim: ClusterUnderTest, servers: Sequence[SimServer], server: SimServer, value: bytes
+) -> None:
     """Write ``value`` with a real client's admission checks. It may wait for capacity, but must succeed."""
     assert server.node is not None
     deadline = server.loop.time() + sim.recovery_timeout_ms / 1000
@@ -303,19 +309,21 @@ def _measure_log_bytes(server: SimServer) -> int:
 def _has_log_capacity(server: SimServer) -> bool:
     """Return whether ``server`` accepts the leader's entries, and knows of no member with a full log."""
     node = server.node
-    return node is not None and not (node.replica.node.is_paused or node.database.quota.full_log_members)
+    return node is not None and not (
+        node.replica.node.is_replication_paused or node.database.quota.blocking_members_text
+    )
 
 
 def _find_leader(servers: Sequence[SimServer]) -> SimServer:
     return next(server for server in servers if server.is_leader)
 
 
-def _are_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
+def _form_voter_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
     voters = sim.checks.membership.voters
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 
 
-def _max_lag(servers: Sequence[SimServer]) -> int:
+def _max_log_lag_entries(servers: Sequence[SimServer]) -> int:
     """Return how many entries the shortest log is behind the longest."""
     last_indexes = [server.consensus.log.last_index for server in servers if server.consensus is not None]
     return max(last_indexes) - min(last_indexes)
@@ -330,7 +338,7 @@ def _has_duplicate_batches(leader: SimServer) -> bool:
     return len(set(batches)) < len(batches)
 
 
-def _accepts_writes(server: SimServer) -> bool:
+def _try_consume_disk_budget(server: SimServer) -> bool:
     """Return whether the server's disk space budget admits a write, by consuming one byte of it."""
     return server.node is not None and server.node.database.disk_budget.try_consume(1)
 
@@ -351,12 +359,12 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
                 is_leader_healthy = role.unhealthy_since_ms == float("inf")
                 keeps_leadership = is_leader_healthy and role.transfer is None
                 return keeps_leadership and not any(
-                    progress.is_slow or progress.unhealthy_reason for progress in followers
+                    progress.is_disk_slow or progress.unhealthy_reason for progress in followers
                 )
         return False
 
     # A slow write may have begun before the faults ended.
-    sim.run_until(sim.recovery_timeout_ms, lambda: not any(map(_is_writing, servers)), servers)
+    sim.run_until(sim.recovery_timeout_ms, lambda: not any(map(_is_disk_busy, servers)), servers)
     # After a hang, a node counts as slow for a time that is longest on the slowest clock. Allow one more disk
     # timeout for message delivery.
     slowest_clock_rate = 1 - sim.plan.clock_drift
@@ -364,10 +372,10 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
     sim.run_until(
         within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
         # This also waits for a new leader's first entry.
-        lambda: are_all_healthy() and sim.has_converged(servers) and not any(map(_is_writing, servers)),
+        lambda: are_all_healthy() and sim.has_converged(servers) and not any(map(_is_disk_busy, servers)),
         servers,
     )
 
 
-def _is_writing(server: SimServer) -> bool:
+def _is_disk_busy(server: SimServer) -> bool:
     return server.disk is not None and server.disk.is_busy

@@ -46,9 +46,9 @@ from raftkv.sim.node.server import EPOCH_MS, SimServer
 
 _TIMEOUT_S = 2.0
 # How long a watch stays open.
-_WATCH_S = 0.2
+_WATCH_DURATION_S = 0.2
 # Tolerance for times in runs without clock jumps.
-_ROUNDING_MS = 2.0
+_ROUNDING_TOLERANCE_MS = 2.0
 
 # Tolerance for times in runs with clock jumps. Nodes can't tell a smaller backward jump from a delayed write.
 _JUMP_TOLERANCE_MS = 2_500.0
@@ -61,17 +61,17 @@ class KeySelector(NamedTuple):
     """One key, or all keys with a prefix."""
 
     kind: str  # "key" or "prefix"
-    name: bytes
+    key_or_prefix: bytes
 
     # Whether a full archive (a node's history file) evicts the history of these keys first.
     is_evictable: bool = False
 
     def covers(self, key: bytes) -> bool:
-        return key == self.name if self.kind == "key" else key.startswith(self.name)
+        return key == self.key_or_prefix if self.kind == "key" else key.startswith(self.key_or_prefix)
 
     @property
-    def query(self) -> dict[str, bytes]:
-        return {self.kind: self.name}
+    def query_params(self) -> dict[str, bytes]:
+        return {self.kind: self.key_or_prefix}
 
 
 class WallClockReading(NamedTuple):
@@ -88,7 +88,7 @@ class WallClockReading(NamedTuple):
 class RelativeTime(NamedTuple):
     """A point in time that lies ``age_ms`` before the request."""
 
-    ms: int
+    age_ms: int
 
 
 _AnyPointInTime = QueriedPointInTime | WallClockReading | RelativeTime
@@ -99,7 +99,7 @@ class DiffPreview(NamedTuple):
 
     since: QueriedPointInTime
     until: QueriedPointInTime
-    unknown: list[bytes]
+    unknown_keys: list[bytes]
 
 
 class HistoryClients:
@@ -154,8 +154,8 @@ class HistoryClients:
         if isinstance(when, QueriedPointInTime):
             return when
         earliest_ms, latest_ms = self._compute_time_bounds(when, requested_ms, responded_ms)
-        tolerance_ms = _JUMP_TOLERANCE_MS if self._clusters.clock_jumps else _ROUNDING_MS
-        return self._model.resolve_time_range(
+        tolerance_ms = _JUMP_TOLERANCE_MS if self._clusters.clock_jumps else _ROUNDING_TOLERANCE_MS
+        return self._model.point_in_time_range(
             text, min(earliest_ms, requested_ms) - tolerance_ms, latest_ms + tolerance_ms, responded_ms
         )
 
@@ -172,8 +172,8 @@ class HistoryClients:
         if isinstance(when, WallClockReading):
             earliest_ms = latest_ms = when.at_ms
         else:
-            earliest_ms = requested_ms - when.ms
-            latest_ms = responded_ms - when.ms
+            earliest_ms = requested_ms - when.age_ms
+            latest_ms = responded_ms - when.age_ms
         if not jumps:
             return earliest_ms, latest_ms
 
@@ -198,11 +198,15 @@ class HistoryClients:
         return min(candidates_ms), max(candidates_ms)
 
     def _list_known_keys(self, keys: KeySelector) -> list[bytes]:
-        return [keys.name] if keys.kind == "key" else list(filter(keys.covers, self._model.keys))
+        return (
+            [keys.key_or_prefix]
+            if keys.kind == "key"
+            else list(filter(keys.covers, self._model.versions_by_key))
+        )
 
     # -- reads -----------------------------------------------------------------------------------------------
 
-    async def read_at(
+    async def check_read_at(
         self, server: SimServer, keys: KeySelector, when: QueriedPointInTime | WallClockReading
     ) -> None:
         """Read a key or list a prefix as of ``when``, and check the response."""
@@ -212,11 +216,11 @@ class HistoryClients:
         list_revision: int | None = None
         if keys.kind == "key":
             with suppress(NotFound):
-                route = f"GET /v1/kv/{quote(keys.name)}"
+                route = f"GET /v1/kv/{quote(keys.key_or_prefix)}"
                 response = await self.send_request(server, route, {"at": at_text, "format": "json"})
-                observed[keys.name] = _parse_observed_version(response)
+                observed[keys.key_or_prefix] = _parse_observed_version(response)
         else:
-            pages = await self._fetch_all_pages(server, "GET /v1/kv", {**keys.query, "at": at_text})
+            pages = await self._fetch_all_pages(server, "GET /v1/kv", {**keys.query_params, "at": at_text})
             items = [item for page in pages for item in page["items"]]
             observed = {item["key"].encode(): _parse_observed_version(item) for item in items}
             # Each group has its own revisions, so one revision can't describe a list from several groups.
@@ -225,7 +229,7 @@ class HistoryClients:
 
         point = self._resolve_point_in_time(when, at_text, requested_ms, self._world.now_ms)
         for key in (*self._list_known_keys(keys), *observed):
-            self._model.check_key(server.name, point, key, observed.get(key), requested_ms)
+            self._model.check_observed_version(server.name, point, key, observed.get(key), requested_ms)
             if list_revision and self._find_version_at_revision(key, list_revision) != observed.get(key):
                 raise InvariantViolation(
                     f"history: a list from {server.name} doesn't match revision {list_revision}"
@@ -233,14 +237,16 @@ class HistoryClients:
         self._world.probes["past read by revision" if point.is_revision else "past read by moment"] += 1
 
     def _find_version_at_revision(self, key: bytes, revision: int) -> ObservedVersion | None:
-        versions = [version for version in self._model.get_versions(key) if version.revision <= revision]
+        versions = [
+            version for version in self._model.get_or_create_versions(key) if version.revision <= revision
+        ]
         return versions[-1].as_observed
 
     async def preview_diff(self, server: SimServer, keys: KeySelector, when: _AnyPointInTime) -> DiffPreview:
         """Request a diff from ``when`` to now, and check it."""
         requested_ms = self._world.now_ms
         pages = await self._fetch_all_pages(
-            server, "GET /v1/diff", {**keys.query, "from": _format_point_in_time(when)}
+            server, "GET /v1/diff", {**keys.query_params, "from": _format_point_in_time(when)}
         )
         since = self._resolve_diff_start(when, pages[0], requested_ms)
         return self._check_diff(server, keys, pages, since, requested_ms)
@@ -261,7 +267,7 @@ class HistoryClients:
         """Check each key's reported change, or the absence of a change, against the model."""
         model = self._model
         member = server.name
-        until = model.resolve_now(pages[0]["to_moment"], requested_ms, self._world.now_ms)
+        until = model.point_during_request(pages[0]["to_moment"], requested_ms, self._world.now_ms)
         changes = {change["key"].encode(): change for page in pages for change in page["changes"]}
         unknown_keys = [key for key, change in changes.items() if change["change"] == "unknown"]
         for key in dict.fromkeys((*self._list_known_keys(keys), *changes)):
@@ -270,15 +276,15 @@ class HistoryClients:
                 continue
             if key in changes:
                 before = _parse_observed_version(changes[key]["before"])
-                model.check_key(member, since, key, before, requested_ms)
+                model.check_observed_version(member, since, key, before, requested_ms)
                 after = _parse_observed_version(changes[key]["after"])
-                model.check_key(member, until, key, after, requested_ms)
+                model.check_observed_version(member, until, key, after, requested_ms)
             else:
                 model.check_unchanged(member, (since, until), key)
         self._world.probes["diff with unknown keys" if unknown_keys else "diff complete"] += 1
         return DiffPreview(since, until, unknown_keys)
 
-    async def compare_members(
+    async def compare_member_diffs(
         self, servers: Sequence[SimServer], keys: KeySelector, time: WallClockReading
     ) -> None:
         """Request a diff since ``time`` from several members concurrently, and check the responses.
@@ -286,7 +292,7 @@ class HistoryClients:
         Unless a write is applied in the meantime, all members must resolve ``time`` to the same state.
         """
         requested_ms = self._world.now_ms
-        query = {**keys.query, "from": _format_point_in_time(time)}
+        query = {**keys.query_params, "from": _format_point_in_time(time)}
         requests = (self._fetch_all_pages(server, "GET /v1/diff", query) for server in servers)
         results = await asyncio.gather(*requests, return_exceptions=True)
         responses = []
@@ -306,7 +312,7 @@ class HistoryClients:
             _, _, first_since = responses[0]
             self._check_diff(server, keys, pages, first_since if was_idle else since, requested_ms)
 
-    async def list_versions(self, server: SimServer, key: bytes) -> None:
+    async def check_version_list(self, server: SimServer, key: bytes) -> None:
         """List the versions of ``key``, and check the response."""
         requested_ms = self._world.now_ms
         pages = await self._fetch_all_pages(server, "GET /v1/history", {"key": key})
@@ -315,7 +321,7 @@ class HistoryClients:
                 version["revision"],
                 version["item"]["value"].encode() if version["item"] else None,
                 version["user"] or "",
-                time=version["time"],
+                reported_time=version["time"],
             )
             for page in pages
             for version in page["versions"]
@@ -328,17 +334,19 @@ class HistoryClients:
             complete_after_ms = inf  # any version may be missing
         elif history_start:
             start_wall_ms = datetime.fromisoformat(history_start).timestamp() * 1000
-            complete_after_ms = start_wall_ms - EPOCH_MS + _ROUNDING_MS
+            complete_after_ms = start_wall_ms - EPOCH_MS + _ROUNDING_TOLERANCE_MS
         else:
             complete_after_ms = -inf  # no version may be missing
-        self._model.check_versions(server.name, key, listed, requested_ms, since_ms=complete_after_ms)
+        self._model.check_listed_versions(
+            server.name, key, listed, requested_ms, complete_after_ms=complete_after_ms
+        )
         extent = "cut off" if history_start else "whole"
         self._world.probes[f"versions {removal_reason or extent}"] += 1
 
-    async def list_deleted(self, server: SimServer, keys: KeySelector) -> None:
+    async def check_deleted_list(self, server: SimServer, keys: KeySelector) -> None:
         """List the deleted keys, and check the response. If it claims to be complete, check for omissions."""
         requested_ms = self._world.now_ms
-        pages = await self._fetch_all_pages(server, "GET /v1/history/deleted", keys.query)
+        pages = await self._fetch_all_pages(server, "GET /v1/history/deleted", keys.query_params)
         listed = {
             deletion["key"].encode(): deletion["revision"] for page in pages for deletion in page["keys"]
         }
@@ -346,17 +354,17 @@ class HistoryClients:
         is_complete = not any(page["since"] for page in pages)
         known_keys = self._list_known_keys(keys) if is_complete else []
         for key in (*listed, *known_keys):
-            self._model.check_deleted(server.name, key, listed.get(key), requested_ms)
+            self._model.check_listed_deletion(server.name, key, listed.get(key), requested_ms)
         if listed:
             self._world.probes["deleted keys listed"] += 1
 
-    async def watch(self, server: SimServer, key: bytes, first: ModelVersion) -> None:
+    async def check_watch(self, server: SimServer, key: bytes, first: ModelVersion) -> None:
         """Watch a key briefly, starting at its version ``first``, and check the events."""
         requested_ms = self._world.now_ms
         query = _build_query({"key": key, "from": first.revision, "prev": "true"})
         request = Request("GET", "/v1/watch", query, {"Accept": "application/x-ndjson"})
         self._world.trace(f"{server.name} GET {build_request_target(request)}")
-        response = await read_http_stream(server, request, _WATCH_S)
+        response = await read_http_stream(server, request, _WATCH_DURATION_S)
         if response.status >= 400:
             raise parse_error(response)
         events = [
@@ -396,15 +404,15 @@ class HistoryClients:
             )
             # Without a preview, keys are skipped if they change after the request. That point in time isn't a
             # parameter of the request, so it needs no text.
-            unchanged_since = model.resolve_now(text="", requested_ms=requested_ms)
+            unchanged_since = model.point_during_request(text="", requested_ms=requested_ms)
             query = {}
         rollback = PendingRollback(keys.covers, target, unchanged_since, requested_ms)
-        model.rollbacks.append(rollback)
+        model.pending_rollbacks.append(rollback)
         pages = await self._fetch_all_pages(
-            server, "POST /v1/rollback", {**keys.query, "to": target.text, **query}
+            server, "POST /v1/rollback", {**keys.query_params, "to": target.text, **query}
         )
         skipped = {item["key"].encode(): item["reason"] for page in pages for item in page["skipped"]}
-        model.check_rolled_back(server.name, rollback, skipped)
+        model.finish_and_check_rollback(server.name, rollback, skipped)
         if any(page["restored"] or page["deleted"] for page in pages):
             self._world.probes["rollback wrote keys"] += 1
         self._world.probes.update(f"rollback skipped a key: {reason}" for reason in skipped.values())
@@ -425,7 +433,7 @@ def _build_query(values: JsonObject) -> QueryParams:
 def _format_point_in_time(when: _AnyPointInTime) -> str:
     if isinstance(when, QueriedPointInTime):
         return when.text
-    return format_rfc3339(when.wall_ms) if isinstance(when, WallClockReading) else f"{when.ms}ms"
+    return format_rfc3339(when.wall_ms) if isinstance(when, WallClockReading) else f"{when.age_ms}ms"
 
 
 def _parse_observed_version(item: JsonObject | None) -> ObservedVersion | None:

@@ -64,26 +64,26 @@ class ModelVersion:
     proposed_ms: float = -inf
 
     # When the version was first applied by any node.
-    since_ms: float = -inf
+    applied_ms: float = -inf
     # Each cluster numbers its own revisions. This is the revision's position among those of all clusters.
-    order: int = 0
+    global_order: int = 0
     # The version that replaced this one, if any.
-    next: ModelVersion | None = None
+    successor: ModelVersion | None = None
 
     # When a purge of the version was acknowledged, or ``inf`` if it wasn't purged.
     purged_ms: float = inf
 
     # The version's timestamp according to the first member that reported it.
-    time: str | None = None
+    reported_time: str | None = None
 
     @property
     def as_observed(self) -> ObservedVersion | None:
         return None if self.value is None else ObservedVersion(self.revision, self.value)
 
     @property
-    def until_ms(self) -> float:
+    def replaced_ms(self) -> float:
         """The time at which the next version replaced this one, or ``inf`` for the current version."""
-        return inf if self.next is None else self.next.since_ms
+        return inf if self.successor is None else self.successor.applied_ms
 
 
 @dataclass(slots=True, eq=False)
@@ -92,7 +92,7 @@ class QueriedPointInTime:
 
     text: str
     # Returns whether a version may have been the current one at this point in time.
-    admits: Callable[[ModelVersion], bool]
+    may_be_current: Callable[[ModelVersion], bool]
 
     # The earliest virtual time that ``text`` may refer to.
     at_ms: float
@@ -115,7 +115,7 @@ class PendingRollback:
 
     covers: Callable[[bytes], bool]
     target: QueriedPointInTime
-    previewed: QueriedPointInTime
+    unchanged_since: QueriedPointInTime
     started_ms: float
 
 
@@ -131,12 +131,12 @@ class HistoryModel:
 
         # The versions of each key, oldest first. Index 0 is a placeholder for the time before the first
         # write.
-        self.keys: dict[bytes, list[ModelVersion]] = {}
-        self.rollbacks: list[PendingRollback] = []
+        self.versions_by_key: dict[bytes, list[ModelVersion]] = {}
+        self.pending_rollbacks: list[PendingRollback] = []
 
         # The ``global_order`` and the (cluster id, revision) of the latest recorded version.
-        self._order = 0
-        self._last_revision = ("", 0)
+        self._last_global_order = 0
+        self._last_cluster_revision = ("", 0)
 
     # -- recording -------------------------------------------------------------------------------------------
 
@@ -146,48 +146,52 @@ class HistoryModel:
         A change without a user comes from a restore, from the end of a lease, or from a rollback. If neither
         of the first two applies, a pending rollback must explain it.
         """
-        previous = self.get_versions(key)[-1]
+        previous = self.get_or_create_versions(key)[-1]
         if not (version.user or version.is_restored or previous.is_leased):
             self._check_rollback_write(key, previous, version)
-        if self._last_revision != (cluster_id, version.revision):
-            self._order += 1
-        self._last_revision = cluster_id, version.revision
-        version.since_ms = self._world.now_ms
-        version.order = self._order
-        previous.next = version
-        self.keys[key].append(version)
+        if self._last_cluster_revision != (cluster_id, version.revision):
+            self._last_global_order += 1
+        self._last_cluster_revision = cluster_id, version.revision
+        version.applied_ms = self._world.now_ms
+        version.global_order = self._last_global_order
+        previous.successor = version
+        self.versions_by_key[key].append(version)
 
     def record_purge(self, key: bytes, requested_ms: float) -> None:
         """Record that a purge of ``key``, sent at ``requested_ms``, was acknowledged."""
-        for version in self.get_versions(key):
-            if version.until_ms < requested_ms and version.value is not None:
+        for version in self.get_or_create_versions(key):
+            if version.replaced_ms < requested_ms and version.value is not None:
                 version.purged_ms = min(version.purged_ms, self._world.now_ms)
 
-    def get_versions(self, key: bytes) -> list[ModelVersion]:
+    def get_or_create_versions(self, key: bytes) -> list[ModelVersion]:
         """Return the versions of ``key``, oldest first. For a new key, create the placeholder."""
-        return self.keys.get(key) or self.keys.setdefault(key, [ModelVersion()])
+        return self.versions_by_key.get(key) or self.versions_by_key.setdefault(key, [ModelVersion()])
 
     # -- points in time --------------------------------------------------------------------------------------
 
-    def resolve_now(self, text: str, requested_ms: float, responded_ms: float = inf) -> QueriedPointInTime:
+    def point_during_request(
+        self, text: str, requested_ms: float, responded_ms: float = inf
+    ) -> QueriedPointInTime:
         """Return the point in time for "now", which is any instant between the request and its response."""
         return QueriedPointInTime(
             text,
-            lambda version: version.since_ms <= responded_ms and version.until_ms >= requested_ms,
+            lambda version: version.applied_ms <= responded_ms and version.replaced_ms >= requested_ms,
             requested_ms,
         )
 
-    def resolve_revision(self, version: ModelVersion) -> QueriedPointInTime:
+    def point_at_revision(self, version: ModelVersion) -> QueriedPointInTime:
         """Return the point in time that the revision of ``version`` identifies."""
 
         def was_current(candidate: ModelVersion) -> bool:
-            was_written = candidate.order <= version.order
-            was_replaced = candidate.next is not None and candidate.next.order <= version.order
+            was_written = candidate.global_order <= version.global_order
+            was_replaced = (
+                candidate.successor is not None and candidate.successor.global_order <= version.global_order
+            )
             return was_written and not was_replaced
 
-        return QueriedPointInTime(str(version.revision), was_current, version.since_ms)
+        return QueriedPointInTime(str(version.revision), was_current, version.applied_ms)
 
-    def resolve_time_range(
+    def point_in_time_range(
         self, text: str, earliest_ms: float, latest_ms: float, responded_ms: float = inf
     ) -> QueriedPointInTime:
         """Return the point in time for a wall-clock time or an age, which lies within the given bounds.
@@ -199,22 +203,24 @@ class HistoryModel:
         def may_be_current(version: ModelVersion) -> bool:
             return (
                 version.proposed_ms <= latest_ms
-                and version.since_ms <= responded_ms
-                and version.until_ms >= earliest_ms
+                and version.applied_ms <= responded_ms
+                and version.replaced_ms >= earliest_ms
             )
 
         return QueriedPointInTime(text, may_be_current, earliest_ms)
 
     def _find_possible_versions(self, point: QueriedPointInTime, key: bytes) -> list[ModelVersion]:
         """Return the versions that may have been current at ``point`` and agree with the responses so far."""
-        candidates = [version for version in self.get_versions(key) if point.admits(version)]
+        candidates = [
+            version for version in self.get_or_create_versions(key) if point.may_be_current(version)
+        ]
         if key not in point.observed_versions:
             return candidates
         return [version for version in candidates if version.as_observed == point.observed_versions[key]]
 
     # -- checks of reads -------------------------------------------------------------------------------------
 
-    def check_key(
+    def check_observed_version(
         self,
         member: str,
         point: QueriedPointInTime,
@@ -229,7 +235,11 @@ class HistoryModel:
                 f"history: {member} has {observed} for {key!r} at {point.text}, others {first_observed}"
             )
         if not (possible := self._find_possible_versions(point, key)):
-            expected = [version.as_observed for version in self.get_versions(key) if point.admits(version)]
+            expected = [
+                version.as_observed
+                for version in self.get_or_create_versions(key)
+                if point.may_be_current(version)
+            ]
             raise InvariantViolation(
                 f"history: {member} has {observed} for {key!r} at {point.text}, not {expected}"
             )
@@ -244,19 +254,25 @@ class HistoryModel:
                 f"history: {member} finds no change of {key!r} since {points[0].text}: {candidates}"
             )
 
-    def check_versions(
-        self, member: str, key: bytes, listed: Sequence[ModelVersion], requested_ms: float, *, since_ms: float
+    def check_listed_versions(
+        self,
+        member: str,
+        key: bytes,
+        listed: Sequence[ModelVersion],
+        requested_ms: float,
+        *,
+        complete_after_ms: float,
     ) -> None:
         """Check the versions that a member has ``listed``, newest first.
 
         The response claims that no version proposed after ``complete_after_ms`` is missing.
         """
-        versions = self.get_versions(key)
+        versions = self.get_or_create_versions(key)
         matched = [self._match_listed_version(member, key, reported, requested_ms) for reported in listed]
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
-        current_since_request = [version for version in versions if version.until_ms >= requested_ms]
+        current_since_request = [version for version in versions if version.replaced_ms >= requested_ms]
         if matched and matched[0].value is not None:
             starts_with_current = matched[0] in current_since_request
         else:
@@ -266,7 +282,7 @@ class HistoryModel:
         required_versions = [
             version
             for version in versions
-            if since_ms < version.proposed_ms and version.since_ms < requested_ms
+            if complete_after_ms < version.proposed_ms and version.applied_ms < requested_ms
         ]
         is_complete = all(version in matched for version in required_versions)
         if not (starts_with_current and is_valid_sequence and is_complete):
@@ -283,7 +299,7 @@ class HistoryModel:
 
         The first reported timestamp of each version is recorded, and later responses must agree with it.
         """
-        _placeholder, *written_versions = self.get_versions(key)
+        _placeholder, *written_versions = self.get_or_create_versions(key)
         candidates = [
             version
             for version in written_versions
@@ -295,11 +311,14 @@ class HistoryModel:
             )
         _check_not_purged(member, key, candidates, requested_ms)
         version = candidates[0]
-        version.time = version.time or reported.time
-        if reported.time is not None and (reported.time, reported.user) != (version.time, version.user):
+        version.reported_time = version.reported_time or reported.reported_time
+        if reported.reported_time is not None and (reported.reported_time, reported.user) != (
+            version.reported_time,
+            version.user,
+        ):
             raise InvariantViolation(
                 f"history: {member} has revision {reported.revision} by {reported.user!r} "
-                f"at {reported.time}, others by {version.user!r} at {version.time}"
+                f"at {reported.reported_time}, others by {version.user!r} at {version.reported_time}"
             )
         return version
 
@@ -312,7 +331,7 @@ class HistoryModel:
         requested_ms: float,
     ) -> None:
         """Check that a watch from ``first`` received each change once and in order, until it ended."""
-        versions = self.get_versions(key)
+        versions = self.get_or_create_versions(key)
         start = versions.index(first)
         # Pair each expected version with its predecessor, as (old, new).
         pairs = list(pairwise(versions[start - 1 : start + len(events)]))
@@ -322,13 +341,15 @@ class HistoryModel:
         for version in chain(*pairs):
             _check_not_purged(member, key, [version], requested_ms)
 
-    def check_deleted(self, member: str, key: bytes, revision: int | None, requested_ms: float) -> None:
+    def check_listed_deletion(
+        self, member: str, key: bytes, revision: int | None, requested_ms: float
+    ) -> None:
         """Check what a list of deleted keys says about ``key``.
 
         ``revision`` is the listed revision of the deletion, or None if a complete list omits the key.
         """
-        versions = self.get_versions(key)
-        current_since_request = [version for version in versions if version.until_ms >= requested_ms]
+        versions = self.get_or_create_versions(key)
+        current_since_request = [version for version in versions if version.replaced_ms >= requested_ms]
         placeholder = versions[0]
         valid_revisions: list[int | None] = []
         for version in current_since_request:
@@ -340,12 +361,12 @@ class HistoryModel:
                 f"history: {member} says that {key!r} was deleted at {revision}: {valid_revisions}"
             )
 
-    def check_erased(self, member: str, archive_data: bytes) -> None:
+    def check_purged_values_erased(self, member: str, archive_data: bytes) -> None:
         """Check that the archive file of a member that has caught up contains no purged value.
 
         A value that was written again is exempt.
         """
-        for key, versions in self.keys.items():
+        for key, versions in self.versions_by_key.items():
             unpurged_values = _collect_values(version for version in versions if version.purged_ms == inf)
             for version in versions:
                 if (
@@ -365,13 +386,13 @@ class HistoryModel:
         A rollback may write only the value that the key had at its target, and may replace only the value
         that the key had at its preview.
         """
-        for rollback in self.rollbacks:
+        for rollback in self.pending_rollbacks:
             unpurged_targets = [
                 version
                 for version in self._find_possible_versions(rollback.target, key)
                 if version.purged_ms >= rollback.started_ms
             ]
-            previewed_versions = self._find_possible_versions(rollback.previewed, key)
+            previewed_versions = self._find_possible_versions(rollback.unchanged_since, key)
             is_unchanged = previous.value in _collect_values(previewed_versions)
             if rollback.covers(key) and new.value in _collect_values(unpurged_targets) and is_unchanged:
                 return
@@ -379,16 +400,18 @@ class HistoryModel:
             f"history: a rollback wrongly changes {key!r} from {previous.as_observed} to {new.as_observed}"
         )
 
-    def check_rolled_back(self, member: str, rollback: PendingRollback, skipped: Collection[bytes]) -> None:
+    def finish_and_check_rollback(
+        self, member: str, rollback: PendingRollback, skipped: Collection[bytes]
+    ) -> None:
         """Check a rollback that has reported success.
 
         Each key that wasn't skipped must have had its old value at some time since the preview.
         """
-        self.rollbacks.remove(rollback)
-        for key, versions in self.keys.items():
+        self.pending_rollbacks.remove(rollback)
+        for key, versions in self.versions_by_key.items():
             if rollback.covers(key) and key not in skipped:
                 since_preview = [
-                    version for version in versions if version.until_ms >= rollback.previewed.at_ms
+                    version for version in versions if version.replaced_ms >= rollback.unchanged_since.at_ms
                 ]
                 targets = self._find_possible_versions(rollback.target, key)
                 if _collect_values(targets).isdisjoint(_collect_values(since_preview)):
@@ -400,7 +423,7 @@ class HistoryModel:
 
 def _may_be_listed_adjacently(old: ModelVersion, new: ModelVersion) -> bool:
     """Return whether ``new`` directly replaced ``old``, or ``old`` is any earlier deletion."""
-    return old.next is new or (old.value is None and old.order < new.order)
+    return old.successor is new or (old.value is None and old.global_order < new.global_order)
 
 
 def _collect_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:

@@ -47,9 +47,9 @@ class OperatorWorkload:
         if plan.replaces:
             steps.append(self.replace_member)
         if plan.joins:
-            steps += [self.add_second_group, self.move_settings]
+            steps += [self.add_second_group, self.move_setting_shards]
         if plan.removes:
-            steps += [self.remove_second_group, self.add_second_group, self.move_settings]
+            steps += [self.remove_second_group, self.add_second_group, self.move_setting_shards]
         if plan.restores:
             # A restored cluster has no spare server, so a member is replaced before the restore.
             earliest_position = 1 if plan.replaces else 0
@@ -89,13 +89,13 @@ class OperatorWorkload:
         group = self._live_groups[SECOND_GROUP]
         workload = self._workload
         for key in SETTING_KEYS:
-            workload.write_to_group(group, Put(key, workload.next_unique_value()))
+            workload.submit_write_to_group(group, Put(key, workload.next_unique_value()))
             await asyncio.sleep(0.2)
         # Both sides must know that the group has joined. Its keys must be deleted before it can.
-        while not (group.is_member and self._is_in_shard_table(SECOND_GROUP)):
+        while not (group.is_store_member and self._is_in_shard_table(SECOND_GROUP)):
             if any(group.machine.store.get_row(key) for key in SETTING_KEYS):
                 deletes = [Delete(key) for key in SETTING_KEYS]
-                workload.write_to_group(group, Txn(compares=[], then=deletes, otherwise=[]))
+                workload.submit_write_to_group(group, Txn(compares=[], then=deletes, otherwise=[]))
             else:
                 self._live_groups[HOME_GROUP_NAME].send_admin_request(
                     "add g2", lambda admin, deadline: admin.add_group(SECOND_GROUP, group.urls, deadline)
@@ -103,14 +103,14 @@ class OperatorWorkload:
             await asyncio.sleep(_RETRY_S)
         self._world.probes["cluster with a past joined"] += 1
 
-    async def move_settings(self) -> None:
+    async def move_setting_shards(self) -> None:
         """Move the shards of three random settings (the workload's long-lived keys) to the second group."""
         for key in self._random.sample(SETTING_KEYS, 3):
             await self.move_shard(shard_of_key(key))
 
     async def move_shard(self, shard: int) -> None:
         await self._request_until_done(
-            lambda: self._live_groups[SECOND_GROUP].served_shards[shard],
+            lambda: self._live_groups[SECOND_GROUP].serving_flags[shard],
             f"move {shard}",
             lambda admin, deadline: admin.move_shard(shard, SECOND_GROUP, deadline),
         )
@@ -118,7 +118,8 @@ class OperatorWorkload:
     async def remove_second_group(self) -> None:
         await self._request_until_done(
             lambda: (
-                not self._is_in_shard_table(SECOND_GROUP) and not self._live_groups[SECOND_GROUP].is_member
+                not self._is_in_shard_table(SECOND_GROUP)
+                and not self._live_groups[SECOND_GROUP].is_store_member
             ),
             "remove g2",
             lambda admin, deadline: admin.remove_group(SECOND_GROUP, deadline),
@@ -135,9 +136,9 @@ class OperatorWorkload:
         old_group = self._live_groups[name]
         backup = old_group.take_backup()
         await self._sleep_randomly(max_fraction=0.15)
-        self._world.record_step("", f"{name} is restored")
+        self._world.record_story_step("", f"{name} is restored")
         clusters.destroy_group(old_group)
-        new_group = self._live_groups[name] = clusters.create_group(name, backup)
+        new_group = self._live_groups[name] = clusters.add_group(name, backup)
         new_group.start()
         # In a sharded store, a restored group serves only after the operator has confirmed the restore.
         if new_group.machine.shards is not None:
@@ -147,11 +148,11 @@ class OperatorWorkload:
                 if group_name != HOME_GROUP_NAME and self._is_in_shard_table(group_name)
             }
             await self._request_until_done(
-                lambda: new_group.is_member,
+                lambda: new_group.is_store_member,
                 "confirm",
                 lambda admin, deadline: admin.confirm_restore(deadline, replace=True, addresses=urls),
             )
-        while not all(server.is_open for server in new_group.servers.values()):  # noqa: ASYNC110
+        while not all(server.is_open_to_clients for server in new_group.servers.values()):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
         self.history_start_ms = self._world.now_ms
         self._world.probes["group with history restored"] += 1

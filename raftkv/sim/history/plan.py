@@ -96,7 +96,7 @@ def draw_plan(random: Random) -> HistoryPlan:
     )
 
 
-def with_transient_faults(plan: HistoryPlan, random: Random) -> HistoryPlan:
+def maybe_add_transient_faults(plan: HistoryPlan, random: Random) -> HistoryPlan:
     """Add temporary disk space shortages, and blocked or slow archives, to half of the plans."""
     if random.random() < 0.5:
         return plan

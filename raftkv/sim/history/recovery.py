@@ -27,7 +27,7 @@ _HISTORY_LOST_WARNING = "history_lost"
 # Maximum storage overhead per change, in addition to its key and row (value and metadata).
 _CHANGE_OVERHEAD_BYTES = 100
 # Worst-case utilization of the file's pages, caused by deletions and large rows.
-_PAGE_FILL = 0.5
+_MIN_PAGE_UTILIZATION = 0.5
 # The history fits if it needs at most this fraction of ``--archive-bytes``. The rest is for new changes.
 _MAX_FILL_RATIO = 0.8
 
@@ -46,7 +46,7 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
             group, members, workload.purged_keys, changes_may_expire=changes_may_expire
         )
         for remaining_s in reversed(range(_RECOVERY_TIMEOUT_S)):
-            if (problem := next(checker.find_problems(), None)) is None:
+            if (problem := next(checker.scrub_and_find_problems(), None)) is None:
                 break
             if not remaining_s:
                 raise LivenessViolation(f"no recovery within {_RECOVERY_TIMEOUT_S} s: {problem}")
@@ -70,11 +70,11 @@ class _RecoveryChecker:
     ) -> None:
         self._group = group
         self._members = members
-        self._purged = purged_keys
-        self._expires = changes_may_expire
-        self._unscrubbed = [server for server in members if server.archive.is_corrupt]
+        self._purged_keys = purged_keys
+        self._changes_may_expire = changes_may_expire
+        self._servers_to_scrub = [server for server in members if server.archive.was_corrupted]
 
-    def find_problems(self) -> Iterator[str]:
+    def scrub_and_find_problems(self) -> Iterator[str]:
         """Start one scrub (integrity check) of each corrupted archive, and yield the remaining problems.
 
         Use only the first problem, because later checks assume that the earlier ones passed.
@@ -84,34 +84,34 @@ class _RecoveryChecker:
             if server.node is None or server.name not in self._group.checks.membership.voters:
                 yield f"{server.name} isn't a running voter"
             elif (node_archive := server.node.database.archive) is not None:
-                was_corruption_injected = server.archive.is_corrupt
+                was_corruption_injected = server.archive.was_corrupted
                 if node_archive.corruption_count and not was_corruption_injected:
                     raise InvariantViolation(f"history: {server.name} erased an archive that wasn't corrupt")
-                if server in self._unscrubbed:
-                    self._unscrubbed.remove(server)
+                if server in self._servers_to_scrub:
+                    self._servers_to_scrub.remove(server)
                     server.loop.spawn(node_archive.scrub)
                     yield f"{server.name} is scrubbing"
-                if (contents := server.archive.read_contents()) is None:
+                if (contents := server.archive.summarize_contents()) is None:
                     yield f"{server.name} has no usable archive"
                 else:
                     archives[server] = contents
         for server in self._members:
             is_too_small = server in archives and self._is_archive_too_small(server, archives[server])
             yield from self._find_unexpected_warnings(server, archives, is_too_small=is_too_small)
-            if server in archives and not is_too_small and not self._expires:
+            if server in archives and not is_too_small and not self._changes_may_expire:
                 yield from self._find_unfetched_changes(server, archives)
                 yield from self._find_unreported_loss(server, archives)
 
     @property
     def _history_base_revision(self) -> int:
         """The revision after which the group's history begins."""
-        return self._group.machine.timeline.begins_after
+        return self._group.machine.timeline.start_after_revision
 
     def _find_missing_changes(self, contents: ArchiveContents) -> set[_ChangeId]:
         """Return every change that an archive lacks, including the changes of purged keys."""
         return {
             (revision, key)
-            for revision, key in self._group.change_sizes.keys() - contents.changes
+            for revision, key in self._group.bytes_by_change.keys() - contents.changes
             if revision > self._history_base_revision
         }
 
@@ -121,16 +121,16 @@ class _RecoveryChecker:
         Always False if changes expire, because expiry frees space.
         """
         plan = self._group.plan
-        limit_bytes = plan.archives[plan.names.index(server.name)]
+        limit_bytes = plan.archives[plan.server_names.index(server.name)]
         missing_bytes = sum(
-            self._group.change_sizes[change] + _CHANGE_OVERHEAD_BYTES
+            self._group.bytes_by_change[change] + _CHANGE_OVERHEAD_BYTES
             for change in self._find_missing_changes(contents)
         )
-        required_bytes = contents.size_bytes + missing_bytes / _PAGE_FILL
-        return not self._expires and required_bytes > _MAX_FILL_RATIO * limit_bytes
+        required_bytes = contents.size_bytes + missing_bytes / _MIN_PAGE_UTILIZATION
+        return not self._changes_may_expire and required_bytes > _MAX_FILL_RATIO * limit_bytes
 
     def _exclude_purged(self, changes: set[_ChangeId]) -> set[_ChangeId]:
-        return {(revision, key) for revision, key in changes if key not in self._purged}
+        return {(revision, key) for revision, key in changes if key not in self._purged_keys}
 
     def _find_unfetched_changes(
         self, server: SimServer, archives: dict[SimServer, ArchiveContents]
@@ -167,4 +167,4 @@ class _RecoveryChecker:
 
 def _has_history_lost_warning(server: SimServer) -> bool:
     assert server.node is not None
-    return _HISTORY_LOST_WARNING in server.node.service.summary()["warnings"]
+    return _HISTORY_LOST_WARNING in server.node.service.status_summary()["warnings"]

@@ -23,7 +23,7 @@ from raftkv.sim.history.clients import HistoryClients, KeySelector, WallClockRea
 from raftkv.sim.history.groups import HistoryClusterRegistry
 from raftkv.sim.history.model import QueriedPointInTime
 from raftkv.sim.history.operators import SECOND_GROUP, OperatorWorkload
-from raftkv.sim.history.plan import SETTINGS_ARCHIVE_BYTES, HistoryPlan, draw_plan, with_transient_faults
+from raftkv.sim.history.plan import SETTINGS_ARCHIVE_BYTES, HistoryPlan, draw_plan, maybe_add_transient_faults
 from raftkv.sim.history.recovery import check_recovery
 from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, HistoryWorkload
 from raftkv.sim.node.server import SimServer
@@ -45,7 +45,7 @@ _RETRY_S = 1.0
 _SAMPLE_SIZE = 2
 
 # Because clocks differ, members needn't serve points in time this soon after the start of the history.
-_MARGIN_MS = 2_000.0
+_CLOCK_MARGIN_MS = 2_000.0
 
 
 class HistorySimulation:
@@ -63,7 +63,7 @@ class HistorySimulation:
         """``only`` holds the numbers of the scheduled faults to inject (None: all)."""
         if plan is None:
             plan = draw_plan(Random(f"history of {seed}"))
-            plan = with_transient_faults(plan, Random(f"passing faults of {seed}"))
+            plan = maybe_add_transient_faults(plan, Random(f"passing faults of {seed}"))
         self.seed = seed
         self.plan = plan
         self.clusters = clusters = self.clusters_class(seed, only, consensus, self.plan)
@@ -72,7 +72,7 @@ class HistorySimulation:
         self.model = clusters.model
         group_names = [HOME_GROUP_NAME, SECOND_GROUP] if self.plan.joins else [HOME_GROUP_NAME]
         for name in group_names:
-            clusters.live_groups[name] = clusters.create_group(name)
+            clusters.live_groups[name] = clusters.add_group(name)
         self.clients = HistoryClients(clusters)
         self.workload = HistoryWorkload(clusters, self.clients)
         self.operators = OperatorWorkload(clusters, self.clients, self.workload)
@@ -114,8 +114,8 @@ class HistorySimulation:
             group.end_faults()
             group.network.heal_all()
             membership = group.checks.membership
-            first_name = group.plan.names[0]
-            spare_name = group.plan.names[-1]
+            first_name = group.plan.server_names[0]
+            spare_name = group.plan.server_names[-1]
             may_need_spare = self.plan.replaces and first_name in membership.members
             group.heal_servers(
                 server
@@ -131,8 +131,8 @@ class HistorySimulation:
         await self._check_members_serve_history()
         await self._check_rollback_works()
         for server in self.clusters.member_servers():
-            if not server.archive.is_corrupt:
-                self.model.check_erased(server.name, server.archive.read())
+            if not server.archive.was_corrupted:
+                self.model.check_purged_values_erased(server.name, server.archive.close_and_read())
 
     async def _check_members_serve_history(self) -> None:
         """Query every member for a few diffs, and for the versions of the purged keys."""
@@ -154,14 +154,14 @@ class HistorySimulation:
                         await check_diff()
             for key in sorted(workload.purged_keys):
                 with suppress(RaftkvError):
-                    await self.clients.list_versions(server, key)
+                    await self.clients.check_version_list(server, key)
 
     def _sample_points_in_time(self) -> list[QueriedPointInTime | WallClockReading]:
         workload = self.workload
         return [
             point
             for points in (workload.diff_end_points, workload.pinned_points, workload.clock_readings)
-            for point in _sample(self.world.random, points)
+            for point in _draw_small_sample(self.world.random, points)
         ]
 
     def _compute_retained_since_ms(self) -> float:
@@ -177,18 +177,20 @@ class HistorySimulation:
             affected = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
             # A server that joins late or installs a snapshot never applies some of the changes.
             servers = group.servers.values()
-            has_skipped_changes = group.plan.spares or any(server.installed_snapshots for server in servers)
+            has_skipped_changes = group.plan.spares or any(
+                server.installed_snapshot_count for server in servers
+            )
             has_intact_copy = len(affected) == 1 and group.plan.size > 1 and not has_skipped_changes
             if affected and not has_intact_copy:
                 return inf
-        return max(self.operators.history_start_ms, 0.0) + _MARGIN_MS
+        return max(self.operators.history_start_ms, 0.0) + _CLOCK_MARGIN_MS
 
     async def _require_complete_diff(
         self, server: SimServer, when: QueriedPointInTime | WallClockReading
     ) -> None:
         """Diff the settings since ``when``. Raise ``RaftkvError`` if an unpurged key lacks history."""
         preview = await self.clients.preview_diff(server, SETTINGS, when)
-        if unknown := set(preview.unknown) - self.workload.purged_keys:
+        if unknown := set(preview.unknown_keys) - self.workload.purged_keys:
             raise RaftkvError(f"it lacks the history of {sorted(unknown)} at {preview.since.text}")
 
     async def _retry_until_success(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
@@ -219,10 +221,10 @@ class HistorySimulation:
                 diff_server, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
             )
             # The request was sent at most 2 s ago, which is its timeout.
-            before = self.model.resolve_now(
+            before = self.model.point_during_request(
                 page["to_moment"], requested_ms=self.world.now_ms - 2_000, responded_ms=self.world.now_ms
             )
-            self.workload.write(key, Put(key, self.workload.next_unique_value()))
+            self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))
             await asyncio.sleep(0.5)
             skipped_keys = await self.clients.roll_back(rollback_server, KeySelector("key", key), before)
             if skipped_keys:
@@ -231,5 +233,5 @@ class HistorySimulation:
         await self._retry_until_success(rollback_server, write_and_roll_back)
 
 
-def _sample(random: Random, items: list[Any]) -> list[Any]:
+def _draw_small_sample(random: Random, items: list[Any]) -> list[Any]:
     return random.sample(items, min(len(items), _SAMPLE_SIZE))

@@ -23,7 +23,7 @@ from raftkv.state_machine.commands.operations import Delete, Put, Txn
 SETTINGS = KeySelector("prefix", b"app/")
 # The tag "{pair}" puts two keys in the same shard, so that one transaction can write both.
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
-_WEIGHTS = (10, 2, 2, 3, 1)  # relative write frequencies of ``SETTING_KEYS``
+_SETTING_WRITE_WEIGHTS = (10, 2, 2, 3, 1)  # relative write frequencies of ``SETTING_KEYS``
 _PURGEABLE_KEYS = SETTING_KEYS[:2]
 JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
 _SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
@@ -64,9 +64,9 @@ class HistoryWorkload:
             self._roll_back: 2.0,
         }
         if self._plan.has_jobs:
-            mean_delays_s[self.run_job] = 0.2
+            mean_delays_s[self.write_short_lived_key] = 0.2
         if self._plan.purges:
-            mean_delays_s[self._purge] = 5.0
+            mean_delays_s[self._purge_random_setting] = 5.0
         return [self._repeat_action(action, delay_s) for action, delay_s in mean_delays_s.items()]
 
     async def _repeat_action(self, action: Callable[[], Awaitable[None]], mean_delay_s: float) -> None:
@@ -88,16 +88,16 @@ class HistoryWorkload:
         self._value_count += 1
         return (b"value-%06d" % self._value_count).ljust(size_bytes, b".")
 
-    def write(self, key: bytes, command: UserCommand) -> None:
+    def submit_write(self, key: bytes, command: UserCommand) -> None:
         """Send a command to the group (cluster) that serves ``key``, without waiting for the result.
 
         The reference model learns the outcome from the log.
         """
         for group in self._clusters.live_groups.values():
             if isinstance(group, HistorySimGroup) and group.serves_key(key):
-                self.write_to_group(group, command)
+                self.submit_write_to_group(group, command)
 
-    def write_to_group(self, group: SimGroup, command: UserCommand) -> None:
+    def submit_write_to_group(self, group: SimGroup, command: UserCommand) -> None:
         """Submit a command to a random member in the background. Do nothing if that member is unavailable."""
         server = group.servers[self._random.choice(group.checks.membership.members)]
         if server.node is None or not server.accepts_requests:
@@ -112,7 +112,7 @@ class HistoryWorkload:
         server.loop.spawn(execute)
 
     async def _change_setting(self) -> None:
-        [key] = self._random.choices(SETTING_KEYS, _WEIGHTS)
+        [key] = self._random.choices(SETTING_KEYS, _SETTING_WRITE_WEIGHTS)
         draw = self._random.random()
         command: UserCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
         if draw < 0.15:
@@ -121,26 +121,26 @@ class HistoryWorkload:
             pair_keys = [setting for setting in SETTING_KEYS if b"{pair}" in setting]
             puts = [Put(pair_key, self.next_unique_value()) for pair_key in pair_keys]
             command = Txn(compares=[], then=puts, otherwise=[])
-        self.write(key, command)
+        self.submit_write(key, command)
 
-    async def run_job(self) -> None:
+    async def write_short_lived_key(self) -> None:
         """Add a job and delete the previous one, or create a session key that expires soon."""
         self._job_count += 1
         if self._random.random() < 0.2:
-            key = _SESSIONS.name + b"%03d" % self._job_count
-            self.write(key, Put(key, self.next_unique_value(_JOB_BYTES), ttl_ms=1000))
+            key = _SESSIONS.key_or_prefix + b"%03d" % self._job_count
+            self.submit_write(key, Put(key, self.next_unique_value(_JOB_BYTES), ttl_ms=1000))
         else:
-            new_key = JOBS.name + b"%03d" % self._job_count
-            old_key = JOBS.name + b"%03d" % (self._job_count - 1)
+            new_key = JOBS.key_or_prefix + b"%03d" % self._job_count
+            old_key = JOBS.key_or_prefix + b"%03d" % (self._job_count - 1)
             put = Put(new_key, self.next_unique_value(_JOB_BYTES))
-            self.write(new_key, Txn(compares=[], then=[put, Delete(old_key)], otherwise=[]))
+            self.submit_write(new_key, Txn(compares=[], then=[put, Delete(old_key)], otherwise=[]))
 
     # -- history requests ------------------------------------------------------------------------------------
 
     def _pick_key_selector(self) -> KeySelector:
         return self._random.choice((SETTINGS, KeySelector("key", self._random.choice(SETTING_KEYS))))
 
-    def _pick_clock_reading(self) -> WallClockReading:
+    def _record_and_pick_clock_reading(self) -> WallClockReading:
         """Record the current time on a random member's wall clock, and return one of the readings so far.
 
         Recording on every call provides readings from before each clock jump.
@@ -148,28 +148,32 @@ class HistoryWorkload:
         self.clock_readings.append(
             WallClockReading(wall_ms=int(self._pick_member().wall_clock() * 1000), at_ms=self._world.now_ms)
         )
-        return self._pick_recent(self.clock_readings)
+        return self._pick_favoring_recent(self.clock_readings)
 
-    def _pick_recent(self, items: list[T]) -> T:
+    def _pick_favoring_recent(self, items: list[T]) -> T:
         """Pick a random item, with a bias towards the last ten."""
         return self._random.choice(self._random.choice((items, items[-10:])))
 
     def _pick_point_in_time(self, keys: KeySelector) -> QueriedPointInTime | WallClockReading:
         """Pick a revision of one of the ``keys``, a pinned point in time, or a wall-clock reading."""
         draw = self._random.random()
-        reading = self._pick_clock_reading()
-        candidate_keys = list(filter(keys.covers, self._model.keys)) or [keys.name]
+        reading = self._record_and_pick_clock_reading()
+        candidate_keys = list(filter(keys.covers, self._model.versions_by_key)) or [keys.key_or_prefix]
         versions = self._list_written_versions(self._random.choice(candidate_keys))
         if draw < 0.25 and versions:
-            return self._model.resolve_revision(self._pick_recent(versions))
-        return self._pick_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else reading
+            return self._model.point_at_revision(self._pick_favoring_recent(versions))
+        return (
+            self._pick_favoring_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else reading
+        )
 
     def _list_written_versions(self, key: bytes) -> list[ModelVersion]:
         # The model's version 0 is a placeholder for the time before the first write.
-        return [version for version in self._model.keys.get(key, [])[1:] if not version.is_restored]
+        return [
+            version for version in self._model.versions_by_key.get(key, [])[1:] if not version.is_restored
+        ]
 
     def _pick_age(self) -> RelativeTime:
-        return RelativeTime(ms=self._random.choice((200, 2_000, 8_000)))
+        return RelativeTime(age_ms=self._random.choice((200, 2_000, 8_000)))
 
     async def _read_history(self) -> None:
         """Send a random kind of history read. ``HistoryClients`` checks the response."""
@@ -179,15 +183,17 @@ class HistoryWorkload:
         if self._plan.has_jobs and self._random.random() < 0.1:
             keys = self._random.choice((JOBS, _SESSIONS))
         if draw < 0.05:
-            await clients.list_deleted(self._pick_member(), SETTINGS if keys.kind == "key" else keys)
+            await clients.check_deleted_list(self._pick_member(), SETTINGS if keys.kind == "key" else keys)
         elif draw < 0.12:
-            await self._watch()
+            await self._watch_random_setting()
         elif draw < 0.33:
-            await clients.read_at(self._pick_member(), keys, self._pick_point_in_time(keys))
+            await clients.check_read_at(self._pick_member(), keys, self._pick_point_in_time(keys))
         elif draw < 0.45:
-            await clients.list_versions(self._pick_member(), self._random.choice(SETTING_KEYS))
+            await clients.check_version_list(self._pick_member(), self._random.choice(SETTING_KEYS))
         elif draw < 0.55:
-            await clients.compare_members(self._clusters.member_servers(), keys, self._pick_clock_reading())
+            await clients.compare_member_diffs(
+                self._clusters.member_servers(), keys, self._record_and_pick_clock_reading()
+            )
         else:
             preview = await clients.preview_diff(
                 self._pick_member(), keys, self._pick_age() if draw < 0.7 else self._pick_point_in_time(keys)
@@ -197,11 +203,11 @@ class HistoryWorkload:
             if preview.since not in self.pinned_points and not preview.since.is_revision:
                 self.pinned_points.append(preview.since)
 
-    async def _watch(self) -> None:
+    async def _watch_random_setting(self) -> None:
         key = self._random.choice(SETTING_KEYS)
         server = self._pick_member()
         if versions := self._list_written_versions(key):
-            await self._clients.watch(server, key, self._pick_recent(versions))
+            await self._clients.check_watch(server, key, self._pick_favoring_recent(versions))
 
     async def _roll_back(self) -> None:
         """Roll keys back. Most rollbacks follow a preview, which may come from a different member."""
@@ -216,7 +222,7 @@ class HistoryWorkload:
         await asyncio.sleep(self._random.choice((0.0, 0.5)))
         await self._clients.roll_back(self._pick_member(), keys, preview)
 
-    async def _purge(self) -> None:
+    async def _purge_random_setting(self) -> None:
         key = self._random.choice(_PURGEABLE_KEYS)
         self.purged_keys.add(key)
         await self._clients.purge(self._pick_member(), key)

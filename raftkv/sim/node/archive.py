@@ -27,7 +27,7 @@ class ArchiveContents(NamedTuple):
     """A summary of the history that clients can read from an archive."""
 
     # The archive's history starts after this revision.
-    after_revision: int
+    base_revision: int
     # The (revision, key) of every change that isn't in a gap (a part of the history that was removed).
     changes: set[tuple[int, bytes]]
     # The highest revision up to which the versions of an individual key were evicted, or 0.
@@ -36,7 +36,7 @@ class ArchiveContents(NamedTuple):
 
     def is_complete_after(self, revision: int) -> bool:
         """Return whether the history reaches back to ``revision``, with no later per-key eviction."""
-        return max(self.after_revision, self.thinned_revision) <= revision
+        return max(self.base_revision, self.thinned_revision) <= revision
 
 
 class _FaultyArchiveFile(ArchiveFile):
@@ -48,7 +48,7 @@ class _FaultyArchiveFile(ArchiveFile):
 
     @property
     def _db(self) -> apsw.Connection:
-        if self._disk.error is not None:
+        if self._disk.injected_error is not None:
             raise self._disk.error()
         return super()._db
 
@@ -70,13 +70,13 @@ class ArchiveDisk:
         self._file: ArchiveFile | None = None
 
         # Extra delay before the archive's thread wakes up from idle to run a call.
-        self.slow_ms = 0.0
+        self.wakeup_delay_ms = 0.0
 
         # If set, every access to the file raises this error.
-        self.error: type[Exception] | None = None
+        self.injected_error: type[Exception] | None = None
 
         # Whether the file has been corrupted at any time since its creation.
-        self.is_corrupt = False
+        self.was_corrupted = False
 
     def open(self, cluster_id: str) -> ArchiveFile:
         """Open the file for a new process."""
@@ -89,7 +89,7 @@ class ArchiveDisk:
         if self._file is not None:
             self._file.close()
 
-    def read(self) -> bytes:
+    def close_and_read(self) -> bytes:
         """Close the file and return its bytes, or b"" if there is no file.
 
         Closing merges the journal into the file, so the bytes include all committed data.
@@ -97,12 +97,12 @@ class ArchiveDisk:
         self.close_file()
         return self._file.path.read_bytes() if self._file is not None and self._file.path.exists() else b""
 
-    def read_contents(self) -> ArchiveContents | None:
+    def summarize_contents(self) -> ArchiveContents | None:
         """Return a summary of the file's contents, or None if the file can't be read."""
-        if self._file is None or not self.read():
+        if self._file is None or not self.close_and_read():
             return None
         state = self._file.state
-        after_revision = state.span.after
+        after_revision = state.span.after_revision
         try:
             with closing(
                 apsw.Connection(str(self._file.path), flags=apsw.SQLITE_OPEN_READONLY)
@@ -123,11 +123,11 @@ class ArchiveDisk:
         thinned_revision = max((revision for _, revision, is_purged in gaps if not is_purged), default=0)
         return ArchiveContents(after_revision, changes, thinned_revision, self._file.size_bytes)
 
-    def corrupt(self, data: bytes) -> None:
+    def write_corrupted_data(self, data: bytes) -> None:
         """Overwrite the file with ``data``, a corrupted copy of what ``close_and_read`` just returned."""
         assert self._file is not None
         self._file.path.write_bytes(data)
-        self.is_corrupt = True
+        self.was_corrupted = True
 
     def delete(self) -> None:
         self.close_file()
@@ -135,4 +135,4 @@ class ArchiveDisk:
             self._directory.cleanup()
         self._directory = None
         self._file = None
-        self.is_corrupt = False
+        self.was_corrupted = False

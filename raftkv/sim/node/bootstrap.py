@@ -65,7 +65,7 @@ def build_node_config(
         # simulated clients bypass the quota.
         quota_bytes=_UNLIMITED_BYTES if plan.memory_bytes else 0,
         history_changes=plan.features.keep,
-        archive_bytes=plan.archives[plan.names.index(name)] if plan.archives else 0,
+        archive_bytes=plan.archives[plan.server_names.index(name)] if plan.archives else 0,
         archive_ms=plan.archive_ms,
         repair=plan.repairs,
         scrub_interval_s=plan.scrub_ms / 1000,

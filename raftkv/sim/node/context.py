@@ -43,4 +43,4 @@ class ClusterContext:
     on_slice: Callable[[NodeId], None]
 
     # Returns whether an injected fault explains why a node can't join.
-    may_be_rejected: Callable[[NodeId], bool]
+    is_join_rejection_expected: Callable[[NodeId], bool]

@@ -27,7 +27,7 @@ class DiscoverableServer(SimHost, Protocol):
     is_up: bool
     # Set only while the server waits for the other initial members.
     bootstrap: BootstrapPhase | None
-    peers: SimPeerNetwork | None
+    peer_network: SimPeerNetwork | None
     node: CheckedNode | None
 
     @property
@@ -81,7 +81,9 @@ def _handle_bootstrap_query(server: DiscoverableServer, request: bytes) -> bytes
     """Return the response to an initial member's query at the peer port, or None if unavailable."""
     if server.bootstrap is not None:
         return server.bootstrap.handle_bootstrap_request(request)
-    return None if server.peers is None else server.peers.events.on_bootstrap_request(request)
+    return (
+        None if server.peer_network is None else server.peer_network.callbacks.on_bootstrap_request(request)
+    )
 
 
 def _describe_cluster(server: DiscoverableServer) -> bytes | None:

@@ -12,17 +12,19 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
 
     ``allowed_warnings`` names warnings to ignore, because the caller has verified that their cause persists.
     """
-    if server.node is None or not server.is_open:
+    if server.node is None or not server.is_open_to_clients:
         return ["it isn't serving clients"]
     service = server.node.service
     node = server.node.replica.node
-    problems = [text for name, text in service.summary()["warnings"].items() if name not in allowed_warnings]
+    problems = [
+        text for name, text in service.status_summary()["warnings"].items() if name not in allowed_warnings
+    ]
 
     # A non-voter is fine if an operator has added it as a permanent learner (``promote`` is False).
     learner = node.membership.get_learner(node.node_id)
     if node.node_id not in node.membership.voters and (learner is None or learner.promote):
         problems.append("it isn't a voter")
-    if node.is_paused:
+    if node.is_replication_paused:
         problems.append("it doesn't accept entries")
     if node.unhealthy_reason:
         problems.append(f"it can't lead, because {node.unhealthy_reason}")

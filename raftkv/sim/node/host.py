@@ -24,7 +24,7 @@ class FsyncGate:
         self._world = world
         self._name = name
         self._run_in_thread = run_in_thread
-        self._waiting: list[Callback] = []
+        self._blocked_calls: list[Callback] = []
         self.is_hanging = False
 
     def hang(self) -> None:
@@ -35,20 +35,20 @@ class FsyncGate:
         if self.is_hanging:
             self._world.trace(f"{self._name} disk works again")
             self.is_hanging = False
-            for call in self._waiting:
+            for call in self._blocked_calls:
                 self._run_in_thread(0.0, call)
-            self.clear()
+            self.drop_blocked_calls()
 
     def call_when_unblocked(self, call: Callback) -> None:
         """Run ``call`` now or, if the disk is hung, when it resumes."""
         if self.is_hanging:
-            self._waiting.append(call)
+            self._blocked_calls.append(call)
         else:
             call()
 
-    def clear(self) -> None:
+    def drop_blocked_calls(self) -> None:
         """Drop the blocked calls, for example because their process has exited."""
-        self._waiting.clear()
+        self._blocked_calls.clear()
 
 
 class SimHost(Protocol):

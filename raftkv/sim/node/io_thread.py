@@ -52,7 +52,7 @@ class SimIoThread:
         self._queue.append((call, future))
         if not self._busy:
             self._busy = True
-            extra_delay_ms = self._host.archive.slow_ms if self._uses_archive else 0.0
+            extra_delay_ms = self._host.archive.wakeup_delay_ms if self._uses_archive else 0.0
             self._host.run_in_thread(THREAD_WAKEUP_MS + extra_delay_ms, self._run_next_call)
 
     def _run_next_call(self) -> None:

@@ -58,12 +58,12 @@ class PeerServer(SimHost, Protocol):
 
     # The sequence number of the server's current process.
     process_number: int
-    peers: SimPeerNetwork | None
+    peer_network: SimPeerNetwork | None
     consensus: ConsensusNode | None
     # Whether the server's disk was replaced with an empty disk or an older copy.
-    is_replaced: bool
+    has_replaced_disk: bool
     # Whether all members can detect the replacement, and must therefore reject the server.
-    is_foreign: bool
+    has_foreign_disk: bool
 
     @property
     def servers(self) -> Mapping[NodeId, PeerServer]: ...
@@ -86,7 +86,7 @@ class _SnapshotStream:
     offer: SnapshotOffer
 
     # The link's connection number when the transfer started.
-    connection: int
+    connection_number: int
     # Whether the receiver has acknowledged any message.
     has_progress: bool = False
 
@@ -94,7 +94,7 @@ class _SnapshotStream:
     is_relayed: bool = False
 
     # The receiver's commit index when the offer arrived.
-    committed_before: int = 0
+    receiver_commit_index: int = 0
 
 
 async def call_peer(
@@ -104,7 +104,7 @@ async def call_peer(
     timeout_s: float,
     *,
     connection: int | None = None,
-    slow_ms: float = 0.0,
+    extra_delay_ms: float = 0.0,
 ) -> Any:
     """Simulate a remote call to ``peer``, and return its result or raise its error.
 
@@ -117,7 +117,7 @@ async def call_peer(
     network = server.context.network
     request_link = (server.name, peer)
     response_link = (peer, server.name)
-    connection_number = network.links[request_link].connection if connection is None else connection
+    connection_number = network.links[request_link].generation if connection is None else connection
     future = server.loop.create_future()
 
     def reply(result: object, error: Exception | None = None) -> None:
@@ -128,7 +128,7 @@ async def call_peer(
             on_arrival=partial(server.loop.post_callback, resolve_future, future, result, error),
         )
 
-    network.send_stream_chunk(request_link, connection_number, slow_ms, partial(on_arrival, reply))
+    network.send_stream_chunk(request_link, connection_number, extra_delay_ms, partial(on_arrival, reply))
     async with asyncio.timeout(timeout_s):
         return await future
 
@@ -139,16 +139,18 @@ class SimPeerNetwork:
     def __init__(self, server: PeerServer, local_hello: Hello, callbacks: PeerCallbacks) -> None:
         self.server = server
         self._context = server.context
-        self.events = callbacks
+        self.callbacks = callbacks
         # The simulated network, not the registry, decides when the node notices a lost connection.
         registry_callbacks = replace(callbacks, on_peer_lost=lambda peer: None)
         self.registry = PeerRegistry(local_hello, registry_callbacks, clock_s=server.loop.time)
         self._addresses: dict[NodeId, str] = {}
 
         # The incoming connection that last passed the handshake, by sender.
-        self._links: dict[NodeId, _ConnectionId] = {}
+        self._accepted_connections: dict[NodeId, _ConnectionId] = {}
         # The unprocessed messages of each snapshot that is being received.
-        self._incoming: dict[_SnapshotStream, asyncio.Queue[tuple[SnapshotMessage, ReplyCallback]]] = {}
+        self._incoming_snapshots: dict[
+            _SnapshotStream, asyncio.Queue[tuple[SnapshotMessage, ReplyCallback]]
+        ] = {}
 
     async def start(self) -> None:
         pass
@@ -175,10 +177,12 @@ class SimPeerNetwork:
     def _disconnect(self, node: NodeId) -> None:
         """Close the connections to and from ``node``, and notify that node."""
         local_name = self.server.name
-        remote_network = self.server.servers[node].peers
-        if node in self._links or (remote_network is not None and local_name in remote_network._links):
+        remote_network = self.server.servers[node].peer_network
+        if node in self._accepted_connections or (
+            remote_network is not None and local_name in remote_network._accepted_connections
+        ):
             self._context.network.disconnect(local_name, node, notified=(node,))
-        self._links.pop(node, None)
+        self._accepted_connections.pop(node, None)
         self.registry.remove_peer(node)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
@@ -186,7 +190,7 @@ class SimPeerNetwork:
         if envelopes and not self.server.loop.is_closed():
             # No node accepts messages from a server with a foreign (detectably replaced) disk, so they aren't
             # checked.
-            if not self.server.is_foreign:
+            if not self.server.has_foreign_disk:
                 self._context.checks.check_sent_messages(self.server.name, envelopes)
             self._context.network.send(envelopes)
 
@@ -196,7 +200,7 @@ class SimPeerNetwork:
         for peer in self._addresses:
             if peer in self.server.servers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)
-                connection = network.links[name, peer].connection
+                connection = network.links[name, peer].generation
                 network.send_stream_chunk((name, peer), connection, extra_delay_ms=0.0, on_arrival=receive)
 
     def get_peer_views(self) -> list[PeerView]:
@@ -213,21 +217,21 @@ class SimPeerNetwork:
         """Return whether to accept a message from ``sender``. Perform the handshake on a new connection."""
         remote = self.server.servers[sender]
         link = self._context.network.links[sender, self.server.name]
-        connection_id = _ConnectionId(remote.process_number, link.connection)
-        if self._links.get(sender) == connection_id:
+        connection_id = _ConnectionId(remote.process_number, link.generation)
+        if self._accepted_connections.get(sender) == connection_id:
             return True
-        if remote.peers is None or not remote.peers.connect(self):
+        if remote.peer_network is None or not remote.peer_network.try_handshake(self):
             return False
         node = self.server.consensus
         is_member = node is not None and sender in node.membership.members
 
         # If this server's own disk was replaced, its log may be too old to recognize the foreign disk.
-        if remote.is_foreign and is_member and not self.server.is_replaced:
+        if remote.has_foreign_disk and is_member and not self.server.has_replaced_disk:
             raise InvariantViolation(f"identity: {self.server.name} accepts {sender} with another disk")
-        self._links[sender] = connection_id
+        self._accepted_connections[sender] = connection_id
         return True
 
-    def connect(self, listener: SimPeerNetwork) -> bool:
+    def try_handshake(self, listener: SimPeerNetwork) -> bool:
         """Perform the handshake with ``listener``, and return whether both sides accept each other."""
         local_name = self.server.name
         remote_name = listener.server.name
@@ -260,16 +264,16 @@ class SimPeerNetwork:
         """Handle a broken connection to ``peer``, which may already have been replaced by a new one."""
         local_name = self.server.name
         links = self._context.network.links
-        remote_network = self.server.servers[peer].peers
+        remote_network = self.server.servers[peer].peer_network
         # Report a direction as down unless its current connection has already been accepted.
-        incoming = self._links.get(peer)
-        if incoming is None or incoming.connection_number != links[peer, local_name].connection:
-            self._links.pop(peer, None)
+        incoming = self._accepted_connections.get(peer)
+        if incoming is None or incoming.connection_number != links[peer, local_name].generation:
+            self._accepted_connections.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
-        outgoing = _ConnectionId(self.server.process_number, links[local_name, peer].connection)
-        if remote_network is None or remote_network._links.get(local_name) != outgoing:
+        outgoing = _ConnectionId(self.server.process_number, links[local_name, peer].generation)
+        if remote_network is None or remote_network._accepted_connections.get(local_name) != outgoing:
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
-        self.events.on_peer_lost(peer)
+        self.callbacks.on_peer_lost(peer)
 
     async def query_archive(self, peer: NodeId, request: bytes) -> bytes:
         if not any(view.node == peer and view.connected for view in self.get_peer_views()):
@@ -277,8 +281,8 @@ class SimPeerNetwork:
         remote = self.server.servers[peer]
 
         def on_arrival(reply: ReplyCallback) -> None:
-            if remote.peers is not None:
-                remote.loop.spawn(partial(remote.peers.handle_archive_query, request, reply))
+            if remote.peer_network is not None:
+                remote.loop.spawn(partial(remote.peer_network.handle_archive_query, request, reply))
 
         response: bytes = await call_peer(self.server, peer, on_arrival, ARCHIVE_TIMEOUT_S)
         self._context.world.probes["archive asked by a peer"] += 1
@@ -286,7 +290,7 @@ class SimPeerNetwork:
 
     async def handle_archive_query(self, request: bytes, reply: ReplyCallback) -> None:
         try:
-            response = await self.events.on_archive_request(request)
+            response = await self.callbacks.on_archive_request(request)
         except Exception as error:
             self._context.world.fail(error)
         else:
@@ -302,7 +306,7 @@ class SimPeerNetwork:
         server = self.server
         if peer not in self.server.servers:
             raise SnapshotTransferError(f"{peer} can't be found")
-        connection = self._context.network.links[server.name, peer].connection
+        connection = self._context.network.links[server.name, peer].generation
         stream = _SnapshotStream(server, offer, connection, is_relayed=server.durable.has_installed_snapshot)
         meta = offer.meta
         self._context.world.trace(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
@@ -326,8 +330,10 @@ class SimPeerNetwork:
         delay_ms = self._context.world.random.expovariate(1 / plan.stream_ms)
 
         def on_arrival(reply: ReplyCallback) -> None:
-            if receiver.peers is not None:
-                receiver.loop.post_callback(receiver.peers.receive_snapshot_message, stream, message, reply)
+            if receiver.peer_network is not None:
+                receiver.loop.post_callback(
+                    receiver.peer_network.receive_snapshot_message, stream, message, reply
+                )
 
         self._allow_transfer_fault()
         is_last_message = message is None
@@ -335,7 +341,12 @@ class SimPeerNetwork:
         timeout_s = timeout_factor * plan.timeout_ms / 1000
         try:
             response: str = await call_peer(
-                self.server, peer, on_arrival, timeout_s, connection=stream.connection, slow_ms=delay_ms
+                self.server,
+                peer,
+                on_arrival,
+                timeout_s,
+                connection=stream.connection_number,
+                extra_delay_ms=delay_ms,
             )
         except TimeoutError:
             if stream.has_progress:
@@ -354,10 +365,10 @@ class SimPeerNetwork:
     ) -> None:
         """Pass a message to the task that receives ``stream``. An accepted offer starts that task."""
         if isinstance(message, SnapshotOffer) and self.try_accept_peer(stream.sender.name):
-            self._incoming[stream] = asyncio.Queue()
+            self._incoming_snapshots[stream] = asyncio.Queue()
             self.server.loop.create_task(self._receive_snapshot(stream))
-        if stream in self._incoming:
-            self._incoming[stream].put_nowait((message, reply))
+        if stream in self._incoming_snapshots:
+            self._incoming_snapshots[stream].put_nowait((message, reply))
         else:
             self._reject_snapshot(reply, "it was given up")
 
@@ -367,9 +378,9 @@ class SimPeerNetwork:
     async def _receive_snapshot(self, stream: _SnapshotStream) -> None:
         """Process the messages of one transfer until it completes, is rejected or times out."""
         incoming: IncomingSnapshot | None = None
-        queue = self._incoming[stream]
+        queue = self._incoming_snapshots[stream]
         timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
-        if len(self._incoming) > 1:
+        if len(self._incoming_snapshots) > 1:
             self._context.world.probes["snapshot offered during another"] += 1
         with suppress(TimeoutError):
             try:
@@ -395,15 +406,15 @@ class SimPeerNetwork:
                     reply(_CONTINUE_TRANSFER)
                     self._allow_transfer_fault()
             finally:
-                del self._incoming[stream]
+                del self._incoming_snapshots[stream]
                 if incoming is not None:
                     incoming.abort()
 
     def _handle_snapshot_offer(self, stream: _SnapshotStream) -> IncomingSnapshot | None:
         """Pass the stream's offer to the node. Return None if the node doesn't need the snapshot."""
         if self.server.consensus is not None:
-            stream.committed_before = self.server.consensus.commit_index
-        return self.events.on_snapshot_offer(stream.sender.name, stream.offer)
+            stream.receiver_commit_index = self.server.consensus.commit_index
+        return self.callbacks.on_snapshot_offer(stream.sender.name, stream.offer)
 
     def _count_transfer_result(
         self, stream: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_rejected: bool
@@ -415,7 +426,7 @@ class SimPeerNetwork:
             if node is not None and stream.offer.term < node.current_term:
                 probes["stale-term stream refused"] += 1
         elif incoming is None:
-            was_committed = stream.offer.meta.index <= stream.committed_before
+            was_committed = stream.offer.meta.index <= stream.receiver_commit_index
             probes["snapshot not needed" if was_committed else "snapshot matched the log"] += 1
         elif stream.is_relayed:
             probes["installed snapshot sent on"] += 1

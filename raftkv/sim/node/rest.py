@@ -36,8 +36,8 @@ class RestFrontEnd(SimFrontEnd):
         await super().open()
         self._listeners[self._host] = self._server.loop, self._rest
 
-    async def close(self) -> None:
-        await super().close()
+    async def stop_accepting(self) -> None:
+        await super().stop_accepting()
         self._listeners.pop(self._host, None)
 
 

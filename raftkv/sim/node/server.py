@@ -113,13 +113,13 @@ class SimServer:
         self.is_up = False
 
         # Whether the front end is open to clients.
-        self.is_open = False
+        self.is_open_to_clients = False
 
         # Whether the process has received SIGTERM.
         self.is_stopping = False
         # The virtual time at which the last pause ended.
         self.resumed_ms = 0.0
-        self.fsync_delay_ms = 0.0
+        self.extra_fsync_delay_ms = 0.0
         # Blocks fsyncs while a fault makes the disk hang.
         self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
 
@@ -127,31 +127,31 @@ class SimServer:
         self.snapshot_gate = FsyncGate(context.world, name, self.run_in_thread)
 
         # The number of snapshots installed from other nodes, across all processes.
-        self.installed_snapshots = 0
+        self.installed_snapshot_count = 0
         self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
         self.machine = CheckedMachine(self._on_batch_applied)
         self.node: CheckedNode | None = None
         self.consensus: ConsensusNode | None = None
         self.disk: SimDisk | None = None
-        self.peers: SimPeerNetwork | None = None
+        self.peer_network: SimPeerNetwork | None = None
         self.front_end: FrontEnd | None = None
 
         # Set only while the cluster is being bootstrapped.
         self.bootstrap: BootstrapPhase | None = None
 
         # Whether the disk was replaced with an empty disk or an older copy.
-        self.is_replaced = False
+        self.has_replaced_disk = False
 
         # Whether all members can detect that the disk was replaced. They must reject such a "foreign" disk.
-        self.is_foreign = False
+        self.has_foreign_disk = False
 
-        self.joins = False
+        self.starts_as_new_member = False
 
         # If set, a new member starts with ``--add-self`` and this peer address.
         self.add_self_address: Address | None = None
         self._main_task: asyncio.Task[None] | None = None
 
-        self._applied_batches = 0
+        self._applied_batch_count = 0
 
     # -- the process ---------------------------------------------------------------------------------------
 
@@ -164,35 +164,40 @@ class SimServer:
         self.process_number += 1
         self.is_up = True
         self.is_stopping = False
-        self.is_open = False
+        self.is_open_to_clients = False
         # Clamping gives a third of the clocks the maximum drift, the worst case for code that relies on
         # clocks.
         drift_fraction = max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
         clock_rate = 1 + plan.clock_drift * drift_fraction
-        self.loop = self.setup.make_loop(self.name, clock_rate, self._estimate_fsync_wait_s)
-        self.loop.set_exception_handler(self._on_exception)
+        self.loop = self.setup.make_loop(self.name, clock_rate, self._estimate_total_fsync_s)
+        self.loop.set_exception_handler(self._on_loop_exception)
 
         # Startup writes to the disk too, so it blocks while the disk is hung.
         self.fsync_gate.call_when_unblocked(partial(self.loop.post_callback, self._start_main_task))
 
     def _start_main_task(self) -> None:
-        self._main_task = self.loop.create_task(self._run(), name=self.name)
+        self._main_task = self.loop.create_task(self._run_process(), name=self.name)
         self._main_task.add_done_callback(self._on_main_task_done)
 
-    async def _run(self) -> None:
+    async def _run_process(self) -> None:
         """Run the main task of the process, like ``server/process.py``."""
         plan = self.context.plan
         host = self.context.client_host(self.name)
         consensus = self.setup.draw_consensus()
         config = build_node_config(
-            plan, self.name, host, consensus, joins=self.joins, add_self_address=self.add_self_address
+            plan,
+            self.name,
+            host,
+            consensus,
+            joins=self.starts_as_new_member,
+            add_self_address=self.add_self_address,
         )
         lock = self.files.lock(DATA_DIRECTORY / LOCK_NAME)
         while True:
             must_rejoin = await self._run_node(config, lock)
             if not must_rejoin:
                 return
-            self.node = self.consensus = self.peers = None
+            self.node = self.consensus = self.peer_network = None
 
     async def _run_node(self, config: Config, lock: FileLock) -> bool:
         """Run the node until it stops, and return whether it must rejoin its cluster."""
@@ -204,9 +209,11 @@ class SimServer:
             raise
         # If this is the first start from this disk, the cluster has just admitted the node.
         if self.durable.is_blank:
-            self.context.checks.check_admission(self.name, identity, joins=self.joins)
-            self.is_replaced = self.joins
-            self.is_foreign = False
+            self.context.checks.record_and_check_identity(
+                self.name, identity, joins=self.starts_as_new_member
+            )
+            self.has_replaced_disk = self.starts_as_new_member
+            self.has_foreign_disk = False
         startup = self._recover_from_disk(config, identity)
         self.node = self.setup.node_class(
             config,
@@ -218,7 +225,7 @@ class SimServer:
         )
         self.node.attach_checks(self)
         self.consensus = self.node.replica.node
-        self.check_machine(whole=True)
+        self.check_state_machine(full_state=True)
         await self.node.run()
         return self.node.must_rejoin
 
@@ -226,7 +233,7 @@ class SimServer:
         """Raise ``InvariantViolation`` unless a fault explains why the node couldn't join or bootstrap."""
         if error.exit_code in BAD_DISK_EXIT_CODES:
             self.context.world.probes["start failed on a bad disk"] += 1
-        elif self.is_replaced or self.context.may_be_rejected(self.name):
+        elif self.has_replaced_disk or self.context.is_join_rejection_expected(self.name):
             self.context.world.probes["lost disk rejected"] += 1
         else:
             raise InvariantViolation(f"identity: {self.name} is rejected: {error}")
@@ -235,7 +242,7 @@ class SimServer:
         """Load the startup state from the disk, and check it against the data known to be durable."""
         corrupt_files = self.files.list_corrupt_files()
         file_names = self.files.list_directory(DATA_DIRECTORY)
-        must_succeed = self.durable.can_start(file_names, corrupt_files)
+        must_succeed = self.durable.must_startup_succeed(file_names, corrupt_files)
         self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
@@ -269,7 +276,9 @@ class SimServer:
         # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
         slice_sizes = self.context.plan.features.slice_rows
         server_offset = int.from_bytes(self.name.encode())
-        self.machine.store.slice_rows = slice_sizes[(self.process_number + server_offset) % len(slice_sizes)]
+        self.machine.store.rows_per_slice = slice_sizes[
+            (self.process_number + server_offset) % len(slice_sizes)
+        ]
 
     def _check_and_record_startup(
         self, config: Config, startup: StartupState, corrupt_files: list[str]
@@ -278,26 +287,26 @@ class SimServer:
         unrepaired_files = self.files.list_corrupt_files() if config.repair else corrupt_files
         if any(name.endswith(".log") for name in unrepaired_files):
             raise AssertionError(f"{self.name} starts with a corrupt log")
-        snapshot = startup.applied if startup.applied.index else None
+        snapshot = startup.last_applied if startup.last_applied.index else None
         if self.durable.needs_startup_repair:
             self.context.checks.check_repair(self.name, startup)
-        self.durable.check_startup_snapshot(
+        self.durable.record_successful_startup(
             self.files.list_directory(DATA_DIRECTORY), corrupt_files, snapshot
         )
         self.context.checks.check_restart(self.name, startup, snapshot)
         self.context.time_checks.on_node_started(self.name)
-        self._applied_batches = self.context.checks.batch_counts[startup.applied.index]
+        self._applied_batch_count = self.context.checks.batch_counts[startup.last_applied.index]
         if snapshot is not None:
             self.context.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in corrupt_files):
             self.context.world.probes["log used without its snapshot"] += 1
-        self.context.world.record_step(self.name, "starts", "running")
+        self.context.world.record_story_step(self.name, "starts", "running")
 
     def _on_main_task_done(self, task: asyncio.Task[None]) -> None:
         """Handle the exit of a process that wasn't killed."""
         error = None if task.cancelled() else task.exception()
         if isinstance(error, PowerCut):
-            terminate: Callback = self._cut_power_randomly
+            terminate: Callback = self._cut_power_with_random_tearing
         elif error is None:
             terminate = partial(self._terminate_process, "stops", torn_writes=None)
         elif isinstance(error, FatalNodeError):
@@ -307,9 +316,9 @@ class SimServer:
         else:
             self.context.world.fail(error)
             return
-        self.loop.run_in_background(0.0, terminate)
+        self.loop.call_later_off_loop(0.0, terminate)
 
-    def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Fail the run if an event loop callback raised an exception, which indicates a bug.
 
         Other errors are ignored, because reporting them depends on the garbage collector.
@@ -322,7 +331,7 @@ class SimServer:
         """Simulate a power cut. ``torn_writes`` determines what remains of unsynced data."""
         self._terminate_process(f"loses power, {torn_writes.value}", torn_writes)
 
-    def _cut_power_randomly(self) -> None:
+    def _cut_power_with_random_tearing(self) -> None:
         self.cut_power(self.context.world.random.choice(list(TornWriteMode)))
 
     def kill(self) -> None:
@@ -332,37 +341,37 @@ class SimServer:
 
     def _terminate_process(self, description: str, torn_writes: TornWriteMode | None) -> None:
         """Terminate the process. Unless ``torn_writes`` is None, the server also loses power."""
-        self.context.world.record_step(self.name, description, "down")
+        self.context.world.record_story_step(self.name, description, "down")
         if self.durable.is_blank:
             self.context.world.probes["initial member ended before it joined"] += 1
-        self.is_up = self.is_open = False
+        self.is_up = self.is_open_to_clients = False
         self.loop.kill()
-        self.fsync_gate.clear()
-        self.snapshot_gate.clear()
+        self.fsync_gate.drop_blocked_calls()
+        self.snapshot_gate.drop_blocked_calls()
         self.archive.close_file()
-        self.node = self.consensus = self.peers = self.bootstrap = None
+        self.node = self.consensus = self.peer_network = self.bootstrap = None
         if torn_writes is None:
-            self.files.kill()
+            self.files.on_process_death()
         else:
-            self.files.crash(torn_writes)
+            self.files.lose_power(torn_writes)
         self.context.on_server_exit(self.name)
 
     def stop(self) -> None:
         """Simulate SIGTERM."""
         self.is_stopping = True
-        self.context.world.record_step(self.name, "is told to stop")
+        self.context.world.record_story_step(self.name, "is told to stop")
         if self.node is not None:
             self.loop.post_callback(self.node.stop, "SIGTERM")
         elif self._main_task is not None:
             self.loop.post_callback(self._main_task.cancel)
 
     def pause(self) -> None:
-        self.context.world.record_step(self.name, "is paused", "paused")
+        self.context.world.record_story_step(self.name, "is paused", "paused")
         self.loop.pause()
 
     def resume(self) -> None:
         if self.loop.is_paused:
-            self.context.world.record_step(self.name, "continues", "running")
+            self.context.world.record_story_step(self.name, "continues", "running")
             self.resumed_ms = self.context.world.now_ms
             self.loop.resume()
 
@@ -375,16 +384,18 @@ class SimServer:
             try:
                 call()
             except PowerCut:
-                self._cut_power_randomly()
+                self._cut_power_with_random_tearing()
 
-        self.loop.run_in_background(delay_ms / 1000, run)
+        self.loop.call_later_off_loop(delay_ms / 1000, run)
 
-    def _estimate_fsync_wait_s(self) -> float:
+    def _estimate_total_fsync_s(self) -> float:
         """Return the approximate total duration of all fsyncs so far."""
         return self.files.sync_calls * self.context.plan.fsync_ms / 1000
 
     def draw_fsync_ms(self) -> float:
-        return self.fsync_delay_ms + self.context.world.random.expovariate(1 / self.context.plan.fsync_ms)
+        return self.extra_fsync_delay_ms + self.context.world.random.expovariate(
+            1 / self.context.plan.fsync_ms
+        )
 
     def copy_disk(self) -> DiskCopy:
         return DiskCopy(self.files.copy_durable_files(), self.durable.copy())
@@ -395,9 +406,9 @@ class SimServer:
         self.files.replace_all_files(disk.files)
         self.archive.delete()
         lost_entries = self.durable.entries if is_foreign else ()
-        self.durable.replace_with(disk.durable, lost=lost_entries)
-        self.is_replaced = True
-        self.is_foreign = is_foreign
+        self.durable.record_disk_replacement(disk.durable, lost=lost_entries)
+        self.has_replaced_disk = True
+        self.has_foreign_disk = is_foreign
 
     def _on_directory_synced(self, durable_names: set[str], new_names: set[str]) -> None:
         """Record newly durable snapshots, and check that they match the log and that enough are retained."""
@@ -416,23 +427,23 @@ class SimServer:
         # During startup, ``_recover_from_disk`` checks the files instead.
         if self.node is not None:
             # A node retains two snapshots, but may lose one to a full disk or to a scrub (integrity check).
-            may_retain_only_one = self.files.was_filled or self.context.plan.scrub_ms
-            self.durable.check_snapshots_retained(durable_names, count=1 if may_retain_only_one else 2)
+            may_retain_only_one = self.files.was_space_ever_limited or self.context.plan.scrub_ms
+            self.durable.record_remaining_snapshots(durable_names, count=1 if may_retain_only_one else 2)
 
     # -- the network and requests --------------------------------------------------------------------------
 
-    def receive(self, envelopes: Sequence[Envelope]) -> None:
-        if self.peers is not None and self.peers.try_accept_peer(envelopes[0].sender):
-            self.loop.post_callback(self.peers.events.on_envelopes, envelopes)
+    def receive_envelopes(self, envelopes: Sequence[Envelope]) -> None:
+        if self.peer_network is not None and self.peer_network.try_accept_peer(envelopes[0].sender):
+            self.loop.post_callback(self.peer_network.callbacks.on_envelopes, envelopes)
 
     def on_peer_lost(self, peer: NodeId) -> None:
-        if self.peers is not None:
+        if self.peer_network is not None:
             self.context.world.trace(f"{self.name} loses {peer}")
-            self.loop.post_callback(self.peers.on_connection_lost, peer)
+            self.loop.post_callback(self.peer_network.on_connection_lost, peer)
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None:
-        if self.peers is not None and self.peers.try_accept_peer(sender):
-            self.peers.registry.record_status(sender, status)
+        if self.peer_network is not None and self.peer_network.try_accept_peer(sender):
+            self.peer_network.registry.record_status(sender, status)
 
     def take_snapshot(self) -> None:
         self._spawn_request("snapshot", 10_000.0, lambda service, deadline: service.take_snapshot(deadline))
@@ -512,12 +523,12 @@ class SimServer:
 
     @property
     def accepts_requests(self) -> bool:
-        return self.is_open and not self.loop.is_paused
+        return self.is_open_to_clients and not self.loop.is_paused
 
     @property
     def has_lost_data(self) -> bool:
         """Whether the disk has lost data that was synced."""
-        return self.is_replaced or self.files.has_corruption or self.durable.is_repairing
+        return self.has_replaced_disk or self.files.has_corruption or self.durable.is_repairing
 
     # -- the state machine ---------------------------------------------------------------------------------
 
@@ -527,16 +538,16 @@ class SimServer:
                 self.context.world.probes["duplicate batch dropped"] += 1
             elif any(type(result) is PostponedResult for result in applied.results):
                 self.context.world.probes["command postponed"] += 1
-        self.context.reference.check_batch_results(self._applied_batches, time_ms, data, applied)
-        self._applied_batches += 1
+        self.context.reference.check_batch_results(self._applied_batch_count, time_ms, data, applied)
+        self._applied_batch_count += 1
 
     def on_snapshot_installed(self, meta: SnapshotMeta) -> None:
         """Record that the node is about to replace its state machine with a snapshot from a peer."""
-        self.installed_snapshots += 1
+        self.installed_snapshot_count += 1
         self.context.world.probes["snapshot installed"] += 1
-        self._applied_batches = self.context.checks.batch_counts[meta.index]
+        self._applied_batch_count = self.context.checks.batch_counts[meta.index]
 
-    def check_machine(self, *, whole: bool) -> None:
+    def check_state_machine(self, *, full_state: bool) -> None:
         """Compare the state machine with a reference that has applied the same batches.
 
         With ``full_state``, compare the entire state, and not only the revision and checksum.
@@ -544,32 +555,32 @@ class SimServer:
         assert self.node is not None
         reference = self.context.reference
         batch_count = self.context.checks.batch_counts[self.node.replica.last_applied]
-        if self._applied_batches != batch_count:
+        if self._applied_batch_count != batch_count:
             raise InvariantViolation(
-                f"{self.name} has applied {self._applied_batches} of {batch_count} batches"
+                f"{self.name} has applied {self._applied_batch_count} of {batch_count} batches"
             )
-        if self.node.replica.is_mid_entry:
+        if self.node.replica.has_partly_applied_entry:
             time_ms, batch_data, is_new = self.machine.current_batch
-            reference.ensure_replayed(batch_count, time_ms, batch_data, is_new)
-            reference.check_slice(self.name, batch_count, self.machine)
+            reference.ensure_batch_replayed(batch_count, time_ms, batch_data, is_new)
+            reference.check_no_partial_command_visible(self.name, batch_count, self.machine)
             self.context.on_slice(self.name)
             return
         reference.check_machine(self.name, batch_count, self.machine)
-        if whole:
+        if full_state:
             reference.check_snapshot(self.name, batch_count, self.machine.export())
 
 
 class SimFrontEnd:
-    """A stub front end that serves no protocol. It only maintains ``SimServer.is_open`` for the clients."""
+    """A stub front end that serves no protocol. It only maintains ``SimServer.is_open_to_clients`` for the clients."""
 
     def __init__(self, server: SimServer) -> None:
         self._server = server
 
     async def open(self) -> None:
-        self._server.is_open = True
+        self._server.is_open_to_clients = True
 
-    async def close(self) -> None:
-        self._server.is_open = False
+    async def stop_accepting(self) -> None:
+        self._server.is_open_to_clients = False
 
     async def drain(self, timeout_s: float) -> None:
         loop = self._server.loop
@@ -603,7 +614,7 @@ class SimEnvironment:
         return self._server.disk
 
     def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerNetwork:
-        peers = self._server.peers = SimPeerNetwork(self._server, local_hello, callbacks)
+        peers = self._server.peer_network = SimPeerNetwork(self._server, local_hello, callbacks)
         return peers
 
     def create_io_thread(self, name: str) -> SimIoThread:

@@ -26,7 +26,7 @@ from raftkv.client.recipes import lifecycle
 from raftkv.client.recipes.locks import BaseLock
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.sim.programs.formatting import format_call, format_error, format_result, short_repr
+from raftkv.sim.programs.formatting import format_call, format_error_suffix, format_result_suffix, short_repr
 from raftkv.sim.programs.host import HostLoop, ProgramLoop
 from raftkv.sim.programs.run import get_run
 from raftkv.sim.programs.sandbox import patch
@@ -40,7 +40,7 @@ from raftkv.state_machine.store.slices import Sliced
 Method = Callable[..., Any]
 
 # The time within which a lock release normally reaches the cluster.
-_RELEASE_MS = 100.0
+_LOCK_RELEASE_DELAY_MS = 100.0
 
 # The ``lock_wait_started_ms`` of a process that isn't waiting for a lock.
 _NOT_WAITING = float("inf")
@@ -63,7 +63,7 @@ def observe_client_calls() -> Iterator[None]:
         (BaseLock, "release", _observe_lock_release),
         (AsyncKeptLease, "start", _observe_lease_start),
         (AsyncPartitions, "changed", _observe_partition_change),
-        (RetryingCall, "run", _observe_attempts),
+        (RetryingCall, "run", _observe_retrying_call),
     ]
     for cls in (AsyncClient, AsyncTxnBuilder):
         methods = [name for name, member in vars(cls).items() if inspect.iscoroutinefunction(member)]
@@ -135,22 +135,22 @@ async def _observe_request(
     # All methods that write keys take an idempotency key, except ``delete_prefix``.
     is_write = "idempotency_key" in _signature(method).parameters or name == "delete_prefix"
     if is_write:
-        run.writes[call] = loop, call_text
+        run.writes_in_flight[call] = loop, call_text
     try:
         result = await request
     except BaseException as error:
         run.history.record_result(call, error)
-        loop.record_step(f"calls {call_text}{format_error(error)}")
+        loop.record_step(f"calls {call_text}{format_error_suffix(error)}")
         raise
     finally:
-        run.writes.pop(call, None)
+        run.writes_in_flight.pop(call, None)
     run.history.record_result(call, result)
-    loop.record_step(f"calls {call_text}{format_result(result)}")
+    loop.record_step(f"calls {call_text}{format_result_suffix(result)}")
     await run.faults.on_process_step(loop)
     return result
 
 
-async def _observe_attempts(loop: ProgramLoop, method: Method, call: RetryingCall[Any]) -> Any:
+async def _observe_retrying_call(loop: ProgramLoop, method: Method, call: RetryingCall[Any]) -> Any:
     """Record writes that the client reports as not applied.
 
     Every error passes through ``RetryingCall.run``, including errors of calls over a WebSocket.
@@ -161,7 +161,7 @@ async def _observe_attempts(loop: ProgramLoop, method: Method, call: RetryingCal
         if error.outcome is Outcome.NOT_APPLIED:
             key = parse_numbered_key(call._request.idempotency_key or "")
             if key:
-                get_run(loop).outcomes.record_not_applied(key, loop.name, error)
+                get_run(loop).outcome_checker.record_not_applied(key, loop.name, error)
         raise
 
 
@@ -191,7 +191,7 @@ def _observe_idempotent_writes(
 
 def _record_applied_write(key: NumberedKey) -> None:
     if isinstance(loop := running_loop(), HostLoop):
-        get_run(loop).outcomes.record_applied(key)
+        get_run(loop).outcome_checker.record_applied(key)
 
 
 async def _observe_worker_function(loop: ProgramLoop, method: Method, function: Method) -> Any:
@@ -203,21 +203,21 @@ async def _observe_worker_function(loop: ProgramLoop, method: Method, function: 
 
 
 async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> int:
-    loop.waiting_since_ms = get_run(loop).world.now_ms
+    loop.lock_wait_started_ms = get_run(loop).world.now_ms
     try:
         token: int = await method(lock, **options)
     except RaftkvError as error:
-        loop.record_step(f"doesn't get {lock}{format_error(error)}")
+        loop.record_step(f"doesn't get {lock}{format_error_suffix(error)}")
         raise
     finally:
-        loop.waiting_since_ms = _NOT_WAITING
-    loop.held_locks += 1
-    get_run(loop).leases[lock.lease] = loop.name, str(lock)
+        loop.lock_wait_started_ms = _NOT_WAITING
+    loop.held_lock_count += 1
+    get_run(loop).locks_by_lease[lock.lease] = loop.name, str(lock)
     loop.record_step(f"gets {lock}, fencing token {token}")
 
     # Allow a fault that targets lock holders. Don't await here, because the task could be cancelled after it
     # has already acquired the lock.
-    get_run(loop).faults.trigger("holding", loop)
+    get_run(loop).faults.fire_trigger("holding", loop)
     return token
 
 
@@ -229,16 +229,16 @@ async def _observe_lock_release(loop: ProgramLoop, method: Method, lock: BaseLoc
     run = get_run(loop)
     lease = lock.lease
     is_lost = lock.lost
-    loop.held_locks -= 1
+    loop.held_lock_count -= 1
     loop.record_step(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
-    if not is_lost and (holder := run.leases.pop(lease, None)):
+    if not is_lost and (holder := run.locks_by_lease.pop(lease, None)):
         # If the lease still exists after the delay, the release hasn't reached the cluster. In that case,
         # track the lease again, so that the story shows when it ends.
         def track_lease_if_alive() -> None:
             if run.cluster.leases.get(lease):
-                run.leases[lease] = holder
+                run.locks_by_lease[lease] = holder
 
-        run.world.call_later(_RELEASE_MS, track_lease_if_alive)
+        run.world.call_later(_LOCK_RELEASE_DELAY_MS, track_lease_if_alive)
     await method(lock, **options)
 
 
@@ -256,5 +256,5 @@ async def _observe_partition_change(loop: ProgramLoop, method: Method, /, *args:
         for verb, partitions in (("gets", change.gained), ("gives up", change.lost)):
             if partitions:
                 loop.record_step(f"{verb} the partitions {short_repr(sorted(partitions))}")
-        get_run(loop).faults.trigger("holding", loop)
+        get_run(loop).faults.fire_trigger("holding", loop)
     return change

@@ -81,7 +81,7 @@ class SimCluster(Simulation):
         self._on_applied = on_applied
 
         # The index and term of the latest entry that any node has applied.
-        self._index = self._term = 0
+        self._last_applied_index = self._last_applied_term = 0
         self.network.is_traced = False
 
         # ``ProgramFaults`` injects the faults instead.
@@ -97,12 +97,12 @@ class SimCluster(Simulation):
 
     def on_entry_applied(self, server: CheckedServer, entry: Entry) -> None:
         """Record that ``server`` has applied ``entry``. Called before the server responds to any client."""
-        if entry.index > self._index:
-            is_first_election = self._term == 0
-            if entry.term > self._term and not is_first_election:
-                self.world.record_step(server.name, "is the cluster's new leader")
-            self._index = entry.index
-            self._term = entry.term
+        if entry.index > self._last_applied_index:
+            is_first_election = self._last_applied_term == 0
+            if entry.term > self._last_applied_term and not is_first_election:
+                self.world.record_story_step(server.name, "is the cluster's new leader")
+            self._last_applied_index = entry.index
+            self._last_applied_term = entry.term
             self.leases = server.machine.leases
             self._on_applied()
 

@@ -38,8 +38,8 @@ class ConditionChecker:
     """
 
     def __init__(self, run: FailableRun, *, shows_variables: bool) -> None:
-        self.always: list[ConditionFunction] = []
-        self.eventually: list[ConditionFunction] = []
+        self.always_conditions: list[ConditionFunction] = []
+        self.eventually_conditions: list[ConditionFunction] = []
 
         # True while a condition function is being called, but not while an async condition is being awaited.
         # Fake services respond synchronously during that time.
@@ -51,22 +51,22 @@ class ConditionChecker:
     def record_variable_changes(self, process: str) -> None:
         """Add a story step for each variable that has changed, and attribute it to ``process``."""
         if self._recorded_values is not None:
-            for condition in (*self.always, *self.eventually):
+            for condition in (*self.always_conditions, *self.eventually_conditions):
                 for name, text in _format_closure_variables(condition):
                     if self._recorded_values.setdefault(name, text) != text:
                         self._recorded_values[name] = text
-                        self._run.world.record_step(process, f"changes {name} to {text}")
+                        self._run.world.record_story_step(process, f"changes {name} to {text}")
 
     def check_always(self, process: str) -> None:
         """Check the ``always`` conditions after a step of ``process``."""
         if self._run.failure is not None:
             return
         self.record_variable_changes(process)
-        for condition in self.always:
+        for condition in self.always_conditions:
             try:
-                if inspect.isawaitable(result := self._call_check(condition)):
+                if inspect.isawaitable(result := self._call_condition(condition)):
                     raise TypeError("sim.always() can't wait: use sim.eventually() for async functions")
-                if not _has_check_passed(condition, result):
+                if not _is_passing_result(condition, result):
                     self._run.fail(_build_failure("always", condition, result))
             except KeyboardInterrupt:
                 raise
@@ -75,12 +75,12 @@ class ConditionChecker:
 
     async def check_eventually(self) -> RunFailure | None:
         """Check the ``eventually`` conditions once, and return the first failure, if any."""
-        for condition in self.eventually:
+        for condition in self.eventually_conditions:
             try:
-                result = self._call_check(condition)
+                result = self._call_condition(condition)
                 if inspect.isawaitable(result):
                     result = await result
-                if not _has_check_passed(condition, result):
+                if not _is_passing_result(condition, result):
                     return _build_failure("eventually", condition, result)
             except KeyboardInterrupt:
                 raise
@@ -88,7 +88,7 @@ class ConditionChecker:
                 return _build_failure("eventually", condition, error)
         return None
 
-    def _call_check(self, condition: ConditionFunction) -> Any:
+    def _call_condition(self, condition: ConditionFunction) -> Any:
         self.is_checking = True
         try:
             return condition()
@@ -105,7 +105,7 @@ class RunFailure(Exception):
         self.__cause__ = cause
 
 
-def _has_check_passed(condition: ConditionFunction, result: object) -> bool:
+def _is_passing_result(condition: ConditionFunction, result: object) -> bool:
     """Return whether ``result`` means that the condition holds.
 
     None passes unless the function can return other values, because a function without ``return`` is assumed
@@ -114,7 +114,7 @@ def _has_check_passed(condition: ConditionFunction, result: object) -> bool:
     if result is not None:
         return bool(result)
     code = _get_code_object(condition)
-    return code is None or not _returns_values(code)
+    return code is None or not _can_return_non_none(code)
 
 
 def _get_code_object(condition: Any) -> CodeType | None:
@@ -124,7 +124,7 @@ def _get_code_object(condition: Any) -> CodeType | None:
 
 
 @cache
-def _returns_values(code: CodeType) -> bool:
+def _can_return_non_none(code: CodeType) -> bool:
     """Return whether the bytecode can return anything other than the constant None."""
     for previous, instruction in pairwise(dis.get_instructions(code)):
         if instruction.opname == "RETURN_CONST" and instruction.argval is not None:

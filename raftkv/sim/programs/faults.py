@@ -76,7 +76,7 @@ _SEED_BITS = 32
 # See ``record_ttl``.
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
-_TIMEOUT_MS = 10_000.0
+_CLIENT_TIMEOUT_MS = 10_000.0
 
 # Choices for the time after which a proxy terminates an idle connection.
 _PROXY_IDLE_TIMEOUTS_S = (2, 4, 15, 30, 60)
@@ -114,7 +114,7 @@ class FaultTarget(Protocol):
     cluster: SimCluster
     processes: dict[str, SimProcess]
     # In-flight writes: call -> (the calling process's loop, the call's description).
-    writes: dict[ClientCall, tuple[ProgramLoop, str]]
+    writes_in_flight: dict[ClientCall, tuple[ProgramLoop, str]]
 
 
 class ProgramFaults:
@@ -127,30 +127,30 @@ class ProgramFaults:
     def __init__(self, run: FaultTarget, only: frozenset[int] | None) -> None:
         self.injected: list[ScheduledFault] = []
         # Set by the run when no more faults may be injected.
-        self.have_ended = False
+        self.has_injection_ended = False
         self._run = run
         self._world = run.world
         self._servers = list(run.cluster.servers.values())
         self._ttls_ms: list[float] = []
         self._trigger_counts: Counter[str] = Counter()
 
-        self._scheduled: dict[_Occurrence, ScheduledFault] = {}
+        self._faults_by_occurrence: dict[_Occurrence, ScheduledFault] = {}
 
         # Pending repairs (callbacks that undo a fault) -> the time at which each is due.
-        self._repairs: dict[Callback, float] = {}
+        self._pending_repairs: dict[Callback, float] = {}
 
         # Each injection replaces ``_random`` with a generator for that fault's own seed.
         self._random = Random(f"faults of {run.seed}")
         faults = _draw_faults(self._random, refusal_random=Random(f"refusal of {run.seed}"))
         for number, (occurrence, fault) in enumerate(faults.items(), start=1):
             if only is None or number in only:
-                self._scheduled[occurrence] = ScheduledFault(
+                self._faults_by_occurrence[occurrence] = ScheduledFault(
                     number, at_ms=0.0, kind=fault.kind, seed=fault.seed
                 )
 
     def start(self, duration_ms: float) -> None:
         """Set timers for the faults that are due at the start, or at a random time within ``duration_ms``."""
-        for (trigger, _), fault in self._scheduled.items():
+        for (trigger, _), fault in self._faults_by_occurrence.items():
             inject = partial(self._dispatch_fault, fault, process=None)
             if trigger == "time":
                 self._world.call_later(_seed_to_fraction(fault) * duration_ms, inject)
@@ -158,11 +158,11 @@ class ProgramFaults:
                 self._world.call_later(0.0, inject)
 
     @property
-    def are_repaired(self) -> bool:
-        return not self._repairs
+    def are_all_repaired(self) -> bool:
+        return not self._pending_repairs
 
-    def repair_now(self) -> None:
-        for repair in list(self._repairs):
+    def repair_all_now(self) -> None:
+        for repair in list(self._pending_repairs):
             self._run_repair(repair)
 
     def record_ttl(self, ttl: object, *, is_renewed: bool = False) -> None:
@@ -184,46 +184,46 @@ class ProgramFaults:
 
     async def on_process_step(self, loop: ProgramLoop) -> None:
         """Allow a fault to be injected before a process sends a request or uses a response."""
-        if self.trigger_step(loop):
+        if self.fire_step_triggers(loop):
             # Yield to the event loop, so that the fault hits before the process continues.
             await asyncio.sleep(0)
 
-    def trigger_step(self, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
+    def fire_step_triggers(self, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
         """Fire "step", and also "holding" if the process holds a lock. Return whether a fault is due."""
-        has_step_fault = self.trigger("step", loop, within_ms)
-        has_holding_fault = loop.held_locks > 0 and self.trigger("holding", loop, within_ms)
+        has_step_fault = self.fire_trigger("step", loop, within_ms)
+        has_holding_fault = loop.held_lock_count > 0 and self.fire_trigger("holding", loop, within_ms)
         return has_step_fault or has_holding_fault
 
-    def trigger(self, trigger: str, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
+    def fire_trigger(self, trigger: str, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
         """Count an occurrence of ``trigger``, and return whether a fault is due.
 
         The fault is injected at a random time within the next ``within_ms``.
         """
-        fault = self._match_scheduled_fault(trigger, loop)
+        fault = self._count_trigger_and_get_fault(trigger, loop)
         if fault is not None:
             inject = partial(self._dispatch_fault, fault, self._run.processes[loop.name])
             self._world.call_later(_seed_to_fraction(fault) * within_ms, inject)
         return fault is not None
 
     def on_commit(self) -> None:
-        if writers := [loop for loop, _ in self._run.writes.values() if not loop.is_closed()]:
-            self.trigger("commit", writers[0])
+        if writers := [loop for loop, _ in self._run.writes_in_flight.values() if not loop.is_closed()]:
+            self.fire_trigger("commit", writers[0])
 
     def draw_request_fault(self, loop: ProgramLoop) -> tuple[str, float]:
         """Return the fault for a request to a service as (kind, delay in ms). The kind is "" for no fault."""
-        fault = self._match_scheduled_fault("request", loop)
+        fault = self._count_trigger_and_get_fault("request", loop)
         if fault is None:
             return "", 0.0
         self._begin_injection(fault)
         delay_ms = self._draw_duration_ms() if fault.kind == "delay_request" else 0.0
         return fault.kind, delay_ms
 
-    def _match_scheduled_fault(self, trigger: str, loop: ProgramLoop) -> ScheduledFault | None:
+    def _count_trigger_and_get_fault(self, trigger: str, loop: ProgramLoop) -> ScheduledFault | None:
         """Count an occurrence of ``trigger``, and return the fault that is scheduled for it, if any."""
-        if self.have_ended or loop.name not in self._run.processes:
+        if self.has_injection_ended or loop.name not in self._run.processes:
             return None
         self._trigger_counts[trigger] += 1
-        return self._scheduled.get(_Occurrence(trigger, self._trigger_counts[trigger]))
+        return self._faults_by_occurrence.get(_Occurrence(trigger, self._trigger_counts[trigger]))
 
     def _begin_injection(self, fault: ScheduledFault) -> None:
         """Add ``fault`` to ``injected``, and switch to its random generator."""
@@ -237,10 +237,12 @@ class ProgramFaults:
         the target is a random unfinished process, preferably one that holds a lock.
         """
         alive = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
-        if alive and not self.have_ended:
+        if alive and not self.has_injection_ended:
             self._begin_injection(fault)
             lock_holders = [
-                candidate for candidate in alive if candidate.loop is not None and candidate.loop.held_locks
+                candidate
+                for candidate in alive
+                if candidate.loop is not None and candidate.loop.held_lock_count
             ]
             getattr(self, f"_inject_{fault.kind}")(process or self._random.choice(lock_holders or alive))
 
@@ -253,9 +255,9 @@ class ProgramFaults:
         less, and a quarter last 10 to 20 s.
         """
         random = self._random
-        ttls_ms = self._ttls_ms or [_TIMEOUT_MS]
+        ttls_ms = self._ttls_ms or [_CLIENT_TIMEOUT_MS]
         # As above, repeating a choice makes it more likely.
-        unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _TIMEOUT_MS))
+        unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _CLIENT_TIMEOUT_MS))
         min_factor, max_factor = random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0)))
         return unit_ms * random.uniform(min_factor, max_factor)
 
@@ -265,19 +267,21 @@ class ProgramFaults:
         repair = partial(repair)
         if after_ms is None:
             after_ms = self._draw_duration_ms()
-        self._repairs[repair] = self._world.now_ms + after_ms
-        self._world.call_at(self._repairs[repair], partial(self._run_repair, repair))
+        self._pending_repairs[repair] = self._world.now_ms + after_ms
+        self._world.call_at(self._pending_repairs[repair], partial(self._run_repair, repair))
 
     def _run_repair(self, repair: Callback) -> None:
-        if self._repairs.pop(repair, None) is not None:
+        if self._pending_repairs.pop(repair, None) is not None:
             repair()
 
     # -- processes -----------------------------------------------------------------------------------------
 
     def _inject_kill(self, process: SimProcess) -> None:
-        for loop, call_text in self._run.writes.values():
+        for loop, call_text in self._run.writes_in_flight.values():
             if loop is process.loop:
-                self._world.record_step(process.name, f"has sent {call_text}, and waits for the response")
+                self._world.record_story_step(
+                    process.name, f"has sent {call_text}, and waits for the response"
+                )
         process.kill()
         downtime_ms = self._draw_duration_ms() * self._random.choice((0.01, 0.1, 1.0))
         self._schedule_repair(process.start, downtime_ms)
@@ -293,10 +297,10 @@ class ProgramFaults:
 
         def resume() -> None:
             if not loop.is_closed():
-                self._world.record_step(process.name, "continues", "running")
+                self._world.record_story_step(process.name, "continues", "running")
                 loop.resume()
 
-        self._world.record_step(process.name, f"is paused for {duration_ms / 1000:.1f} s", "paused")
+        self._world.record_story_step(process.name, f"is paused for {duration_ms / 1000:.1f} s", "paused")
         loop.pause()
         self._schedule_repair(resume, duration_ms)
 
@@ -308,12 +312,12 @@ class ProgramFaults:
 
         def restore_access() -> None:
             rejected_processes.pop(process.name, None)
-            self._world.record_step(process.name, "is accepted again")
+            self._world.record_story_step(process.name, "is accepted again")
 
         # Real nodes also terminate the watches and waits that are no longer authorized.
         if process.loop is not None:
             self._run.sockets.reset_connections(process.loop)
-        self._world.record_step(process.name, f"is refused with {error_class.__name__}")
+        self._world.record_story_step(process.name, f"is refused with {error_class.__name__}")
         self._schedule_repair(restore_access)
 
     def _inject_isolate(self, process: SimProcess) -> None:
@@ -328,26 +332,28 @@ class ProgramFaults:
         network = self._run.cluster.network
         links = network.cut_links(network.node_links(NodeId(host)))
         if from_clients:
-            sockets.cuts[host] += 1
+            sockets.partition_counts[host] += 1
 
         def reconnect() -> None:
             network.heal_links(links)
             if from_clients:
-                sockets.reconnect(host)
-            self._world.record_step(host, "is connected again")
+                sockets.heal_partition(host)
+            self._world.record_story_step(host, "is connected again")
 
-        self._world.record_step(host, description)
+        self._world.record_story_step(host, description)
         self._schedule_repair(reconnect)
 
     def _inject_slow(self, host: SimProcess | SimServer) -> None:
-        delays_ms = self._run.sockets.slow_ms
+        delays_ms = self._run.sockets.host_delays_ms
         delays_ms[host.name] = 50 * 60 ** self._random.random()  # log-uniform from 50 ms to 3 s
 
         def speed_up() -> None:
             delays_ms.pop(host.name, None)
-            self._world.record_step(host.name, "has a fast network again")
+            self._world.record_story_step(host.name, "has a fast network again")
 
-        self._world.record_step(host.name, f"has a slow network: {delays_ms[host.name]:.0f} ms each way")
+        self._world.record_story_step(
+            host.name, f"has a slow network: {delays_ms[host.name]:.0f} ms each way"
+        )
         self._schedule_repair(speed_up)
 
     def _inject_proxy(self, _: SimProcess) -> None:
@@ -362,14 +368,14 @@ class ProgramFaults:
         self._run.sockets.proxy = IdleTimeoutProxy(
             self._run.processes, idle_s * 1000, idle_action, passes_upgrade
         )
-        self._world.record_step(
+        self._world.record_story_step(
             "", f"A proxy {_PROXY_DESCRIPTIONS[idle_action]} connections that are idle for {idle_s} s"
         )
 
     def _inject_balancer(self, _: SimProcess) -> None:
         """Put a TCP load balancer between the processes and the nodes until the end of the run."""
         self._run.sockets.enable_load_balancer(self._run.processes, [server.name for server in self._servers])
-        self._world.record_step("", "A TCP load balancer passes each connection on to any node")
+        self._world.record_story_step("", "A TCP load balancer passes each connection on to any node")
 
     # -- nodes ---------------------------------------------------------------------------------------------
 
@@ -398,7 +404,7 @@ class ProgramFaults:
 
         sockets.inject_foreign_responses(server.name, status)
         self._kill_node_temporarily(server, duration_ms)
-        self._world.record_step(server.name, f"is replaced by another server, which answers {status}")
+        self._world.record_story_step(server.name, f"is replaced by another server, which answers {status}")
         self._schedule_repair(remove_foreign_server, duration_ms)
 
     def _inject_pause_node(self, _: SimProcess) -> None:

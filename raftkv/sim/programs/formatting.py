@@ -59,11 +59,11 @@ def format_call(name: str, args: Sequence[Any], options: Mapping[str, Any]) -> s
     return f"{name}({', '.join([*map(short_repr, args), *keyword_args])})"
 
 
-def format_result(result: object) -> str:
+def format_result_suffix(result: object) -> str:
     """Format a call's result as a suffix for the output of ``format_call``."""
     match result:
         case results.ReadResult():
-            return format_result(result.item)
+            return format_result_suffix(result.item)
         case results.Item():
             return f" → {short_repr(result.value.decode(errors='replace'))}"
         case results.TxnResult():
@@ -80,6 +80,6 @@ def format_result(result: object) -> str:
             return f" → {short_repr(result)}"
 
 
-def format_error(error: BaseException) -> str:
+def format_error_suffix(error: BaseException) -> str:
     is_unknown = getattr(error, "outcome", "") == "unknown"
     return f" → {type(error).__name__}{', outcome unknown' if is_unknown else ''}"

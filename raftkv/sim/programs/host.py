@@ -83,10 +83,10 @@ class ProgramLoop(HostLoop):
         super().__init__(run, name)
 
         # The number of locks and leaderships that the process believes it holds.
-        self.held_locks = 0
+        self.held_lock_count = 0
 
         # When the process started waiting for a lock or leadership; infinity if it isn't waiting.
-        self.waiting_since_ms = float("inf")
+        self.lock_wait_started_ms = float("inf")
         # The longest ``asyncio.sleep`` so far, for the warnings at the end of the run.
         self.longest_sleep_ms = 0.0
         self.sigterm = SigtermDispatcher(self)
@@ -97,7 +97,7 @@ class ProgramLoop(HostLoop):
     def record_step(self, action: str) -> None:
         """Add a step by this process to the story."""
         self.run.conditions.record_variable_changes(self.name)
-        self.run.world.record_step(self.name, action)
+        self.run.world.record_story_step(self.name, action)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, name=options.get("name"), context=options.get("context"))

@@ -19,7 +19,7 @@ class WriteOutcomeChecker:
         self._applied: set[NumberedKey] = set()
 
         # For each write, a description of the error and the process that received it.
-        self._not_applied: dict[NumberedKey, str] = {}
+        self._not_applied_reports: dict[NumberedKey, str] = {}
 
     def record_applied(self, key: NumberedKey) -> None:
         """Record that the write changed the store."""
@@ -28,10 +28,10 @@ class WriteOutcomeChecker:
 
     def record_not_applied(self, key: NumberedKey, process: str, error: RaftkvError) -> None:
         """Record that the write raised ``error``, whose outcome is ``not_applied``."""
-        self._not_applied[key] = f"{process} got {summarize_error(error)}"
+        self._not_applied_reports[key] = f"{process} got {summarize_error(error)}"
         self._check_outcome(key)
 
     def _check_outcome(self, key: NumberedKey) -> None:
-        if key in self._applied and key in self._not_applied:
-            text = f"{self._not_applied[key]}. Its outcome is not_applied, but the write was applied"
+        if key in self._applied and key in self._not_applied_reports:
+            text = f"{self._not_applied_reports[key]}. Its outcome is not_applied, but the write was applied"
             self._run.fail(RunFailure("outcome", f"{text}. This is a bug in raftkv: please report it"))

@@ -38,7 +38,7 @@ class ProcessSupervisor(Protocol):
 
     def new_client(self) -> AsyncClient: ...
 
-    def check_tasks(self, loop: ProgramLoop) -> None: ...
+    def report_unretrieved_errors(self, loop: ProgramLoop) -> None: ...
 
     def report_exception(self, name: str, error: BaseException) -> None: ...
 
@@ -56,7 +56,7 @@ class SimProcess:
         self.has_finished = False
 
         # Error messages of the crashes that occurred after fault injection ended.
-        self._late_crashes: list[str] = []
+        self._crashes_after_faults: list[str] = []
         # True from SIGTERM until the next start.
         self._is_redeploying = False
         self._run = run
@@ -68,17 +68,17 @@ class SimProcess:
         if self.loop is None and not self.has_finished:
             loop = self.loop = self._run.new_loop(self.name)
             self._is_redeploying = False
-            self._world.record_step(self.name, "starts", "running")
+            self._world.record_story_step(self.name, "starts", "running")
             loop.create_task(self._call_main()).add_done_callback(partial(self._on_main_task_done, loop))
 
     @property
-    def warning(self) -> str:
+    def no_progress_warning(self) -> str:
         """An end-of-run warning that the process may never have done its work, or "" if there is none.
 
         The warning is needed because ``always`` conditions can't detect a process that does nothing.
         """
-        if len(self._late_crashes) >= _CRASH_LOOP_THRESHOLD and not self.has_finished:
-            return f"{self.name} keeps crashing even without faults: {self._late_crashes[-1]}"
+        if len(self._crashes_after_faults) >= _CRASH_LOOP_THRESHOLD and not self.has_finished:
+            return f"{self.name} keeps crashing even without faults: {self._crashes_after_faults[-1]}"
         if (loop := self.loop) is None:
             return ""
         if loop.longest_sleep_ms > self._run.duration_ms:
@@ -87,13 +87,16 @@ class SimProcess:
                 "Sleep less, or raise duration=. To wait forever, use await asyncio.Event().wait()"
             )
         # ``lock_wait_started_ms`` is infinite unless the process is waiting for a lock.
-        if loop.held_locks and self._world.now_ms - loop.waiting_since_ms > self._run.duration_ms / 2:
+        if (
+            loop.held_lock_count
+            and self._world.now_ms - loop.lock_wait_started_ms > self._run.duration_ms / 2
+        ):
             return f"{self.name} holds a lock, and keeps waiting for another one: is that a deadlock?"
         return ""
 
     def kill(self) -> None:
         if self.loop is not None:
-            self._world.record_step(self.name, "is killed", "down")
+            self._world.record_story_step(self.name, "is killed", "down")
             self.loop.kill()
             self.loop = None
 
@@ -105,13 +108,13 @@ class SimProcess:
         def terminate(description: str) -> None:
             # Do nothing if the process that got the signal has already exited.
             if self.loop is loop:
-                self._world.record_step(self.name, description, "down")
+                self._world.record_story_step(self.name, description, "down")
                 loop.kill()
                 self.loop = None
                 self._schedule_restart()
 
         self._is_redeploying = True
-        self._world.record_step(self.name, "gets SIGTERM for a deployment")
+        self._world.record_story_step(self.name, "gets SIGTERM for a deployment")
         loop.call_soon(loop.sigterm.deliver, partial(terminate, "is ended by SIGTERM"))
         self._world.call_later(
             _GRACE_PERIOD_MS, partial(terminate, "is killed, because it hasn't stopped in time")
@@ -148,26 +151,26 @@ class SimProcess:
         async def wait_and_exit() -> None:
             if remaining_tasks:
                 await asyncio.wait(remaining_tasks)
-            loop.run_in_background(0.0, partial(self._exit, loop, main_task.result()))
+            loop.call_later_off_loop(0.0, partial(self._exit, loop, main_task.result()))
 
         loop.create_task(wait_and_exit())
 
     def _exit(self, loop: ProgramLoop, crash: BaseException | None) -> None:
         """Tear down the process, and schedule a restart if it crashed or is being redeployed."""
-        self._run.check_tasks(loop)
+        self._run.report_unretrieved_errors(loop)
         loop.kill()
         self.loop = None
         if crash is None and self._is_redeploying:
-            self._world.record_step(self.name, "stops", "down")
+            self._world.record_story_step(self.name, "stops", "down")
             self._schedule_restart()
             return
         if crash is None:
             self.has_finished = True
-            self._world.record_step(self.name, "finishes", "finished")
+            self._world.record_story_step(self.name, "finishes", "finished")
             return
         while isinstance(crash, BaseExceptionGroup):
             crash = crash.exceptions[0]
-        self._world.record_step(self.name, f"crashes with {type(crash).__name__}", "down")
+        self._world.record_story_step(self.name, f"crashes with {type(crash).__name__}", "down")
         if self._run.faults_have_ended:
-            self._late_crashes.append(f"{type(crash).__name__}: {crash}")
+            self._crashes_after_faults.append(f"{type(crash).__name__}: {crash}")
         self._schedule_restart()

@@ -45,7 +45,7 @@ _STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
 _FIRST_SIMULATED_PID = 100
 
 # Forbidden audit events (PEP 578), each with the index of the argument to show in the error message.
-_IO_EVENTS = {
+_FORBIDDEN_AUDIT_EVENTS = {
     **dict.fromkeys(
         ("open", "os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.listdir", "os.scandir"), 0
     ),
@@ -178,8 +178,8 @@ class _SandboxedFunction:
         return self._real(*args, **options)
 
 
-_real_sleep = asyncio.sleep
-_real_pid = os.getpid
+_real_asyncio_sleep = asyncio.sleep
+_real_getpid = os.getpid
 _real_time_sleep = time.sleep
 
 
@@ -192,7 +192,7 @@ def _get_caller_filename() -> str:
 def _fake_asyncio_sleep(loop: HostLoop, delay: float, result: Any = None) -> Any:
     if isinstance(loop, ProgramLoop) and not _get_caller_filename().startswith(_PACKAGE_PATH):
         get_run(loop).on_sleep(loop, delay * 1000)
-    return _real_sleep(delay, result)
+    return _real_asyncio_sleep(delay, result)
 
 
 def _guard_time_sleep(loop: ProgramLoop, seconds: float) -> None:
@@ -232,11 +232,11 @@ def _fake_getpid(loop: HostLoop) -> int:
     use_simulated_pid = caller_file != forks.__file__ and (
         is_user_file(caller_file) or caller_file.startswith(_PACKAGE_PATH)
     )
-    return _FIRST_SIMULATED_PID + get_run(loop).loops.index(loop) if use_simulated_pid else _real_pid()
+    return _FIRST_SIMULATED_PID + get_run(loop).loops.index(loop) if use_simulated_pid else _real_getpid()
 
 
 def _read_unix_time_s(loop: HostLoop) -> float:
-    return get_run(loop).epoch_s + get_run(loop).read_clock(loop)
+    return get_run(loop).start_unix_time_s + get_run(loop).read_clock(loop)
 
 
 def _wrap_with_simulated_now(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -320,19 +320,19 @@ def _install_audit_hook() -> None:
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Raise ``NotSimulated`` if the user's code performs real I/O. In-memory SQLite databases are allowed."""
-    if event not in _IO_EVENTS:
+    if event not in _FORBIDDEN_AUDIT_EVENTS:
         return
     loop = running_loop()
     is_in_memory_database = arguments[:1] == (":memory:",)
     if not isinstance(loop, ProgramLoop) or is_in_memory_database or _is_called_by_tooling():
         return
-    if event == "open" and _is_time_zone_read(*arguments[:2]):
+    if event == "open" and _is_reading_time_zone_file(*arguments[:2]):
         return
-    argument_text = repr(arguments[_IO_EVENTS[event]]) if arguments else ""
+    argument_text = repr(arguments[_FORBIDDEN_AUDIT_EVENTS[event]]) if arguments else ""
     loop.raise_not_simulated(f"Real I/O by {event}({argument_text})", USE_FAKE_HINT)
 
 
-def _is_time_zone_read(path: object, mode: object) -> bool:
+def _is_reading_time_zone_file(path: object, mode: object) -> bool:
     """Return whether an ``open`` call reads a time zone file, which is constant data and thus allowed.
 
     ``_is_called_by_tooling`` can't detect this case, because ``ZoneInfo`` opens the file in C, without a

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.sim.programs.formatting import format_call, format_error, short_repr
+from raftkv.sim.programs.formatting import format_call, format_error_suffix, short_repr
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.run import get_run
 from raftkv.sim.world.loop import resolve_future
@@ -151,24 +151,26 @@ async def _call_service(
                 run.report_exception(service_loop.name, error)
         _record_call_step(caller_loop, service_loop.name, call_text, result, error)
         if fault == "lose_response":
-            world.record_step(service_loop.name, f"responds to {caller_loop.name}, but the response is lost")
+            world.record_story_step(
+                service_loop.name, f"responds to {caller_loop.name}, but the response is lost"
+            )
             error = no_response_error
-        run.service_calls -= 1
+        run.pending_service_calls -= 1
         if _has_async_methods(result):
             respond(ServiceProxy(service_loop, f"{path}()", result), error)
         else:
             respond(_copy_payload(result), error)
 
     if fault == "lose_request":
-        world.record_step(caller_loop.name, f"calls {call_text}, but the request is lost")
+        world.record_story_step(caller_loop.name, f"calls {call_text}, but the request is lost")
         respond(None, no_response_error)
     else:
         if extra_delay_ms:
-            world.record_step(
+            world.record_story_step(
                 caller_loop.name, f"sends {call_text}, which is delayed by {extra_delay_ms / 1000:.1f} s"
             )
         delay_ms = extra_delay_ms + run.sockets.draw_delay_ms(caller_loop.name, service_loop.name)
-        run.service_calls += 1
+        run.pending_service_calls += 1
         world.call_later(delay_ms, lambda: service_loop.post_callback(service_loop.create_task, execute()))
     result = await response
     await run.faults.on_process_step(caller_loop)
@@ -180,11 +182,13 @@ def _record_call_step(
 ) -> None:
     """Add an executed call to the run's report, as a step that involves both the caller and the service."""
     if error:
-        result_text = format_error(error)
+        result_text = format_error_suffix(error)
     elif result is None:
         result_text = ""
     else:
         result_text = f" → {short_repr(result)}"
     line = f"{caller_loop.name} calls {call_text}{result_text}"
     world = caller_loop.run.world
-    world.steps.append(StoryStep(round(world.now_ms), caller_loop.name, line, others={service_name: None}))
+    world.story_steps.append(
+        StoryStep(round(world.now_ms), caller_loop.name, line, others={service_name: None})
+    )

@@ -116,7 +116,7 @@ class Sim:
             TypeError: ``check`` can't be called.
         """
         _require_function(check, "sim.always(lambda: ...)")
-        self._run.conditions.always.append(check)
+        self._run.conditions.always_conditions.append(check)
         return check
 
     def eventually(self, check: C) -> C:
@@ -136,7 +136,7 @@ class Sim:
             TypeError: ``check`` can't be called.
         """
         _require_function(check, "sim.eventually(lambda: ...)")
-        self._run.conditions.eventually.append(check)
+        self._run.conditions.eventually_conditions.append(check)
         return check
 
     def log(self, text: object) -> None:

@@ -48,14 +48,14 @@ class _ThreeNodeClusterRegistry(ClusterRegistry):
 class InitialShardingSimulation(ShardedSimulation):
     """A store with two groups, whose only fault is the partition of the lagging nodes."""
 
-    clusters_type = _ThreeNodeClusterRegistry
+    registry_class = _ThreeNodeClusterRegistry
 
     def _play(self) -> None:
         self.world.trace(f"seed {self.seed}")
         for group in self.groups:
             group.start()
         servers = [server for group in self.groups for server in group.servers.values()]
-        task = self._clusters.start_task(self._shard_and_list())
+        task = self._clusters.start_task(self._run_lagging_node_scenario())
         home = self.groups[0]
         home.run_until(_FINISH_TIMEOUT_MS, task.done, servers, error="the lists didn't succeed")
         task.result()
@@ -63,13 +63,15 @@ class InitialShardingSimulation(ShardedSimulation):
     def _maybe_disrupt_move(self) -> None:
         """Never disrupt a move: with one node partitioned, the home cluster can't afford to lose another."""
 
-    async def _shard_and_list(self) -> None:
+    async def _run_lagging_node_scenario(self) -> None:
         random = self.world.random
         home, other = self.groups
         for key in _KEYS:
-            await self._send_until_success(home.servers[home.plan.names[0]], "PUT", f"/v1/kv/{key}", "value")
+            await self._send_until_success(
+                home.servers[home.plan.server_names[0]], "PUT", f"/v1/kv/{key}", "value"
+            )
         # Partition the last node of each group, once a successful read shows that it is up to date.
-        lagging = [group.servers[group.plan.names[2]] for group in self.groups]
+        lagging = [group.servers[group.plan.server_names[2]] for group in self.groups]
         for group, server in zip(self.groups, lagging, strict=True):
             await self._send_until_success(server, "GET", "/v1/kv")
             group.network.cut_links(group.network.node_links(server.name))
@@ -82,7 +84,7 @@ class InitialShardingSimulation(ShardedSimulation):
             )
             await asyncio.sleep(_ADMIN_RETRY_DELAY_S)
         shard = shard_of_key(random.choice(_KEYS).encode())
-        while not other.served_shards[shard]:
+        while not other.serving_flags[shard]:
             home.send_admin_request(
                 "move a shard", lambda admin, deadline: admin.move_shard(shard, other.name, deadline)
             )
@@ -90,9 +92,9 @@ class InitialShardingSimulation(ShardedSimulation):
 
         for group in self.groups:
             self.world.call_later(random.uniform(0, _MAX_HEAL_DELAY_MS), group.network.heal_all)
-        await asyncio.gather(*map(self._check_list, lagging))
+        await asyncio.gather(*map(self._check_all_keys_listed, lagging))
 
-    async def _check_list(self, server: SimServer) -> None:
+    async def _check_all_keys_listed(self, server: SimServer) -> None:
         page = await self._send_until_success(server, "GET", "/v1/kv")
         if (keys := [item["key"] for item in page["items"]]) != _KEYS:
             raise InvariantViolation(f"{server.name} lists {keys} instead of {_KEYS}")
@@ -101,7 +103,7 @@ class InitialShardingSimulation(ShardedSimulation):
         """Retry a request until it succeeds, and return the decoded JSON response."""
         while True:
             is_unsharded_locally = server.node is not None and server.node.database.sharding.shards is None
-            is_store_sharded = self.groups[0].is_member
+            is_store_sharded = self.groups[0].is_store_member
             has_missed_sharding = is_unsharded_locally and is_store_sharded
             with suppress(RaftkvError):
                 response = await send_http_request(

@@ -88,7 +88,7 @@ class GroupPlan(SimulationPlan):
         return f"{self.number:016x}"
 
     @property
-    def names(self) -> tuple[NodeId, ...]:
+    def server_names(self) -> tuple[NodeId, ...]:
         """The names of all servers. For example, ``n23`` is the third node of the second cluster."""
         return tuple(NodeId(f"n{self.number}{node}") for node in range(1, self.size + self.spares + 1))
 
@@ -138,9 +138,9 @@ class ReplicaAgreementChecker(ReferenceChecker):
         self._batch_results: list[ApplyResult | None] = []
 
         # Item n summarizes the state after n batches.
-        self._states: list[tuple[Any, ...]] = [self._summarize_state(self.machine)]
+        self._state_summaries: list[tuple[Any, ...]] = [self._summarize_state(self.machine)]
         # Batch count -> digest of the first snapshot seen at that count.
-        self._snapshots: dict[int, bytes] = {}
+        self._snapshot_digests: dict[int, bytes] = {}
 
     def _summarize_state(self, machine: KvMachine) -> tuple[Any, ...]:
         return machine.store.revision, machine.checksum, machine.time_ms
@@ -151,7 +151,7 @@ class ReplicaAgreementChecker(ReferenceChecker):
         """Check a node's result, ``applied``, for the batch at ``position`` (counted from 0)."""
         if position == len(self._batch_results):
             self._batch_results.append(self.machine.apply(time_ms, data))
-            self._states.append(self._summarize_state(self.machine))
+            self._state_summaries.append(self._summarize_state(self.machine))
             self._on_change()
         if applied != self._batch_results[position]:
             raise InvariantViolation(
@@ -160,14 +160,14 @@ class ReplicaAgreementChecker(ReferenceChecker):
 
     def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
         """Check the state machine of node ``name``, which has applied ``batches`` batches."""
-        if self._summarize_state(machine) != self._states[batches]:
+        if self._summarize_state(machine) != self._state_summaries[batches]:
             raise InvariantViolation(
-                f"{name} has {self._summarize_state(machine)}, expected {self._states[batches]}"
+                f"{name} has {self._summarize_state(machine)}, expected {self._state_summaries[batches]}"
             )
 
     def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
         digest = blake2b(b"".join(chunks)).digest()
-        if self._snapshots.setdefault(batches, digest) != digest:
+        if self._snapshot_digests.setdefault(batches, digest) != digest:
             raise InvariantViolation(f"{name}'s snapshot after {batches} batches differs from other nodes'")
 
 
@@ -189,25 +189,25 @@ class SimGroup(Simulation):
             if backup is None
             else list(convert_for_new_cluster(backup.chunks, number * _RESTORE_REVISION_GAP))
         )
-        self.machine = self.new_machine()
+        self.machine = self.make_reference_machine()
         self.prepare_machine(self.machine)
-        self._sharding = ShardLocator(self.machine)
+        self._shard_locator = ShardLocator(self.machine)
         super().__init__(
             clusters.seed,
-            clusters.only,
+            clusters.selected_faults,
             clusters.consensus,
             world=clusters.world,
             plan=clusters.draw_plan(clusters.world.random, number, backup),
             reference=ReplicaAgreementChecker(self.machine, clusters.on_change),
         )
 
-    def new_machine(self) -> KvMachine:
+    def make_reference_machine(self) -> KvMachine:
         """Create the reference state machine, which applies each batch as soon as the first node does."""
         return KvMachine()
 
     @property
     def shard_table(self) -> ShardOwnerTable | None:
-        return self._sharding.table
+        return self._shard_locator.table
 
     @property
     def cluster_id(self) -> str:
@@ -216,14 +216,14 @@ class SimGroup(Simulation):
         return max(server.durable.cluster_id for server in self.servers.values())
 
     @property
-    def is_member(self) -> bool:
+    def is_store_member(self) -> bool:
         """Whether this cluster is part of a sharded store, according to its own state machine."""
         return self.machine.shards is not None and self.machine.shards.is_member
 
     @property
-    def served_shards(self) -> bytes:
+    def serving_flags(self) -> bytes:
         """One byte per shard: 1 if this group serves the shard, otherwise 0."""
-        return bytes(SHARDS) if self.machine.shards is None else self.machine.shards.serving
+        return bytes(SHARDS) if self.machine.shards is None else self.machine.shards.serves_shard
 
     @property
     def urls(self) -> list[str]:
@@ -302,7 +302,7 @@ class ClusterRegistry:
         called after every state machine change.
         """
         self.seed = seed
-        self.only = only
+        self.selected_faults = only
         self.consensus = consensus
         self.on_change = on_change
         self.world = SimWorld(seed)
@@ -342,15 +342,15 @@ class ClusterRegistry:
         ):
             yield
 
-    def create_group(self, name: str, backup: GroupBackup | None = None, site: int = NEW_SITE) -> SimGroup:
+    def add_group(self, name: str, backup: GroupBackup | None = None, site: int = NEW_SITE) -> SimGroup:
         """Create and register a cluster without starting it."""
-        group = self.new_group(name, backup)
+        group = self.make_group(name, backup)
         self.all_groups.append(group)
         self.running_groups.append(group)
         self.assign_addresses(group, site)
         return group
 
-    def new_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
+    def make_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
         """Construct the object that ``add_group`` registers. Subclasses override this."""
         return SimGroup(self, name, backup)
 

@@ -36,7 +36,7 @@ class RestoreWorkload:
         """Create the workload.
 
         ``on_writes_lost`` is called with the shards whose writes a restore loses, as one byte per shard (like
-        ``GroupShardState.serving``).
+        ``GroupShardState.serves_shard``).
         """
         self._clusters = clusters
         self._world = clusters.world
@@ -44,7 +44,7 @@ class RestoreWorkload:
         self._backups: dict[str, GroupBackup] = {}
 
         # Restored groups of the live store that aren't serving yet.
-        self.unconfirmed: list[SimGroup] = []
+        self.unconfirmed_groups: list[SimGroup] = []
         self.cloned_groups: dict[str, SimGroup] = {}
         # Set by the simulation when the faults end. No further actions or backups start after that.
         self.is_stopped = False
@@ -52,39 +52,46 @@ class RestoreWorkload:
     def start(self, duration_ms: float) -> None:
         """Schedule the operators' actions. Half of the runs have none, and so must never lose a write."""
         random = self._world.random
-        actions = [self._restore_groups, self._restore_groups, self._start_clone, self._relocate_group]
+        actions = [
+            self._maybe_restore_groups,
+            self._maybe_restore_groups,
+            self._maybe_clone_store,
+            self._maybe_relocate_group,
+        ]
         for action in random.sample(actions, random.choice((0, 0, 0, 1, 2, 3))):
             self._world.call_at(
                 random.uniform(0.4, 1) * duration_ms, partial(self._call_unless_stopped, action)
             )
-        self._back_up_random_group()
+        self._on_backup_timer()
 
     def on_state_change(self) -> None:
         """Detect restored groups that have started serving. Called after every state machine change."""
-        for group in [group for group in self.unconfirmed if group.is_member]:
-            self.unconfirmed.remove(group)
+        for group in [group for group in self.unconfirmed_groups if group.is_store_member]:
+            self.unconfirmed_groups.remove(group)
             self._world.probes["group replaced"] += 1
-            self._on_writes_lost(group.served_shards)
+            self._on_writes_lost(group.serving_flags)
 
     def _call_unless_stopped(self, action: Callable[[], None]) -> None:
         if not self.is_stopped:
             action()
 
-    def _back_up_random_group(self) -> None:
+    def _on_backup_timer(self) -> None:
         """Back up a random group, and schedule the next backup.
 
         The home cluster may be backed up even before it is sharded.
         """
         random = self._world.random
         group = random.choice(list(self._clusters.live_groups.values()))
-        if group.is_member or (group.name == HOME_GROUP_NAME and group.cluster_id and not self.unconfirmed):
+        if group.is_store_member or (
+            group.name == HOME_GROUP_NAME and group.cluster_id and not self.unconfirmed_groups
+        ):
             self._backups[group.name] = group.take_backup()
         self._world.call_later(
             random.expovariate(1 / _BACKUP_EVERY_MS),
-            partial(self._call_unless_stopped, self._back_up_random_group),
+            partial(self._call_unless_stopped, self._on_backup_timer),
         )
 
-    def _restore_groups(self) -> None:
+    def _maybe_restore_groups(self) -> None:
         """Restore a random subset of the groups, each at its old addresses or at new ones.
 
         Does nothing while an earlier restore is unconfirmed, or before the store has a second group.
@@ -96,51 +103,53 @@ class RestoreWorkload:
         restorable_names = [
             name
             for name in self._backups
-            if name in registered_groups and clusters.live_groups[name].is_member
+            if name in registered_groups and clusters.live_groups[name].is_store_member
         ]
         has_second_group = any(
-            clusters.live_groups[name].is_member for name in registered_groups if name != HOME_GROUP_NAME
+            clusters.live_groups[name].is_store_member
+            for name in registered_groups
+            if name != HOME_GROUP_NAME
         )
-        if self.unconfirmed or not restorable_names or not has_second_group:
+        if self.unconfirmed_groups or not restorable_names or not has_second_group:
             return
         for name in random.sample(restorable_names, random.randint(1, len(restorable_names))):
             old_group = clusters.live_groups[name]
             placement = random.choice(("in place", "elsewhere", "beside the old one"))
-            self._world.record_step("", f"{name} is restored {placement}")
-            self._on_writes_lost(old_group.served_shards if old_group.is_member else bytes(SHARDS))
+            self._world.record_story_step("", f"{name} is restored {placement}")
+            self._on_writes_lost(old_group.serving_flags if old_group.is_store_member else bytes(SHARDS))
             if placement != "beside the old one":
                 clusters.destroy_group(old_group)
             site = old_group.site if placement == "in place" else NEW_SITE
-            new_group = clusters.create_group(name, self._backups[name], site)
+            new_group = clusters.add_group(name, self._backups[name], site)
             clusters.live_groups[name] = new_group
-            self.unconfirmed.append(new_group)
+            self.unconfirmed_groups.append(new_group)
             new_group.start()
-        self._confirm_replacement()
+        self._confirm_restore_until_serving()
 
-    def _confirm_replacement(self) -> None:
+    def _confirm_restore_until_serving(self) -> None:
         """Ask the home cluster to confirm the restore, and repeat until all restored groups are serving."""
-        if self.unconfirmed:
+        if self.unconfirmed_groups:
             live_groups = self._clusters.live_groups
             random = self._world.random
             sharded_groups = [group for group in live_groups.values() if group.machine.shards is not None]
             listed_groups = [
                 group
                 for group in sharded_groups
-                if group in self.unconfirmed or random.random() < _LIST_GROUP_PROBABILITY
+                if group in self.unconfirmed_groups or random.random() < _LIST_GROUP_PROBABILITY
             ]
-            _confirm_restore(
+            _send_restore_confirmation(
                 live_groups[HOME_GROUP_NAME], {group.name: group for group in listed_groups}, replace=True
             )
-            self._world.call_later(_CONFIRM_EVERY_MS, self._confirm_replacement)
+            self._world.call_later(_CONFIRM_EVERY_MS, self._confirm_restore_until_serving)
 
-    def _start_clone(self) -> None:
+    def _maybe_clone_store(self) -> None:
         """Restore all groups as a separate clone of the store, as in a disaster recovery drill."""
         live_groups = self._clusters.live_groups
-        if live_groups[HOME_GROUP_NAME].is_member:
-            self._world.record_step("", "a copy is restored")
+        if live_groups[HOME_GROUP_NAME].is_store_member:
+            self._world.record_story_step("", "a copy is restored")
             for name, group in live_groups.items():
-                if group.is_member:
-                    self.cloned_groups[name] = self._clusters.create_group(name, group.take_backup())
+                if group.is_store_member:
+                    self.cloned_groups[name] = self._clusters.add_group(name, group.take_backup())
                     self.cloned_groups[name].start()
             for number in range(1, _CLONE_COMMANDS + 1):
                 self._world.call_later(number * _CLONE_COMMAND_EVERY_MS, self._confirm_or_rebalance_clone)
@@ -148,7 +157,7 @@ class RestoreWorkload:
     def _confirm_or_rebalance_clone(self) -> None:
         random = self._world.random
         home = self.cloned_groups[HOME_GROUP_NAME]
-        if home.is_member:
+        if home.is_store_member:
             self._world.probes["copy used"] += 1
             home.send_admin_request("rebalance the copy", lambda admin, deadline: admin.rebalance(deadline))
         else:
@@ -157,15 +166,15 @@ class RestoreWorkload:
                 for name, group in self.cloned_groups.items()
                 if random.random() < _LIST_GROUP_PROBABILITY
             }
-            _confirm_restore(home, listed_groups, replace=False)
+            _send_restore_confirmation(home, listed_groups, replace=False)
 
-    def _relocate_group(self) -> None:
+    def _maybe_relocate_group(self) -> None:
         """Restart all nodes of a random group at new addresses."""
-        members = [group for group in self._clusters.live_groups.values() if group.is_member]
-        if self.unconfirmed or not members:
+        members = [group for group in self._clusters.live_groups.values() if group.is_store_member]
+        if self.unconfirmed_groups or not members:
             return
         group = self._world.random.choice(members)
-        self._world.record_step("", f"{group.name} gets new addresses")
+        self._world.record_story_step("", f"{group.name} gets new addresses")
         self._world.probes["group at new addresses"] += 1
         for server in group.servers.values():
             server.kill()
@@ -174,7 +183,7 @@ class RestoreWorkload:
             server.start()
 
 
-def _confirm_restore(home: SimGroup, groups: Mapping[str, SimGroup], *, replace: bool) -> None:
+def _send_restore_confirmation(home: SimGroup, groups: Mapping[str, SimGroup], *, replace: bool) -> None:
     """Ask ``home`` to confirm a restore, passing the addresses of ``groups``.
 
     With ``replace``, the restored groups replace the old groups. Otherwise, they become a separate store.

@@ -34,7 +34,7 @@ from raftkv.state_machine.store.history import CompactedError
 MAX_LATE_MS = 1.0
 
 # A read that completes this quickly must have used the leader lease, because a heartbeat round takes longer.
-IMMEDIATE_MS = 0.05
+MAX_LEASE_READ_MS = 0.05
 
 # The client number for a standalone request, which isn't followed by another.
 ONE_SHOT_CLIENT = -1
@@ -65,7 +65,7 @@ class ClientRequest:
     # The highest acknowledged revision when the request started.
     min_revision: int
 
-    commit_index: int
+    commit_index_at_start: int
     server: SimServer
     started_ms: float
     timeout_at_ms: float  # by the server's clock
@@ -107,22 +107,24 @@ class SimClients:
         self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
 
         # Oldest first. The initial item ensures that every lookup by time finds one.
-        self._acknowledged = [_Acknowledgment(time_ms=float("-inf"), revision=0)]
-        self._not_applied: list[ClientRequest] = []
+        self._acknowledgments = [_Acknowledgment(time_ms=float("-inf"), revision=0)]
+        self._not_applied_writes: list[ClientRequest] = []
 
         # The last observed ``mod_revision`` of each key.
         self._mod_revisions: dict[bytes, int] = {}
-        self._commands = CommandGenerator(context.world, context.plan)
-        self._responses = ResponseChecker(context.world, context.plan, context.reference, self._commands)
+        self._command_generator = CommandGenerator(context.world, context.plan)
+        self._response_checker = ResponseChecker(
+            context.world, context.plan, context.reference, self._command_generator
+        )
 
         # Maximum padding added to the values of plain puts.
-        self.value_bytes = context.plan.value_bytes
+        self.max_padding_bytes = context.plan.value_bytes
         self._stopped = False
 
     @property
     def _acknowledged_revision(self) -> int:
         """The highest revision that any response has reported so far."""
-        return self._acknowledged[-1].revision
+        return self._acknowledgments[-1].revision
 
     def start(self) -> None:
         for client in range(self._plan.clients):
@@ -142,9 +144,9 @@ class SimClients:
             servers = [server for server in self._servers.values() if server.accepts_requests]
             if not servers or random.random() < _ANY_SERVER_PROBABILITY:
                 servers = list(self._servers.values())
-            self.send(client, random.choice(servers), self._plan.timeout_ms)
+            self.send_random_request(client, random.choice(servers), self._plan.timeout_ms)
 
-    def send(
+    def send_random_request(
         self, client: int, server: SimServer, timeout_ms: float, *, is_read: bool | None = None
     ) -> ClientRequest:
         """Send a random request to ``server``. ``is_read`` forces a read or a write, unless it is None.
@@ -162,7 +164,7 @@ class SimClients:
             key=b"k%d" % random.randrange(plan.keys),
             is_read=is_read,
             min_revision=self._acknowledged_revision,
-            commit_index=len(self._context.checks.committed),
+            commit_index_at_start=len(self._context.checks.committed),
             server=server,
             started_ms=self._world.now_ms,
             timeout_at_ms=server.clock_ms + timeout_ms,
@@ -198,14 +200,14 @@ class SimClients:
         """
         assert server.replica is not None
         read_confirmed_ms = server.to_world_ms(server.replica.read_confirmed_ms)
-        earlier_count = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda ack: ack.time_ms)
-        acknowledged = self._acknowledged[earlier_count - 1].revision
+        earlier_count = bisect_right(self._acknowledgments, read_confirmed_ms, key=lambda ack: ack.time_ms)
+        acknowledged = self._acknowledgments[earlier_count - 1].revision
         if server.machine.store.revision < acknowledged:
             raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {acknowledged}")
 
     def _record_acknowledged_revision(self, revision: int) -> None:
         if revision > self._acknowledged_revision:
-            self._acknowledged.append(_Acknowledgment(self._world.now_ms, revision))
+            self._acknowledgments.append(_Acknowledgment(self._world.now_ms, revision))
 
     def _draw_write(self, request: ClientRequest) -> UserCommand | Once | OnceForClient:
         """Return a random write command, and record in ``request`` what it writes."""
@@ -213,8 +215,10 @@ class SimClients:
         key = request.key
         # Some writes use features beyond plain puts and deletes, such as transactions.
         if random.random() < self._plan.features.share:
-            command = request.command = self._commands.draw_command(request.min_revision, self._mod_revisions)
-            request.value = command.value
+            command = request.command = self._command_generator.draw_command(
+                request.min_revision, self._mod_revisions
+            )
+            request.value = command.unique_value
             return command.data
         condition = None
         if random.random() < self._plan.conditions:
@@ -223,7 +227,7 @@ class SimClients:
             condition = Condition(kind, revisions)
         if random.random() < _DELETE_PROBABILITY:
             return Delete(key, condition)
-        size = random.randint(0, self.value_bytes)
+        size = random.randint(0, self.max_padding_bytes)
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
         # The request number makes each value unique, which ``check_rejected_writes_absent`` relies on.
         request.value = b"%d:" % request.number + padding
@@ -266,9 +270,9 @@ class SimClients:
         request.outcome = outcome
         self.outcomes[outcome] += 1
         if outcome == "not_applied" and request.value is not None:
-            self._not_applied.append(request)
+            self._not_applied_writes.append(request)
         if request.command is not None:
-            self._commands.on_attempt_finished(request.command, outcome)
+            self._command_generator.on_attempt_finished(request.command, outcome)
         self._world.trace(f"{request} {outcome}")
         if request.client != ONE_SHOT_CLIENT:
             self._schedule_next_request(request.client)
@@ -288,7 +292,7 @@ class SimClients:
             case None if request.is_read:
                 revision = self._check_read(request)
             case _ if request.command is not None:
-                revision = self._responses.check(request.command, result)
+                revision = self._response_checker.check(request.command, result)
             case PutResult(revision=revision):
                 self._check_write(request, revision)
                 self._mod_revisions[request.key] = revision
@@ -301,7 +305,7 @@ class SimClients:
                 self._world.probes["condition refused"] += 1
                 if (
                     revision < min_revision
-                    or self._reference.keys.version_at(request.key, revision).modified != mod_revision
+                    or self._reference.keys.version_at(request.key, revision).mod_revision != mod_revision
                 ):
                     raise InvariantViolation(
                         f"the condition was checked in an older state than {min_revision}"
@@ -328,20 +332,22 @@ class SimClients:
                 f"linearizable reads: {store.revision} is older than {request.min_revision}"
             )
         assert server.replica is not None
-        if server.replica.last_applied < request.commit_index:
-            raise InvariantViolation(f"linearizable reads: entry {request.commit_index} isn't applied")
+        if server.replica.last_applied < request.commit_index_at_start:
+            raise InvariantViolation(
+                f"linearizable reads: entry {request.commit_index_at_start} isn't applied"
+            )
         item = store.get(request.key)
         actual = (0, None) if item is None else (item.mod_revision, item.value)
         expected = self._reference.keys.version_at(request.key, store.revision)
-        if actual != (expected.modified, expected.value):
+        if actual != (expected.mod_revision, expected.value):
             raise InvariantViolation(f"reads {actual!r}, expected {expected!r}")
-        self._mod_revisions[request.key] = expected.modified
-        self._responses.check_historical_read(server.machine)
+        self._mod_revisions[request.key] = expected.mod_revision
+        self._response_checker.check_historical_read(server.machine)
 
         # Probes count how often the run reaches rare situations.
         elapsed_ms = self._world.now_ms - request.started_ms
         if request.by_lease and server.is_leader and self._plan.size > 1:
-            used_lease = elapsed_ms < IMMEDIATE_MS
+            used_lease = elapsed_ms < MAX_LEASE_READ_MS
             self._world.probes["read under the lease"] += int(used_lease)
         elif request.by_lease:
             self._world.probes["lease read requested"] += 1
@@ -349,10 +355,10 @@ class SimClients:
         self._world.probes["read confirmed late"] += int(is_late)
         return store.revision
 
-    def check_not_applied(self) -> None:
+    def check_rejected_writes_absent(self) -> None:
         """Check, at the end of a run, that no write reported as not applied took effect."""
-        for request in self._not_applied:
-            if request.value is not None and self._reference.model.has_written(request.value):
+        for request in self._not_applied_writes:
+            if request.value is not None and self._reference.model.was_value_written(request.value):
                 raise InvariantViolation(f"{request} was reported as not applied, but it was")
 
 
@@ -363,7 +369,7 @@ class WatchClient:
         self._context = context
         self._servers = servers
         self._world = context.world
-        self._keys = context.reference.keys
+        self._expected_history = context.reference.keys
 
         # The last revision that the client has seen, or None before its first poll.
         self._last_revision: int | None = None
@@ -394,7 +400,7 @@ class WatchClient:
         """Read and check the next changes from ``server``, up to ``max_revisions`` revisions."""
         history = server.machine.store.history
         if self._last_revision is None:
-            self._last_revision = history.compacted
+            self._last_revision = history.compacted_revision
         elif server is not self._last_server:
             self._world.probes["watch resumed elsewhere"] += 1
         self._last_server = server
@@ -403,11 +409,11 @@ class WatchClient:
             new_changes = list(history.changes_since(since_revision))
         except CompactedError as error:
             self._world.probes["watch compacted"] += 1
-            if since_revision >= error.oldest or error.oldest != history.compacted:
+            if since_revision >= error.oldest_revision or error.oldest_revision != history.compacted_revision:
                 raise InvariantViolation(
                     f"watch: {server.name} has wrongly compacted {since_revision}"
                 ) from None
-            self._last_revision = error.oldest
+            self._last_revision = error.oldest_revision
             return
         # Each change is (revision, key, old encoded item, new encoded item).
         changes_by_revision = groupby(new_changes, key=lambda change: change[0])
@@ -425,7 +431,7 @@ class WatchClient:
     def _expects_changes(self, *, after: int, through: int) -> bool:
         """Return whether any revision in the range changed a key, according to the model."""
         # ``changes[0]`` holds the changes of revision 1.
-        return any(self._keys.changes[after:through])
+        return any(self._expected_history.changes[after:through])
 
     def _check_events(
         self, server: SimServer, last_seen: int, revision: int, events: Sequence[object]
@@ -434,7 +440,8 @@ class WatchClient:
         if self._expects_changes(after=last_seen, through=revision - 1):
             raise InvariantViolation(f"watch: {server.name} omits changes between {last_seen} and {revision}")
         expected = [
-            (key, old, new) for _, key, old, new in self._keys.changes_between(revision - 1, revision)
+            (key, old, new)
+            for _, key, old, new in self._expected_history.changes_between(revision - 1, revision)
         ]
         if revision <= last_seen or events != expected:
             raise InvariantViolation(

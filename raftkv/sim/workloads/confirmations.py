@@ -63,10 +63,10 @@ class ReplicationAckClient:
             replica = server.replica
 
             # A node whose disk was replaced is no longer the member that confirmed the entry.
-            if replica is None or server.is_replaced or replica.last_applied >= index:
+            if replica is None or server.has_replaced_disk or replica.last_applied >= index:
                 continue
             # Both times are -inf until the node first catches up after startup.
-            serves_stale_reads = max(replica.up_to_date_ms, replica.read_confirmed_ms) > -inf
+            serves_stale_reads = max(replica.up_to_date_at_ms, replica.read_confirmed_ms) > -inf
             if serves_stale_reads and not self._has_unapplied_removal(name, replica.last_applied):
                 raise InvariantViolation(f"all members confirmed entry {index}, but {name} reads without it")
 

@@ -44,14 +44,14 @@ _LOST_RESPONSE_RETRY_MS = 500.0
 class _CounterState:
     """The clients' combined knowledge of one counter key."""
 
-    name: bytes
+    key: bytes
 
-    started: int = 0
-    completed: int = 0
+    started_increments: int = 0
+    completed_increments: int = 0
 
     # The highest value and revision returned so far.
-    value: int = 0
-    revision: int = 0
+    highest_value: int = 0
+    highest_revision: int = 0
 
     # The highest revision of the abandoned counter that this one replaces, if any. Writes must exceed it.
     predecessor_revision: int = 0
@@ -63,7 +63,7 @@ class _CounterState:
 class _CounterRequest:
     """An increment or a read, across all of its attempts."""
 
-    key: _CounterState
+    counter: _CounterState
 
     # Empty for a read.
     idempotency_key: str
@@ -97,19 +97,19 @@ class CounterWorkload:
         """
         self._world = world
         self._pick_server = pick_server
-        self._is_live = is_live
-        self._clients = clients
-        self._keys = [_CounterState(b"k%d" % number) for number in range(keys)]
+        self._is_server_live = is_live
+        self._client_count = clients
+        self._counters = [_CounterState(b"k%d" % number) for number in range(keys)]
 
         # The sequence number of each client's latest increment.
         self._sequence_numbers = Counter[int]()
         self._is_stopped = False
         # The number of unfinished requests.
-        self.pending = 0
+        self.pending_count = 0
         self.outcomes = Counter[str]()
 
     def start(self) -> None:
-        for client in range(self._clients):
+        for client in range(self._client_count):
             self._schedule_next_request(client)
 
     def stop(self) -> None:
@@ -121,20 +121,23 @@ class CounterWorkload:
 
         ``shards`` has one byte per shard, which is 1 if the shard is affected.
         """
-        for index, counter in enumerate(self._keys):
-            if shards[shard_of_key(counter.name)]:
+        for index, counter in enumerate(self._counters):
+            if shards[shard_of_key(counter.key)]:
                 counter.is_abandoned = True
                 # Only the part in braces determines a key's shard, so the new key stays in the same shard.
                 # The time makes its name unique. Revisions must increase even across a restore.
-                self._keys[index] = _CounterState(
-                    b"{k%d} from %f" % (index, self._world.now_ms), predecessor_revision=counter.revision
+                self._counters[index] = _CounterState(
+                    b"{k%d} from %f" % (index, self._world.now_ms),
+                    predecessor_revision=counter.highest_revision,
                 )
 
-    def read_all(self) -> None:
+    def start_final_reads(self) -> None:
         """Read all keys to check their final values. Called at the end, when no request is pending."""
-        for counter in self._keys:
+        for counter in self._counters:
             request = _CounterRequest(
-                counter, idempotency_key="", lower_bound=(counter.completed, counter.revision)
+                counter,
+                idempotency_key="",
+                lower_bound=(counter.completed_increments, counter.highest_revision),
             )
             self._start_request(request, client=0)
 
@@ -147,10 +150,10 @@ class CounterWorkload:
         if self._is_stopped:
             return
         random = self._world.random
-        counter = random.choice(self._keys)
+        counter = random.choice(self._counters)
         idempotency_key = ""
         if random.random() < _INCREMENT_PROBABILITY:
-            counter.started += 1
+            counter.started_increments += 1
             self._sequence_numbers[client] += 1
             number = self._sequence_numbers[client]
             # Cover both kinds of idempotency key: odd clients use "numbered keys", which the store tracks by
@@ -159,11 +162,13 @@ class CounterWorkload:
                 idempotency_key = format_numbered_key(f"{client:032x}", seq=number, low_watermark=number)
             else:
                 idempotency_key = f"{client} {number}"
-        request = _CounterRequest(counter, idempotency_key, lower_bound=(counter.value, counter.revision))
+        request = _CounterRequest(
+            counter, idempotency_key, lower_bound=(counter.highest_value, counter.highest_revision)
+        )
         self._start_request(request, client)
 
     def _start_request(self, request: _CounterRequest, client: int) -> None:
-        self.pending += 1
+        self.pending_count += 1
         self._send_attempt(request, client, attempt=0)
 
     def _send_attempt(self, request: _CounterRequest, client: int, attempt: int) -> None:
@@ -173,12 +178,12 @@ class CounterWorkload:
         """
         if request.is_done or request.attempts != attempt:
             return
-        if request.key.is_abandoned:
+        if request.counter.is_abandoned:
             self._finish_request(request, client)
             return
         request.attempts += 1
         retry = partial(self._send_attempt, request, client, request.attempts)
-        server = self._pick_server(request.key.name)
+        server = self._pick_server(request.counter.key)
         node = None if server is None else server.node
         if server is None or node is None or not server.accepts_requests:
             self._world.call_later(_RETRY_DELAY_MS, retry)
@@ -189,13 +194,13 @@ class CounterWorkload:
         async def execute() -> None:
             try:
                 if request.is_increment:
-                    command = Txn([], [Increment(request.key.name, 1)], [])
+                    command = Txn([], [Increment(request.counter.key, 1)], [])
                     txn_result = await database.execute(
                         command, deadline=deadline, adds_bytes=10, idempotency_key=request.idempotency_key
                     )
                     (result,) = txn_result.results
                 else:
-                    item = await database.get(request.key.name, deadline=deadline)
+                    item = await database.get(request.counter.key, deadline=deadline)
                     # Give a read's result the same form as an increment's, so that both share the checks.
                     result = IncrementResult(int(item.value), item.mod_revision, version=0) if item else None
             except RaftkvError as error:
@@ -216,13 +221,13 @@ class CounterWorkload:
     ) -> None:
         """Check a successful response. ``result`` is None if a read found no counter."""
         # The response to an earlier attempt may arrive late.
-        if request.is_done or request.key.is_abandoned or not self._is_live(server):
+        if request.is_done or request.counter.is_abandoned or not self._is_server_live(server):
             return
-        counter = request.key
+        counter = request.counter
         min_value, min_revision = request.lower_bound
         value, revision = (result.value, result.revision) if result else (0, 0)
         verb = "increments" if request.is_increment else "reads"
-        self._world.trace(f"c{client} {verb} {counter.name.decode()} at {server.name}: {value}")
+        self._world.trace(f"c{client} {verb} {counter.key.decode()} at {server.name}: {value}")
         has_advanced = (
             value not in counter.returned_values
             and value > min_value
@@ -233,19 +238,19 @@ class CounterWorkload:
                 f"{server.name} increments {counter} to {value} at {revision} after {min_value}"
             )
         is_stale = value < min_value or revision < min_revision
-        if is_stale or value > counter.started:
+        if is_stale or value > counter.started_increments:
             raise InvariantViolation(
                 f"{server.name} reads {value} at {revision} after {request.lower_bound}: {counter}"
             )
         if request.is_increment:
             counter.returned_values.add(value)
-            counter.completed += 1
-        counter.value = max(counter.value, value)
-        counter.revision = max(counter.revision, revision)
+            counter.completed_increments += 1
+        counter.highest_value = max(counter.highest_value, value)
+        counter.highest_revision = max(counter.highest_revision, revision)
         self.outcomes["ok"] += 1
         self._finish_request(request, client)
 
     def _finish_request(self, request: _CounterRequest, client: int) -> None:
         request.is_done = True
-        self.pending -= 1
+        self.pending_count -= 1
         self._schedule_next_request(client)

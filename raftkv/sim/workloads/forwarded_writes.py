@@ -38,7 +38,7 @@ class ForwardedWriteWorkload:
         keys, whose shards this client also writes to.
         """
         self._world = world
-        self._servers = servers
+        self._get_servers = servers
         self._key_count = key_count
 
         # The highest value that each key may have: 1, or 0 if its write was reported as not applied.
@@ -49,7 +49,7 @@ class ForwardedWriteWorkload:
         random = self._world.random
         while True:
             await asyncio.sleep(random.expovariate(1 / _MEAN_PAUSE_S))
-            if servers := self._servers():
+            if servers := self._get_servers():
                 # For example, "{k2}/17". Only the part in braces determines the shard, so the key is in the
                 # same shard as the counter "k2".
                 key = f"{{k{random.randrange(self._key_count)}}}/{len(self._max_values)}"

@@ -50,28 +50,28 @@ class DurableState:
     cluster_id: str = ""
 
     # Empty until a node has started from this disk.
-    directory: str = ""
+    directory_id: str = ""
 
     # The batch that is being written, which may or may not survive a crash.
-    unconfirmed: list[StorageWrite] = field(default_factory=list)
+    unconfirmed_writes: list[StorageWrite] = field(default_factory=list)
 
-    snapshots: set[str] = field(default_factory=set)
+    snapshot_names: set[str] = field(default_factory=set)
 
     # The newest snapshot covers the log up to this index.
     snapshot_index: Index = Index(0)
 
     # The log last restarted after this index, because of an installed snapshot or a discard. Recovery can't
     # use a snapshot with a lower index.
-    installed_index: Index = Index(0)
+    log_restart_index: Index = Index(0)
 
     # Log segments up to this index may be gone, because they were compacted or discarded.
-    dropped_index: Index = Index(0)
+    removed_index: Index = Index(0)
 
     # The log and snapshots up to this index were discarded for lack of disk space.
     discarded_index: Index = Index(0)
 
     # True from such a discard until a new snapshot covers ``discarded_index``, or a startup repairs the gap.
-    lacks_snapshot: bool = False
+    has_discard_gap: bool = False
 
     # Whether the node has installed a snapshot from another node.
     has_installed_snapshot: bool = False
@@ -86,12 +86,14 @@ class DurableState:
     needs_startup_repair: bool = False
 
     # Where the log ended before the last repair, as far as the node knows.
-    lost_end: LogEnd = NOTHING_LOST
+    log_end_before_repair: LogEnd = NOTHING_LOST
 
     def copy(self) -> DurableState:
-        return replace(self, entries=list(self.entries), snapshots=set(self.snapshots), unconfirmed=[])
+        return replace(
+            self, entries=list(self.entries), snapshot_names=set(self.snapshot_names), unconfirmed_writes=[]
+        )
 
-    def replace_with(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
+    def record_disk_replacement(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
         """Record that the disk was replaced by a disk with the state ``other``.
 
         ``lost`` is the old disk's log, which still counts towards a majority. That is safe because the node
@@ -111,14 +113,18 @@ class DurableState:
         )
         self.hard_state = hard_state
         self.entries = entries
-        self.lost_end = lost_end
-        self.unconfirmed = []
-        self.dropped_index = Index(0)
+        self.log_end_before_repair = lost_end
+        self.unconfirmed_writes = []
+        self.removed_index = Index(0)
 
     @property
     def is_repairing(self) -> bool:
         """Whether a repair is in progress, or the node has yet to regain the data that it lost."""
-        return self.needs_startup_repair or self.lacks_snapshot or get_log_end(self.entries) < self.lost_end
+        return (
+            self.needs_startup_repair
+            or self.has_discard_gap
+            or get_log_end(self.entries) < self.log_end_before_repair
+        )
 
     @property
     def is_blank(self) -> bool:
@@ -130,7 +136,7 @@ class DurableState:
         term = position.term
         return len(self.entries) >= index and self.entries[index - 1].term == term
 
-    def get_durable_entries(self, last_committed: Entry) -> Sequence[Entry]:
+    def get_log_for_majority_check(self, last_committed: Entry) -> Sequence[Entry]:
         """Return the log that counts for this disk when checking that a majority has all commits."""
         if self.snapshot_index >= last_committed.index:
             return self.committed
@@ -148,9 +154,9 @@ class DurableState:
             if write.boundary is not None:
                 if not self.has_entry(write.boundary):
                     self.entries = self.committed[: write.boundary.index]
-                self.installed_index = max(self.installed_index, write.boundary.index)
+                self.log_restart_index = max(self.log_restart_index, write.boundary.index)
                 self.has_installed_snapshot = True
-            if write.entries and self.lacks_snapshot:
+            if write.entries and self.has_discard_gap:
                 raise InvariantViolation("durability: entries are written after a log that was discarded")
             if write.entries:
                 retained_count = write.entries[0].index - 1
@@ -161,9 +167,9 @@ class DurableState:
     def with_unconfirmed_writes(self) -> DurableState:
         """Return the state that the disk would have if the in-flight batch had been written completely."""
         state = DurableState(
-            self.committed, self.hard_state, list(self.entries), installed_index=self.installed_index
+            self.committed, self.hard_state, list(self.entries), log_restart_index=self.log_restart_index
         )
-        state.confirm_writes(self.unconfirmed)
+        state.confirm_writes(self.unconfirmed_writes)
         return state
 
     def predict_recovery(self, snapshot: SnapshotMeta | None) -> tuple[HardState, list[Entry]]:
@@ -178,47 +184,47 @@ class DurableState:
         return state, entries
 
     def add_snapshot(self, meta: SnapshotMeta) -> None:
-        self.snapshots.add(snapshot_name(meta))
+        self.snapshot_names.add(snapshot_name(meta))
         self.snapshot_index = max(self.snapshot_index, meta.index)
         if meta.index >= self.discarded_index:
-            self.lacks_snapshot = False
+            self.has_discard_gap = False
 
     def is_backed_by_snapshot(self, write: StorageWrite) -> bool:
         """Return whether a durable snapshot covers the write's boundary, or the write has no boundary."""
         return write.boundary is None or write.boundary.index <= self.snapshot_index
 
-    def check_snapshots_retained(self, names: set[str], count: int = 2) -> None:
+    def record_remaining_snapshots(self, names: set[str], count: int = 2) -> None:
         """Record that only the files ``names`` remain, which must include the newest ``count`` snapshots.
 
         A corrupt snapshot that was quarantined (renamed) still counts as retained.
         """
         original_names = {name.removesuffix(QUARANTINE_SUFFIX) for name in names}
-        newest_names = sorted(self.snapshots)[-count:]
+        newest_names = sorted(self.snapshot_names)[-count:]
         required_names = {name for name in newest_names if parse_snapshot_index(name) > self.discarded_index}
         missing = required_names - original_names
         if missing:
             raise InvariantViolation(
                 f"durability: {sorted(missing)} removed, of the newest {count} snapshots"
             )
-        self.snapshots = {name for name in names if name.endswith(".snap")}
+        self.snapshot_names = {name for name in names if name.endswith(".snap")}
 
-    def drop_log_through(self, index: Index, *, waiting: Sequence[StorageWrite] = ()) -> None:
+    def record_log_compaction(self, index: Index, *, queued_writes: Sequence[StorageWrite] = ()) -> None:
         """Record that the entries up to and including ``index`` are removed. Recovery must not need them.
 
         ``queued_writes`` aren't durable yet, but one of them may be about to restart the log after ``index``.
         """
         is_log_restarting = any(
             write.boundary and write.boundary.index == index and self.is_backed_by_snapshot(write)
-            for write in waiting
+            for write in queued_writes
         )
         if is_log_restarting:
-            self.installed_index = max(self.installed_index, index)
+            self.log_restart_index = max(self.log_restart_index, index)
         needed_from = self._oldest_usable_snapshot_index
         if index > max(needed_from, self.discarded_index):
             raise InvariantViolation(
                 f"durability: the log is removed up to {index}, but needed from {needed_from}"
             )
-        self.dropped_index = max(self.dropped_index, index)
+        self.removed_index = max(self.removed_index, index)
 
     @property
     def _oldest_usable_snapshot_index(self) -> Index:
@@ -226,10 +232,10 @@ class DurableState:
 
         Recovery may use either of the two newest snapshots, unless a gap separates it from the log.
         """
-        newest_indexes = [parse_snapshot_index(name) for name in sorted(self.snapshots)[-2:]]
-        return min((index for index in newest_indexes if index >= self.installed_index), default=Index(0))
+        newest_indexes = [parse_snapshot_index(name) for name in sorted(self.snapshot_names)[-2:]]
+        return min((index for index in newest_indexes if index >= self.log_restart_index), default=Index(0))
 
-    def discard_log_through(self, index: Index) -> None:
+    def record_log_discard(self, index: Index) -> None:
         """Record that the log up to and including ``index`` is discarded for lack of disk space.
 
         That is safe only if the newest committed entry isn't in this log, which shows that a majority has the
@@ -238,19 +244,19 @@ class DurableState:
         if len(self.committed) <= len(self.entries) and self.has_entry(self.committed[-1]):
             raise InvariantViolation("durability: a log is discarded, although the majority may count on it")
         self.discarded_index = index
-        self.lacks_snapshot = True
-        self.installed_index = max(self.installed_index, index)
-        self.dropped_index = max(self.dropped_index, index)
+        self.has_discard_gap = True
+        self.log_restart_index = max(self.log_restart_index, index)
+        self.removed_index = max(self.removed_index, index)
 
-    def can_start(self, names: Sequence[str], corrupt: Sequence[str]) -> bool:
+    def must_startup_succeed(self, names: Sequence[str], corrupt: Sequence[str]) -> bool:
         """Return whether startup must succeed with the files ``names``, of which some are ``corrupt``."""
-        pending_boundaries = [write.boundary.index for write in self.unconfirmed if write.boundary]
-        min_snapshot_index = max([self.installed_index, *pending_boundaries])
+        pending_boundaries = [write.boundary.index for write in self.unconfirmed_writes if write.boundary]
+        min_snapshot_index = max([self.log_restart_index, *pending_boundaries])
         intact_snapshot_indexes = [
             parse_snapshot_index(name) for name in names if name.endswith(".snap") and name not in corrupt
         ]
         log_is_intact = not any(name.endswith(".log") for name in corrupt)
-        log_starts_at_first_entry = min_snapshot_index == 0 and self.dropped_index == 0
+        log_starts_at_first_entry = min_snapshot_index == 0 and self.removed_index == 0
         has_usable_snapshot = any(index >= min_snapshot_index for index in intact_snapshot_indexes)
         return log_is_intact and (log_starts_at_first_entry or has_usable_snapshot)
 
@@ -259,24 +265,24 @@ class DurableState:
 
         It may have quarantined corrupt snapshots, and restarted the log after the newest snapshot.
         """
-        self.snapshots.difference_update(corrupt)
+        self.snapshot_names.difference_update(corrupt)
         snapshot_indexes = [parse_snapshot_index(name) for name in names if name.endswith(".snap")]
-        self.installed_index = max([self.installed_index, *snapshot_indexes])
+        self.log_restart_index = max([self.log_restart_index, *snapshot_indexes])
 
-    def check_startup_snapshot(
+    def record_successful_startup(
         self, names: Sequence[str], corrupt: Sequence[str], used_snapshot: SnapshotMeta | None
     ) -> None:
         """Check that startup used the newest intact snapshot, and record that startup succeeded."""
         newest_index = max(
-            (parse_snapshot_index(name) for name in self.snapshots if name not in corrupt), default=0
+            (parse_snapshot_index(name) for name in self.snapshot_names if name not in corrupt), default=0
         )
         if newest_index > max(used_snapshot.index if used_snapshot else 0, self.discarded_index):
             raise InvariantViolation(
                 f"durability: startup uses snapshot {used_snapshot}, but one at {newest_index} was durable"
             )
-        self.snapshots = {name for name in names if name.endswith(".snap")}
+        self.snapshot_names = {name for name in names if name.endswith(".snap")}
         self.needs_startup_repair = False
-        self.lacks_snapshot = False
+        self.has_discard_gap = False
 
 
 @dataclass(frozen=True, slots=True)

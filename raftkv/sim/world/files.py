@@ -70,7 +70,7 @@ class Inode:
     durable: bytearray = field(default_factory=bytearray)
 
     # The [start, end) ranges that the next sync writes.
-    dirty: list[tuple[int, int]] = field(default_factory=list)
+    dirty_ranges: list[tuple[int, int]] = field(default_factory=list)
     # The size of ``durable`` after the last successful sync.
     synced_bytes: int = 0
 
@@ -80,25 +80,25 @@ class Inode:
 
     # The file size in bytes set by ``resize``, as with ftruncate. Shorter contents are padded to this size
     # with zeros that use no disk space.
-    extended_bytes: int = 0
-    durable_extended_bytes: int = 0
+    padded_size: int = 0
+    durable_padded_size: int = 0
 
     # Whether a fault has corrupted synced data.
     is_corrupt: bool = False
 
     # The disk space of a placeholder file, which ``allocate`` creates without any content.
-    reserved_bytes: int = 0
+    placeholder_bytes: int = 0
 
     # The ``process_number`` of the process that has the file open for writing.
-    writer: int | None = None
+    writer_process: int | None = None
 
     @property
     def content(self) -> bytes:
-        return bytes(self.cached).ljust(self.extended_bytes, b"\0")
+        return bytes(self.cached).ljust(self.padded_size, b"\0")
 
     @property
     def durable_content(self) -> bytes:
-        return bytes(self.durable).ljust(self.durable_extended_bytes, b"\0")
+        return bytes(self.durable).ljust(self.durable_padded_size, b"\0")
 
     def write_back(self, ranges: list[tuple[int, int]]) -> None:
         """Copy the [start, end) ``ranges`` from the page cache to the disk."""
@@ -106,18 +106,18 @@ class Inode:
             self._grow_durable_to(end)
             self.durable[start:end] = self.cached[start:end]
 
-    def crash(self, mode: TornWriteMode, random: Random) -> None:
+    def lose_power(self, mode: TornWriteMode, random: Random) -> None:
         """Simulate a power loss: persist the dirty data that ``mode`` lets survive, and drop the rest."""
         durable_size = len(self.durable)
         # The size of the file reaches the disk independently of its data.
         if mode in (TornWriteMode.KEPT, TornWriteMode.CUT):
-            self.durable_extended_bytes = self.extended_bytes
-        self.extended_bytes = self.durable_extended_bytes
+            self.durable_padded_size = self.padded_size
+        self.padded_size = self.durable_padded_size
         match mode:
             case TornWriteMode.LOST:
                 pass
             case TornWriteMode.KEPT:
-                self.write_back(self.dirty)
+                self.write_back(self.dirty_ranges)
             case TornWriteMode.SECTORS:
                 self._write_back_random_sectors(random)
                 self._grow_durable_to(len(self.cached))
@@ -128,11 +128,11 @@ class Inode:
                 self._write_back_random_sectors(random)
                 self._truncate_randomly(random, min_size=durable_size)
         self.cached = bytearray(self.durable)
-        self.dirty = []
+        self.dirty_ranges = []
 
     @property
     def _dirty_sectors(self) -> list[tuple[int, int]]:
-        return [sector for start, end in self.dirty for sector in split_into_sectors(start, end)]
+        return [sector for start, end in self.dirty_ranges for sector in split_into_sectors(start, end)]
 
     def _write_back_random_sectors(self, random: Random) -> None:
         self.write_back([sector for sector in self._dirty_sectors if random.random() < 0.5])
@@ -143,7 +143,7 @@ class Inode:
 
     def _truncate_randomly(self, random: Random, min_size: int) -> None:
         new_size = random.randint(min_size, max(min_size, len(self.durable)))
-        if self.preallocated_bytes or self.extended_bytes:
+        if self.preallocated_bytes or self.padded_size:
             # The file size was already durable, so data is lost only in whole sectors.
             new_size = max(min_size, new_size - new_size % SECTOR_BYTES)
         del self.durable[new_size:]
@@ -167,7 +167,7 @@ class SimFile:
     def __init__(self, files: SimFileSystem, inode: Inode) -> None:
         self._files = files
         self._inode = inode
-        self._process = inode.writer = files.process_number
+        self._process_number = inode.writer_process = files.process_number
         self._closed = False
 
     def append(self, data: bytes) -> None:
@@ -181,11 +181,11 @@ class SimFile:
             inode.preallocated_bytes = 0
 
             # Within an already extended file, a partial write ends at a sector boundary.
-            if inode.extended_bytes:
+            if inode.padded_size:
                 partial_sector_bytes = (len(inode.cached) + len(data)) % SECTOR_BYTES
                 data = data[: max(0, len(data) - partial_sector_bytes)]
         if data:
-            inode.dirty.append((len(inode.cached), len(inode.cached) + len(data)))
+            inode.dirty_ranges.append((len(inode.cached), len(inode.cached) + len(data)))
             inode.cached += data
         _raise_if_errno(error_number)
 
@@ -195,18 +195,18 @@ class SimFile:
         inode = self._inode
 
         # The pages are marked clean even if the sync fails.
-        dirty, inode.dirty = inode.dirty, []
+        dirty, inode.dirty_ranges = inode.dirty_ranges, []
         _raise_if_errno(self._files.next_sync_errno())
         inode.write_back(dirty)
 
         # The file may have been shortened.
         del inode.durable[len(inode.cached) :]
         inode.synced_bytes = len(inode.durable)
-        inode.durable_extended_bytes = inode.extended_bytes
+        inode.durable_padded_size = inode.padded_size
 
     def resize(self, file_bytes: int) -> None:
         self._begin_operation()
-        self._inode.extended_bytes = file_bytes
+        self._inode.padded_size = file_bytes
         self._inode.preallocated_bytes = 0
 
     def rewind(self, size_bytes: int) -> None:
@@ -214,15 +214,17 @@ class SimFile:
         self._begin_operation()
         inode = self._inode
         del inode.cached[size_bytes:]
-        inode.dirty = [(start, min(end, size_bytes)) for start, end in inode.dirty if start < size_bytes]
+        inode.dirty_ranges = [
+            (start, min(end, size_bytes)) for start, end in inode.dirty_ranges if start < size_bytes
+        ]
 
     def close(self) -> None:
         """Close the file. Preallocated space is released, but not durably."""
         self._closed = True
-        self._inode.writer = None
+        self._inode.writer_process = None
 
     def _begin_operation(self) -> None:
-        if self._closed or self._process != self._files.process_number:
+        if self._closed or self._process_number != self._files.process_number:
             raise AssertionError("a file was used after it was closed, or after its process had ended")
         self._files.count_down_to_power_cut()
 
@@ -247,14 +249,14 @@ class SimReadFile:
 
 class SimFileLock:
     def __init__(self, locked: set[Path], path: Path) -> None:
-        self._locked = locked
+        self._locked_paths = locked
         self._path = path
 
     def renew(self) -> None:
         pass
 
     def release(self) -> None:
-        self._locked.discard(self._path)
+        self._locked_paths.discard(self._path)
 
 
 class SimFileSystem:
@@ -279,15 +281,15 @@ class SimFileSystem:
         self.calls_until_power_cut = _NO_POWER_CUT
 
         # The numbers of upcoming syncs, writes and reads that fail with EIO.
-        self.fail_syncs = 0
-        self.fail_writes = 0
-        self.fail_reads = 0
+        self.syncs_to_fail = 0
+        self.writes_to_fail = 0
+        self.reads_to_fail = 0
 
         # The space available to the server's files. Another program may be using the rest of the disk.
         self._limit_bytes = TOTAL_BYTES
         # The disk size that ``disk_usage`` reports, unless the disk is shrunk.
         self.total_bytes = TOTAL_BYTES
-        self.was_filled = False
+        self.was_space_ever_limited = False
         self._is_shrunk = False
 
         # The log segment (a ``.log`` file) that ``lose_last_segment`` removed.
@@ -301,48 +303,48 @@ class SimFileSystem:
 
         # A file that was created again while still open. A real file would mix both writers' data.
         self.doubly_opened_path: Path | None = None
-        self._locked: set[Path] = set()
-        self._names: dict[Path, Inode] = {}
-        self._durable_names: dict[Path, Inode] = {}
+        self._locked_paths: set[Path] = set()
+        self._directory: dict[Path, Inode] = {}
+        self._durable_directory: dict[Path, Inode] = {}
 
         # The complete directory state after each unsynced directory change, oldest first.
-        self._unsynced_names: list[dict[Path, Inode]] = []
+        self._unsynced_directories: list[dict[Path, Inode]] = []
 
     # -- faults --------------------------------------------------------------------------------------------
 
-    def kill(self) -> None:
+    def on_process_death(self) -> None:
         """Simulate process death, which the page cache survives."""
         self.process_number += 1
         self.calls_until_power_cut = _NO_POWER_CUT
-        self._locked.clear()
+        self._locked_paths.clear()
         self.has_lost_open_file = False
         inodes = {inode for directory in self._possible_directory_states() for inode in directory.values()}
         for inode in inodes:
             inode.cached.extend(bytes(inode.preallocated_bytes))
             inode.preallocated_bytes = 0
 
-    def crash(self, mode: TornWriteMode) -> None:
+    def lose_power(self, mode: TornWriteMode) -> None:
         """Simulate a power loss. A random prefix of the unsynced directory changes survives."""
-        self._names = dict(self.random.choice([self._durable_names, *self._unsynced_names]))
-        self._durable_names = dict(self._names)
-        self._unsynced_names = []
-        for inode in self._names.values():
-            inode.crash(mode, self.random)
-        self.kill()
+        self._directory = dict(self.random.choice([self._durable_directory, *self._unsynced_directories]))
+        self._durable_directory = dict(self._directory)
+        self._unsynced_directories = []
+        for inode in self._directory.values():
+            inode.lose_power(mode, self.random)
+        self.on_process_death()
 
     def _possible_directory_states(self) -> list[dict[Path, Inode]]:
         """Return the current directory state, and every state that a crash could revert to."""
-        return [self._names, self._durable_names, *self._unsynced_names]
+        return [self._directory, self._durable_directory, *self._unsynced_directories]
 
     def copy_durable_files(self) -> dict[Path, bytes]:
         """Return a copy of the disk's durable contents."""
-        return {path: inode.durable_content for path, inode in self._durable_names.items()}
+        return {path: inode.durable_content for path, inode in self._durable_directory.items()}
 
     def replace_all_files(self, contents: Mapping[Path, bytes]) -> None:
         """Replace the whole disk with ``contents``. No process may be running."""
-        self._names = {}
-        self._durable_names = {}
-        self._unsynced_names = []
+        self._directory = {}
+        self._durable_directory = {}
+        self._unsynced_directories = []
         self._missing_segment = None
         for path, content in contents.items():
             self.put_durable_file(path, content)
@@ -353,24 +355,24 @@ class SimFileSystem:
         for directory in self._possible_directory_states():
             directory[path] = inode
 
-    def flip_bit(self, suffix: str | None = None) -> str:
+    def flip_random_bit(self, suffix: str | None = None) -> str:
         """Flip a random synced bit in a log segment or snapshot, and return a description of its location.
 
         A file with ``suffix`` is chosen if there is one.
         """
         suffix = suffix or self.random.choice((".log", ".snap"))
-        synced_paths = [path for path, inode in self._durable_names.items() if inode.synced_bytes]
+        synced_paths = [path for path, inode in self._durable_directory.items() if inode.synced_bytes]
         paths = sorted(path for path in synced_paths if path.suffix == suffix)
         if suffix == ".snap" and self.random.random() < 0.8:
             # The newest snapshot is preferred, because the others are rarely read.
             paths = paths[-1:]
         path = self.random.choice(paths or [path for path in synced_paths if path.suffix == ".log"])
-        offset = self.random.randrange(self._durable_names[path].synced_bytes)
+        offset = self.random.randrange(self._durable_directory[path].synced_bytes)
         return self.flip_bit_at(path, offset, self.random.randrange(8))
 
     def flip_bit_at(self, path: Path, offset: int, bit: int) -> str:
         """Flip a bit in the synced byte at ``offset``, and return a description of its location."""
-        inode = self._durable_names[path]
+        inode = self._durable_directory[path]
         inode.is_corrupt = True
         inode.durable[offset] ^= 1 << bit
         inode.cached[offset] ^= 1 << bit
@@ -379,10 +381,10 @@ class SimFileSystem:
     @property
     def last_segment(self) -> tuple[Path, int]:
         """The path and synced size of the newest log segment."""
-        segments = [path for path in self._durable_names if path.suffix == ".log"]
+        segments = [path for path in self._durable_directory if path.suffix == ".log"]
         assert segments, "a node has run, but no segment of its log is durable"
         path = max(segments)
-        return path, self._durable_names[path].synced_bytes
+        return path, self._durable_directory[path].synced_bytes
 
     def lose_file_tail(self, path: Path, offset: int, *, leaves_zeros: bool = False) -> None:
         """Truncate or zero a file from the synced byte at ``offset`` onward. No process may be running."""
@@ -421,7 +423,7 @@ class SimFileSystem:
 
     def list_corrupt_files(self) -> list[str]:
         """Return the names of the corrupt segments and snapshots that a new process would find."""
-        return self._find_corrupt_files(self._names)
+        return self._find_corrupt_files(self._directory)
 
     def _find_corrupt_files(self, directory: dict[Path, Inode]) -> list[str]:
         """Return the names of the corrupt segments and snapshots in ``directory``.
@@ -438,7 +440,7 @@ class SimFileSystem:
 
     def clear_faults(self) -> None:
         """Cancel pending I/O errors and power cuts, and restore the free space."""
-        self.fail_syncs = self.fail_writes = self.fail_reads = 0
+        self.syncs_to_fail = self.writes_to_fail = self.reads_to_fail = 0
         self.calls_until_power_cut = _NO_POWER_CUT
         self.restore_free_space()
 
@@ -451,14 +453,14 @@ class SimFileSystem:
             raise PowerCut
 
     def maybe_fail_read(self) -> None:
-        if self.fail_reads:
-            self.fail_reads -= 1
+        if self.reads_to_fail:
+            self.reads_to_fail -= 1
             _raise_if_errno(errno.EIO)
 
     def fill_disk(self, free_bytes: int) -> None:
         """Simulate another program using all disk space except ``free_bytes``."""
         self._limit_bytes = self._used_bytes + free_bytes
-        self.was_filled = True
+        self.was_space_ever_limited = True
 
     def shrink_disk(self, free_bytes: int) -> None:
         """Shrink the disk to the server's data plus ``free_bytes``, and delete files made by ``allocate``.
@@ -466,7 +468,7 @@ class SimFileSystem:
         Unlike ``fill_disk``, this also reduces the total size that ``disk_usage`` reports.
         """
         for directory in self._possible_directory_states():
-            for path in [path for path, inode in directory.items() if inode.reserved_bytes]:
+            for path in [path for path, inode in directory.items() if inode.placeholder_bytes]:
                 del directory[path]
         self.fill_disk(free_bytes)
         self._is_shrunk = True
@@ -476,33 +478,33 @@ class SimFileSystem:
         self._is_shrunk = False
 
     @property
-    def is_filled(self) -> bool:
+    def is_space_limited(self) -> bool:
         """Whether ``fill_disk`` or ``shrink_disk`` currently limits the space. If not, it never runs out."""
         return self._limit_bytes < TOTAL_BYTES
 
     @property
     def free_bytes(self) -> int:
-        return max(0, self._limit_bytes - self._used_bytes) if self.is_filled else self.total_bytes
+        return max(0, self._limit_bytes - self._used_bytes) if self.is_space_limited else self.total_bytes
 
     @property
     def _used_bytes(self) -> int:
-        return sum(len(inode.cached) + inode.reserved_bytes for inode in self._names.values())
+        return sum(len(inode.cached) + inode.placeholder_bytes for inode in self._directory.values())
 
     def get_space_errno(self, size_bytes: int) -> int:
         """Return ENOSPC if ``size_bytes`` don't fit on the disk, otherwise 0."""
-        return errno.ENOSPC if self.is_filled and size_bytes > self.free_bytes else 0
+        return errno.ENOSPC if self.is_space_limited and size_bytes > self.free_bytes else 0
 
     def next_write_errno(self) -> int:
         """Consume one injected write failure and return its errno, or return 0 if there is none."""
-        if self.fail_writes:
-            self.fail_writes -= 1
+        if self.writes_to_fail:
+            self.writes_to_fail -= 1
             return errno.EIO
         return 0
 
     def next_sync_errno(self) -> int:
         """Consume one injected sync failure and return its errno, or return 0 if there is none."""
-        if self.fail_syncs:
-            self.fail_syncs -= 1
+        if self.syncs_to_fail:
+            self.syncs_to_fail -= 1
             return errno.EIO
         return 0
 
@@ -514,11 +516,11 @@ class SimFileSystem:
     def list_directory(self, directory: Path) -> list[str]:
         # Comparing ``parts`` is faster than comparing paths.
         parts = directory.parts
-        return sorted(path.name for path in self._names if path.parts[:-1] == parts)
+        return sorted(path.name for path in self._directory if path.parts[:-1] == parts)
 
     def file_id(self, path: Path) -> object | None:
-        if path in self._names:
-            return self._names[path]
+        if path in self._directory:
+            return self._directory[path]
 
         # Directories aren't stored. Among the paths that callers pass, only directories lack a suffix.
         return None if path.suffix else self._directory_id
@@ -539,15 +541,15 @@ class SimFileSystem:
 
     def create(self, path: Path, *, ahead_bytes: int = 0) -> SimFile:
         self.count_down_to_power_cut()
-        if path in self._names and self._names[path].writer == self.process_number:
+        if path in self._directory and self._directory[path].writer_process == self.process_number:
             self.doubly_opened_path = path
         inode = Inode(preallocated_bytes=min(ahead_bytes, MAX_PREALLOCATED_BYTES))
-        self._update_directory({**self._names, path: inode})
+        self._update_directory({**self._directory, path: inode})
         return SimFile(self, inode)
 
     def rename(self, old: Path, new: Path) -> None:
         self.count_down_to_power_cut()
-        directory = dict(self._names)
+        directory = dict(self._directory)
         directory[new] = directory.pop(old)
         self._update_directory(directory)
 
@@ -556,9 +558,9 @@ class SimFileSystem:
         self.count_down_to_power_cut()
         inode = self._get_inode(path)
         if len(inode.cached) > len(data):
-            inode.extended_bytes = max(inode.extended_bytes, len(inode.cached))
+            inode.padded_size = max(inode.padded_size, len(inode.cached))
         inode.cached[:] = data
-        inode.dirty = [(0, len(data))]
+        inode.dirty_ranges = [(0, len(data))]
         return SimFile(self, inode)
 
     def disk_usage(self, path: Path) -> DiskUsage:
@@ -566,42 +568,44 @@ class SimFileSystem:
 
     def size_bytes(self, path: Path) -> int:
         inode = self._get_inode(path)
-        return max(len(inode.cached), inode.extended_bytes, inode.reserved_bytes)
+        return max(len(inode.cached), inode.padded_size, inode.placeholder_bytes)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
         _raise_if_errno(self.next_write_errno() or self.get_space_errno(size_bytes))
-        self._update_directory({**self._names, path: Inode(reserved_bytes=size_bytes)})
+        self._update_directory({**self._directory, path: Inode(placeholder_bytes=size_bytes)})
 
     def unlink(self, path: Path) -> None:
         self.count_down_to_power_cut()
         self._update_directory(
-            {other_path: inode for other_path, inode in self._names.items() if other_path != path}
+            {other_path: inode for other_path, inode in self._directory.items() if other_path != path}
         )
 
     def sync_directory(self, path: Path) -> None:
         self.count_down_to_power_cut()
         self.sync_calls += 1
-        previous = self._durable_names
-        self._durable_names = dict(self._names)
-        self._unsynced_names = []
+        previous = self._durable_directory
+        self._durable_directory = dict(self._directory)
+        self._unsynced_directories = []
         if self._on_directory_synced is not None:
-            new_names = {file.name for file, inode in self._names.items() if previous.get(file) is not inode}
-            self._on_directory_synced({file.name for file in self._names}, new_names)
+            new_names = {
+                file.name for file, inode in self._directory.items() if previous.get(file) is not inode
+            }
+            self._on_directory_synced({file.name for file in self._directory}, new_names)
 
     def lock(self, path: Path) -> SimFileLock:
-        if path in self._locked:
+        if path in self._locked_paths:
             raise LockHeldError(owner="1")  # an arbitrary pid
-        self._locked.add(path)
-        return SimFileLock(self._locked, path)
+        self._locked_paths.add(path)
+        return SimFileLock(self._locked_paths, path)
 
     def random_bytes(self, size_bytes: int) -> bytes:
         return self.random.randbytes(size_bytes)
 
     def _get_inode(self, path: Path) -> Inode:
-        if path not in self._names:
+        if path not in self._directory:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
-        return self._names[path]
+        return self._directory[path]
 
     def _update_directory(self, directory: dict[Path, Inode]) -> None:
-        self._names = directory
-        self._unsynced_names.append(directory)
+        self._directory = directory
+        self._unsynced_directories.append(directory)

@@ -30,7 +30,7 @@ _SUSPENDABLE_TYPES = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType
 _FINALIZED_BIT = 1
 
 
-def abandon_task(task: asyncio.Task[Any]) -> None:
+def suppress_pending_task_warning(task: asyncio.Task[Any]) -> None:
     """Suppress the warning that asyncio logs if ``task`` is destroyed while still pending."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]
 
@@ -40,7 +40,7 @@ def get_unretrieved_error(task: asyncio.Task[Any]) -> BaseException | None:
     return task._exception if task._log_traceback else None
 
 
-def discard_coroutines() -> None:
+def disable_coroutine_finalizers() -> None:
     """Prevent recently created coroutines and generators from running cleanup code when they are freed.
 
     This covers all that were created since the last garbage collection (decision 39). It marks them as

@@ -20,7 +20,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
-from raftkv.sim.world.internals import abandon_task, running_loop, set_running_loop
+from raftkv.sim.world.internals import running_loop, set_running_loop, suppress_pending_task_warning
 from raftkv.sim.world.world import SimWorld
 
 ITERATION_MS = 0.01
@@ -82,9 +82,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.name = name
         # An optional hook that runs after every callback, for example to check invariants.
         self.after_callback: Callable[[], None] | None = None
-        self._waited_s = waited_s
+        self._get_disk_wait_s = waited_s
         self._world = world
-        self._rate = rate
+        self._clock_rate = rate
         self._started_ms = world.now_ms
         self._ready: deque[CallbackHandle] = deque()
 
@@ -92,10 +92,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._iteration_pending = False
 
         # The deadline of the latest timer that fired. Rounding must not make ``time`` return less.
-        self._not_before_s = 0.0
+        self._min_time_s = 0.0
         self._paused = False
         # Events that came due while the loop was paused.
-        self._deferred: list[Callable[[], None]] = []
+        self._deferred_until_resume: list[Callable[[], None]] = []
         self._closed = False
         self._tasks: list[asyncio.Task[Any]] = []
 
@@ -105,14 +105,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         """Return the seconds since the loop was created, by its own clock."""
-        time_s = (self._world.now_ms - self._started_ms) * self._rate / 1000
+        time_s = (self._world.now_ms - self._started_ms) * self._clock_rate / 1000
 
         # max() would take twice as long.
-        return time_s if time_s > self._not_before_s else self._not_before_s
+        return time_s if time_s > self._min_time_s else self._min_time_s
 
     def to_world_ms(self, time_s: float) -> float:
         """Convert a time on this loop's clock to the world's virtual time."""
-        return self._started_ms + time_s * 1000 / self._rate
+        return self._started_ms + time_s * 1000 / self._clock_rate
 
     # -- scheduling (arguments aren't type-checked against the callback) -----------------------------------
 
@@ -152,18 +152,18 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Start ``function`` as a task from outside the loop, like ``post_callback``."""
         self.post_callback(lambda: self.create_task(function()))
 
-    def run_in_background(self, delay_s: float, callback: Callable[[], None]) -> None:
+    def call_later_off_loop(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Run ``callback`` after ``delay_s``, as if in another thread of this process."""
 
         def run() -> None:
             if self._closed:
                 return
             if self._paused:
-                self._deferred.append(run)
+                self._deferred_until_resume.append(run)
             else:
                 callback()
 
-        self._world.call_at(self._world.now_ms + delay_s * 1000 / self._rate, run)
+        self._world.call_at(self._world.now_ms + delay_s * 1000 / self._clock_rate, run)
 
     def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Run ``func`` in a simulated thread. ``executor`` is ignored."""
@@ -172,17 +172,17 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         def run() -> None:
             result = None
             error = None
-            waited_before_s = self._waited_s()
+            waited_before_s = self._get_disk_wait_s()
             try:
                 result = func(*args)
             except BaseException as raised:
                 error = raised
-            elapsed_s = self._waited_s() - waited_before_s
-            self.run_in_background(
+            elapsed_s = self._get_disk_wait_s() - waited_before_s
+            self.call_later_off_loop(
                 elapsed_s, lambda: self.post_callback(resolve_future, future, result, error)
             )
 
-        self.run_in_background(ITERATION_MS / 1000, run)
+        self.call_later_off_loop(ITERATION_MS / 1000, run)
         return future
 
     def _schedule_iteration(self) -> None:
@@ -191,7 +191,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def _on_timer_due(self, handle: CallbackHandle) -> None:
         if not handle.cancelled() and not self._closed:
-            self._not_before_s = max(self._not_before_s, handle.when_s)
+            self._min_time_s = max(self._min_time_s, handle.when_s)
             self._enqueue_and_wake(handle)
 
     def _enqueue_and_wake(self, handle: CallbackHandle) -> None:
@@ -206,7 +206,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if self._closed:
             return
         if self._paused:
-            self._deferred.append(self._run_iteration)
+            self._deferred_until_resume.append(self._run_iteration)
             return
         ready = self._ready
 
@@ -243,7 +243,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def resume(self) -> None:
         if self._paused:
             self._paused = False
-            deferred, self._deferred = self._deferred, []
+            deferred, self._deferred_until_resume = self._deferred_until_resume, []
             for callback in deferred:
                 self._world.call_at(self._world.now_ms, callback)
 
@@ -256,12 +256,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             return
         self._closed = True
         self._iteration_pending = True
-        self._deferred.clear()
+        self._deferred_until_resume.clear()
         previous_loop = running_loop()
         set_running_loop(self)
         for task in self._tasks:
             if not task.done():
-                abandon_task(task)
+                suppress_pending_task_warning(task)
                 with suppress(BaseException):
                     task.get_coro().close()
         set_running_loop(previous_loop)

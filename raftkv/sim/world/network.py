@@ -59,10 +59,10 @@ class LinkState:
     """The active faults and in-flight traffic of one link."""
 
     # The number of active cuts. The link works only while this is 0.
-    cuts: int = 0
+    cut_count: int = 0
 
     # Incremented on every disconnect. Frames that were sent in an earlier generation are dropped.
-    connection: int = 0
+    generation: int = 0
 
     frames_in_flight: int = 0
     clogged_until_ms: float = 0.0
@@ -128,14 +128,14 @@ class SimNetwork:
         for (receiver, is_bulk), frame in frames.items():
             link = frame[0].sender, receiver
             if self.world.random.random() < ENCODE_PROBABILITY:
-                frame[:] = self._encode_and_decode(frame)
+                frame[:] = self._round_trip_through_codec(frame)
             if self.plan.keeps_order:
                 self._send_frame(link, frame, is_bulk)
             else:
                 for envelope in frame:
                     self._send_frame(link, [envelope], is_bulk)
 
-    def _encode_and_decode(self, frame: list[Envelope]) -> list[Envelope]:
+    def _round_trip_through_codec(self, frame: list[Envelope]) -> list[Envelope]:
         self.world.probes["frame encoded"] += 1
         decoded = decode_envelopes(encode_envelopes(frame))
         if decoded != frame:
@@ -147,7 +147,7 @@ class SimNetwork:
         state = self.links[link]
         random = self.world.random
         world = self.world
-        if state.cuts:
+        if state.cut_count:
             world.probes["frame cut off"] += 1
             return
         # A reliable link with limited bandwidth queues any number of frames instead of dropping them.
@@ -159,15 +159,17 @@ class SimNetwork:
             world.probes["frame lost"] += 1
             world.trace(f"lost {link[0]} → {link[1]}")
             return
-        self._transmit(link, frame, is_bulk)
+        self._schedule_delivery(link, frame, is_bulk)
         if not self.is_reliable and random.random() < self.plan.duplication:
             world.probes["frame duplicated"] += 1
             # Some duplicates arrive much later, after elections and restarts.
             very_late = not self.plan.keeps_order and random.random() < _VERY_LATE_PROBABILITY
             late_ms = random.expovariate(1 / self.plan.replay_ms) if very_late else 0.0
-            self._transmit(link, frame, is_bulk, late_ms)
+            self._schedule_delivery(link, frame, is_bulk, late_ms)
 
-    def _transmit(self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0) -> None:
+    def _schedule_delivery(
+        self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0
+    ) -> None:
         """Compute a frame's arrival time, and schedule its delivery."""
         state = self.links[link]
         world = self.world
@@ -185,12 +187,12 @@ class SimNetwork:
             world.probes["frame overtaken"] += 1
         state.last_arrival_ms = max(state.last_arrival_ms, arrival_ms)
         state.frames_in_flight += 1
-        world.call_at(arrival_ms, partial(self._deliver_frame, link, state.connection, frame))
+        world.call_at(arrival_ms, partial(self._deliver_frame, link, state.generation, frame))
 
     def _deliver_frame(self, link: Link, generation: int, frame: list[Envelope]) -> None:
         state = self.links[link]
         state.frames_in_flight -= 1
-        if state.connection == generation and not state.cuts:
+        if state.generation == generation and not state.cut_count:
             _, receiver = link
             self.deliver(receiver, frame)
 
@@ -206,12 +208,12 @@ class SimNetwork:
         world = self.world
         plan = self.plan
         is_lost = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS_DIVISOR
-        if is_lost or state.cuts:
+        if is_lost or state.cut_count:
             return
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
 
         def arrive() -> None:
-            if state.connection == generation and not state.cuts:
+            if state.generation == generation and not state.cut_count:
                 on_arrival()
 
         world.call_at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
@@ -222,8 +224,8 @@ class SimNetwork:
         # Fast path: most messages are periodic, and need no story step or probe.
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
-        if self.world.has_details:
-            self.world.steps.append(to_story_step(envelope, self.world.now_ms))
+        if self.world.is_story_detailed:
+            self.world.story_steps.append(to_story_step(envelope, self.world.now_ms))
         match envelope.message:
             case PreVoteReply(granted=False):
                 self.world.probes["PreVote refused"] += 1
@@ -252,16 +254,16 @@ class SimNetwork:
         """Cut ``links`` without notifying the nodes, and return them for ``heal_links``."""
         cut = list(links)
         for link in cut:
-            self.links[link].cuts += 1
+            self.links[link].cut_count += 1
         return cut
 
     def heal_links(self, links: Iterable[Link]) -> None:
         for link in links:
-            self.links[link].cuts -= 1
+            self.links[link].cut_count -= 1
 
     def heal_all(self) -> None:
         for state in self.links.values():
-            state.cuts = 0
+            state.cut_count = 0
             state.clogged_until_ms = 0.0
         self.limit_bandwidth(self.links, 0.0)
 
@@ -279,7 +281,7 @@ class SimNetwork:
     def disconnect(self, node_a: NodeId, node_b: NodeId, notified: Iterable[NodeId]) -> None:
         """Break the connections between two nodes. The ``notified`` nodes detect it after a short delay."""
         for link in ((node_a, node_b), (node_b, node_a)):
-            self.links[link].connection += 1
+            self.links[link].generation += 1
             self.links[link].last_arrival_ms = 0.0
             self.links[link].busy_until_ms.clear()
         for node in notified:

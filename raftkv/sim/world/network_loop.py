@@ -18,8 +18,8 @@ class _DeterministicTask(asyncio.Task[Any]):
     """
 
     def __init__(self, coro: Any, *, loop: NetworkLoop, **options: Any) -> None:
-        loop.created_tasks += 1
-        self._number = loop.created_tasks
+        loop.created_task_count += 1
+        self._number = loop.created_task_count
         options["name"] = options["name"] or f"Task-{self._number}"
         super().__init__(coro, loop=loop, **options)
 
@@ -46,7 +46,7 @@ class NetworkLoop(VirtualLoop):
         """
         super().__init__(sockets.world, name, rate, waited_s)
         self.sockets = sockets
-        self.created_tasks = 0
+        self.created_task_count = 0
 
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any

@@ -224,13 +224,13 @@ class SimulationPlan:
         return "5111111111111111"
 
     @property
-    def names(self) -> tuple[NodeId, ...]:
+    def server_names(self) -> tuple[NodeId, ...]:
         """All servers, sorted: the initial members, then the spares."""
         return tuple(NodeId(f"n{number}") for number in range(1, self.size + self.spares + 1))
 
     @property
     def membership(self) -> Membership:
-        names = self.names[: self.size]
+        names = self.server_names[: self.size]
         return Membership.from_voters(*names, addresses={name: f"{name}:1" for name in names})
 
 

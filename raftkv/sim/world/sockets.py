@@ -90,8 +90,8 @@ class SocketNetwork:
         # Host -> (event loop, protocol factory).
         self.listeners: dict[str, tuple[VirtualLoop, Callable[[], asyncio.Protocol]]] = {}
         # The number of active partitions of each host.
-        self.cuts: Counter[str] = Counter()
-        self.slow_ms: dict[str, float] = {}  # extra delay per host
+        self.partition_counts: Counter[str] = Counter()
+        self.host_delays_ms: dict[str, float] = {}  # extra delay per host
         # The dict serves as an ordered set, which keeps iteration deterministic.
         self.open_sockets: dict[_SimSocket, None] = {}
 
@@ -112,10 +112,10 @@ class SocketNetwork:
         self.faults: SocketFaults | None = None
 
     def draw_delay_ms(self, sender: str, receiver: str) -> float:
-        slow_ms = self.slow_ms.get(sender, 0.0) + self.slow_ms.get(receiver, 0.0)
+        slow_ms = self.host_delays_ms.get(sender, 0.0) + self.host_delays_ms.get(receiver, 0.0)
         return _MIN_DELAY_MS + self.world.random.expovariate(1 / _MEAN_DELAY_MS) + slow_ms
 
-    def draw_fault(self, kind: Literal["lost", "late", "delayed"]) -> bool:
+    def should_inject_fault(self, kind: Literal["lost", "late", "delayed"]) -> bool:
         """Decide randomly whether the fault ``kind`` affects a write."""
         if self.faults is None or self.world.random.random() >= getattr(self.faults, kind):
             return False
@@ -124,16 +124,16 @@ class SocketNetwork:
 
     def draw_extra_delay_ms(self) -> float:
         """Return the extra delay that a "delayed" fault adds to a write, which is usually 0."""
-        if self.faults is None or not self.draw_fault("delayed"):
+        if self.faults is None or not self.should_inject_fault("delayed"):
             return 0.0
         return self.world.random.expovariate(1 / self.faults.mean_delay_ms)
 
-    def reconnect(self, host: str) -> None:
+    def heal_partition(self, host: str) -> None:
         """Heal one partition of ``host``, and retry delivery on all blocked pipes."""
-        self.cuts[host] -= 1
+        self.partition_counts[host] -= 1
         blocked, self.blocked_pipes = self.blocked_pipes, {}
         for pipe in blocked:
-            self.world.call_later(self.draw_delay_ms(*pipe.hosts), pipe.deliver)
+            self.world.call_later(self.draw_delay_ms(*pipe.hosts), pipe.deliver_due)
 
     def enable_load_balancer(self, clients: Container[str], backends: Sequence[str]) -> None:
         """Route each new connection from ``clients`` to a random backend that is listening.
@@ -216,7 +216,7 @@ class SocketNetwork:
             client_socket.abort()
             raise
         if proxy is not None:
-            client_socket.close_when_idle(proxy)
+            client_socket.enforce_idle_timeout(proxy)
         return client_socket, protocol
 
 
@@ -235,21 +235,21 @@ class _OneWayPipe:
 
     def __init__(self, network: SocketNetwork, sender: str, receiver: str) -> None:
         self.hosts = (sender, receiver)
-        self._sockets = network
+        self._network = network
         self._queue: deque[_Packet] = deque()
 
     def send(self, on_arrival: Callback, extra_ms: float = 0.0) -> None:
-        world = self._sockets.world
-        at_ms = world.now_ms + self._sockets.draw_delay_ms(*self.hosts) + extra_ms
+        world = self._network.world
+        at_ms = world.now_ms + self._network.draw_delay_ms(*self.hosts) + extra_ms
         self._queue.append(_Packet(at_ms, on_arrival))
-        world.call_at(at_ms, self.deliver)
+        world.call_at(at_ms, self.deliver_due)
 
-    def deliver(self) -> None:
+    def deliver_due(self) -> None:
         """Run the callbacks that are due, in order, unless either host is partitioned."""
-        network = self._sockets
+        network = self._network
         queue = self._queue
         sender, receiver = self.hosts
-        if network.cuts.get(sender) or network.cuts.get(receiver):
+        if network.partition_counts.get(sender) or network.partition_counts.get(receiver):
             network.blocked_pipes[self] = None
             return
         while queue and queue[0].arrival_ms <= network.world.now_ms:
@@ -272,8 +272,8 @@ class _SimSocket(asyncio.Transport):
         self._is_upgraded = False
 
         # Whether a proxy has discarded the connection, and will close it when this end next sends data.
-        self._is_dropped_by_proxy = False
-        self._sockets = network
+        self._resets_on_next_send = False
+        self._network = network
         self._world = network.world
         self._open_sockets = network.open_sockets
         self._outgoing = outgoing
@@ -284,7 +284,7 @@ class _SimSocket(asyncio.Transport):
         self._is_reading = True
         self._is_closing = False
         # The remaining send window. Data that doesn't fit waits in ``_unsent`` until the peer reads.
-        self._window_bytes = network.window_bytes
+        self._send_window_bytes = network.window_bytes
         self._unsent = bytearray()
         self._must_send_eof = False
         self._is_writing_paused = False
@@ -322,7 +322,7 @@ class _SimSocket(asyncio.Transport):
             self._written_at_ms = self._world.now_ms
             self._unsent += data
             self._flush()
-            if len(self._unsent) > self._high_bytes and not self._is_writing_paused:
+            if len(self._unsent) > self._high_water_bytes and not self._is_writing_paused:
                 self._is_writing_paused = True
                 self._protocol.pause_writing()
 
@@ -337,10 +337,10 @@ class _SimSocket(asyncio.Transport):
         """Send as much as the window allows. Once all data is sent, carry out a pending close or EOF."""
         if self._is_closed:
             return
-        if size_bytes := min(len(self._unsent), self._window_bytes):
+        if size_bytes := min(len(self._unsent), self._send_window_bytes):
             data = bytes(self._unsent[:size_bytes])
-            self._outgoing.send(partial(self._deliver_to_peer, data), self._sockets.draw_extra_delay_ms())
-            self._window_bytes -= size_bytes
+            self._outgoing.send(partial(self._deliver_to_peer, data), self._network.draw_extra_delay_ms())
+            self._send_window_bytes -= size_bytes
             del self._unsent[:size_bytes]
         if self._unsent:
             if self.peer is not None and self.peer._is_closed:
@@ -351,9 +351,9 @@ class _SimSocket(asyncio.Transport):
             self._must_send_eof = False
             self._outgoing.send(partial(self._deliver_to_peer, _EOF))
 
-    def _open_window(self, size_bytes: int) -> None:
+    def _grow_send_window(self, size_bytes: int) -> None:
         """Grow the send window after the peer has read ``size_bytes``, and retry sending."""
-        self._window_bytes += size_bytes
+        self._send_window_bytes += size_bytes
         self._wake_blocked_writer()
 
     def _wake_blocked_writer(self) -> None:
@@ -362,7 +362,7 @@ class _SimSocket(asyncio.Transport):
 
     def _on_writable(self) -> None:
         self._flush()
-        if self._is_writing_paused and len(self._unsent) <= self._low_bytes and not self._is_closed:
+        if self._is_writing_paused and len(self._unsent) <= self._low_water_bytes and not self._is_closed:
             self._is_writing_paused = False
             self._protocol.resume_writing()
 
@@ -371,16 +371,16 @@ class _SimSocket(asyncio.Transport):
         peer = self.peer
         world = self._world
         if peer is None:
-            if data != _EOF and self._is_dropped_by_proxy:
+            if data != _EOF and self._resets_on_next_send:
                 world.probes["WebSocket reset by a proxy"] += int(self._is_upgraded)
                 self.feed_eof()
             return
         if data == _EOF:
             peer.feed_eof()
-        elif self._sockets.draw_fault("lost"):
+        elif self._network.should_inject_fault("lost"):
             self._break_connection(peer, "is lost")
             peer.feed_eof()
-        elif self._sockets.draw_fault("late"):
+        elif self._network.should_inject_fault("late"):
             late_ms = world.random.uniform(0, MAX_LATE_DELIVERY_MS)
             self._break_connection(peer, f"arrives {late_ms:.0f} ms later")
             world.call_later(late_ms, partial(peer._receive, data))
@@ -417,19 +417,19 @@ class _SimSocket(asyncio.Transport):
     def is_awaiting_response(self) -> bool:
         return self._written_at_ms > self._received_at_ms and not self._is_upgraded
 
-    def close_when_idle(self, proxy: IdleTimeoutProxy) -> None:
+    def enforce_idle_timeout(self, proxy: IdleTimeoutProxy) -> None:
         """Apply the proxy's idle timeout to this connection. Must be called on the client's end."""
         peer = self.peer
         idle_at_ms = max(self._written_at_ms, self._received_at_ms) + proxy.idle_ms
         if peer is None or self.is_closing():
             return
         if self._world.now_ms < idle_at_ms:
-            self._world.call_at(idle_at_ms, partial(self.close_when_idle, proxy))
+            self._world.call_at(idle_at_ms, partial(self.enforce_idle_timeout, proxy))
             return
         self.detach_from_peer()
         self._world.probes["idle WebSocket ended by a proxy"] += int(self._is_upgraded)
         if proxy.idle_action == "resets":
-            self._is_dropped_by_proxy = True
+            self._resets_on_next_send = True
             peer.feed_eof()
         elif proxy.idle_action != "drops":
             if proxy.idle_action == "answers" and self.is_awaiting_response:
@@ -446,7 +446,7 @@ class _SimSocket(asyncio.Transport):
                     self.close()
             else:
                 if self.peer is not None:
-                    self.peer._open_window(len(data))
+                    self.peer._grow_send_window(len(data))
                 self._protocol.data_received(data)
 
     def is_reading(self) -> bool:
@@ -463,11 +463,11 @@ class _SimSocket(asyncio.Transport):
         return len(self._unsent)
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        return self._low_bytes, self._high_bytes
+        return self._low_water_bytes, self._high_water_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high_bytes = _HIGH_WATER_BYTES if high is None else high
-        self._low_bytes = self._high_bytes // 4 if low is None else low
+        self._high_water_bytes = _HIGH_WATER_BYTES if high is None else high
+        self._low_water_bytes = self._high_water_bytes // 4 if low is None else low
 
     def is_closing(self) -> bool:
         return self._is_closing

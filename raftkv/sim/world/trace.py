@@ -13,7 +13,7 @@ from raftkv.consensus import messages
 from raftkv.sim.world.story import StoryStep
 
 
-def _format_last_log(message: Any) -> str:
+def _format_last_log_position(message: Any) -> str:
     return f" log {message.last_log_index}@{message.last_log_term}"
 
 
@@ -31,12 +31,14 @@ def _format_transfer_flag(message: Any) -> str:
 
 # Each formatter returns the text that follows the message's type name, including the leading space.
 _MESSAGE_FORMATTERS: dict[type, Callable[[Any], str]] = {
-    messages.PreVote: lambda m: f" for {m.next_term}{_format_last_log(m)}",
+    messages.PreVote: lambda m: f" for {m.next_term}{_format_last_log_position(m)}",
     messages.PreVoteReply: lambda m: f" for {m.next_term}{_format_granted(m)}",
-    messages.RequestVote: lambda m: f"{_format_last_log(m)}{_format_transfer_flag(m)}",
+    messages.RequestVote: lambda m: f"{_format_last_log_position(m)}{_format_transfer_flag(m)}",
     messages.RequestVoteReply: _format_granted,
-    messages.PaxosPreVote: lambda m: f" for {m.next_term}{_format_last_log(m)}{_format_commit(m)}",
-    messages.Prepare: lambda m: f"{_format_last_log(m)}{_format_commit(m)}{_format_transfer_flag(m)}",
+    messages.PaxosPreVote: lambda m: f" for {m.next_term}{_format_last_log_position(m)}{_format_commit(m)}",
+    messages.Prepare: lambda m: (
+        f"{_format_last_log_position(m)}{_format_commit(m)}{_format_transfer_flag(m)}"
+    ),
     messages.Promise: lambda m: f"{_format_granted(m)} +{len(m.entries)}",
     messages.AppendEntries: lambda m: (
         f" {m.prev_log_index}@{m.prev_log_term} +{len(m.entries)} commit {m.leader_commit}"

@@ -45,8 +45,8 @@ class SimulatedTransport:
     """Implements the client's ``Transport`` on the running event loop, with a keep-alive connection pool."""
 
     def __init__(self) -> None:
-        self._open: list[_HttpConnection] = []
-        self._idle: dict[str, list[_HttpConnection]] = {}
+        self._open_connections: list[_HttpConnection] = []
+        self._idle_by_endpoint: dict[str, list[_HttpConnection]] = {}
 
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
@@ -84,20 +84,20 @@ class SimulatedTransport:
             is_closed = True
             if is_body_complete and keep_alive and request.repeatable and not connection.at_eof():
                 connection.idle_since_s = asyncio.get_running_loop().time()
-                self._idle.setdefault(endpoint, []).append(connection)
+                self._idle_by_endpoint.setdefault(endpoint, []).append(connection)
             else:
                 connection.transport.abort()
 
         return StreamingResponse(status, headers, iter_body(), close)
 
     async def close(self) -> None:
-        for connection in self._open:
+        for connection in self._open_connections:
             connection.transport.abort()
 
     def _pop_idle_connection(self, endpoint: str) -> _HttpConnection | None:
         """Take a usable connection from the pool, closing any expired connections along the way."""
         cutoff_s = asyncio.get_running_loop().time() - MAX_IDLE_S
-        while pool := self._idle.get(endpoint):
+        while pool := self._idle_by_endpoint.get(endpoint):
             connection = pool.pop()
             idle_since_s = connection.idle_since_s
             connection.idle_since_s = None
@@ -115,7 +115,9 @@ class SimulatedTransport:
             )
         except OSError as error:
             raise translate_connect_error(error) from error
-        self._open = [conn for conn in (*self._open, connection) if not conn.transport.is_closing()]
+        self._open_connections = [
+            conn for conn in (*self._open_connections, connection) if not conn.transport.is_closing()
+        ]
         return connection
 
 

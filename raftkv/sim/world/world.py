@@ -27,38 +27,38 @@ class SimWorld:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.now_ms = 0.0
-        self.events = 0
+        self.executed_event_count = 0
 
         # The run's *story*: a step-by-step account for humans, which can be drawn as a diagram.
-        self.steps: list[StoryStep] = []
+        self.story_steps: list[StoryStep] = []
 
         # Whether ``story_steps`` also includes messages and commits.
-        self.has_details = False
+        self.is_story_detailed = False
 
         # How often each rare event has occurred (see ``probes.py``).
         self.probes: Counter[str] = Counter()
         self._failure: BaseException | None = None
         # (due time, sequence number, callback). The sequence number breaks ties in scheduling order.
-        self._heap: list[tuple[float, int, Callback]] = []
-        self._scheduled = 0
-        self._hash = blake2b(digest_size=16)
+        self._event_heap: list[tuple[float, int, Callback]] = []
+        self._scheduled_count = 0
+        self._trace_hash = blake2b(digest_size=16)
 
-        self._lines: list[str] = []
+        self._unhashed_lines: list[str] = []
 
     def call_at(self, at_ms: float, callback: Callback) -> None:
         """Schedule ``callback`` for ``at_ms``, or for now if that time has passed. It can't be cancelled."""
-        self._scheduled += 1
+        self._scheduled_count += 1
         due_ms = at_ms if at_ms > self.now_ms else self.now_ms
-        heapq.heappush(self._heap, (due_ms, self._scheduled, callback))
+        heapq.heappush(self._event_heap, (due_ms, self._scheduled_count, callback))
 
     def call_later(self, delay_ms: float, callback: Callback) -> None:
         self.call_at(self.now_ms + delay_ms, callback)
 
     def trace(self, line: str) -> None:
         """Add a timestamped line to the trace."""
-        self._lines.append(f"{self.now_ms:.3f} {line}\n")
+        self._unhashed_lines.append(f"{self.now_ms:.3f} {line}\n")
 
-    def record_step(self, name: str, action: str, state: LaneState = "") -> None:
+    def record_story_step(self, name: str, action: str, state: LaneState = "") -> None:
         """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the story.
 
         ``name`` is "" if the step concerns no particular node. ``state`` is the node's new state, or "" if it
@@ -66,47 +66,47 @@ class SimWorld:
         """
         text = f"{name} {action}".lstrip()
         self.trace(text)
-        self.steps.append(StoryStep(round(self.now_ms), name, text, state=state))
+        self.story_steps.append(StoryStep(round(self.now_ms), name, text, state=state))
 
     def fail(self, error: BaseException) -> None:
         """Drop all scheduled events, and make ``run`` raise the first error that was reported."""
         self._failure = self._failure or error
-        self._heap.clear()
+        self._event_heap.clear()
 
     def run(self, until_ms: float) -> None:
         """Execute all events up to ``until_ms``, and advance the clock to that time."""
-        heap = self._heap
+        heap = self._event_heap
         pop = heapq.heappop
         while heap and heap[0][0] <= until_ms:
             self.now_ms, _, callback = pop(heap)
-            self.events += 1
+            self.executed_event_count += 1
             callback()
         if self._failure is not None:
             raise self._failure
         self.now_ms = until_ms
 
         # Hashing many lines at once is much faster than hashing line by line.
-        if len(self._lines) > 10 * TRACE_TAIL_LINES:
-            self._hash.update("".join(self._lines[:-TRACE_TAIL_LINES]).encode())
-            del self._lines[:-TRACE_TAIL_LINES]
+        if len(self._unhashed_lines) > 10 * TRACE_TAIL_LINES:
+            self._trace_hash.update("".join(self._unhashed_lines[:-TRACE_TAIL_LINES]).encode())
+            del self._unhashed_lines[:-TRACE_TAIL_LINES]
 
-    def step(self) -> bool:
+    def run_next_event(self) -> bool:
         """Execute only the next event, and return whether there was one."""
-        if not self._heap:
+        if not self._event_heap:
             return False
-        at_ms, _, callback = heapq.heappop(self._heap)
+        at_ms, _, callback = heapq.heappop(self._event_heap)
         self.now_ms = max(self.now_ms, at_ms)
-        self.events += 1
+        self.executed_event_count += 1
         callback()
         return True
 
     @property
-    def digest(self) -> str:
+    def trace_digest(self) -> str:
         """The hash of the trace, as 32 hexadecimal digits."""
-        full_hash = self._hash.copy()
-        full_hash.update("".join(self._lines).encode())
+        full_hash = self._trace_hash.copy()
+        full_hash.update("".join(self._unhashed_lines).encode())
         return full_hash.hexdigest()
 
     @property
     def trace_tail(self) -> str:
-        return "".join(self._lines[-TRACE_TAIL_LINES:]).removesuffix("\n")
+        return "".join(self._unhashed_lines[-TRACE_TAIL_LINES:]).removesuffix("\n")

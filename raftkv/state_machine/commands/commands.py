@@ -232,7 +232,7 @@ def decode(data: bytes | memoryview) -> Command:
     return _decode(_command_decoder, data)
 
 
-def peek_tag(data: bytes | memoryview) -> int:
+def peek_command_tag(data: bytes | memoryview) -> int:
     """Return the tag of an encoded command, looking through any user and idempotency wrappers.
 
     This is much cheaper than ``decode``. It never raises: the result for a malformed command is arbitrary.
@@ -246,12 +246,12 @@ def peek_tag(data: bytes | memoryview) -> int:
         return 0
 
 
-def decode_step(data: bytes) -> ShardingStep:
+def decode_sharding_step(data: bytes) -> ShardingStep:
     """Decode a sharding step. Raises ``ValueError`` if ``data`` is malformed."""
     return _decode(_step_decoder, data)
 
 
-def decode_import(data: bytes) -> EtcdImport:
+def decode_etcd_import(data: bytes) -> EtcdImport:
     """Decode one part of an etcd import. Raises ``ValueError`` if ``data`` is malformed."""
     return _decode(_import_decoder, data)
 

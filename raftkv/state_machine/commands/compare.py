@@ -31,7 +31,7 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 }
 
 
-def compare_row(row: bytes | None, compare: Compare) -> bool:
+def row_satisfies(row: bytes | None, compare: Compare) -> bool:
     """Return whether the comparison holds for one key. ``row`` is None if the key doesn't exist.
 
     For a missing key, all numeric targets are 0, and any comparison of the value is false.
@@ -44,7 +44,7 @@ def compare_row(row: bytes | None, compare: Compare) -> bool:
     return _RELATIONS[relation](_TARGET_GETTERS[target](row), operand)
 
 
-def compare_range(
+def range_satisfies(
     pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, budget: WorkBudget
 ) -> Sliced[bool]:
     """Return whether the comparison holds for every row in a range, given as pages of ``(key, row)``.
@@ -82,5 +82,5 @@ def compare_range(
         yield from budget.maybe_yield(SCAN_ROWS + read_steps - read_steps_before)
     budget.spend(visited * ROW_VISIT_COST + read_steps)
     if visited == 0:
-        return compare_row(None, compare)
+        return row_satisfies(None, compare)
     return True

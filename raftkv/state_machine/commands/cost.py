@@ -120,7 +120,7 @@ def format_budget_error(limit: int, needed: int = 0) -> str:
     )
 
 
-def max_entry_steps(limit: int) -> int:
+def postpone_threshold_steps(limit: int) -> int:
     """Return the cost above which a log entry's remaining commands are postponed to a later entry.
 
     This lets other clients' writes overtake expensive commands. The threshold is a quarter of ``SHORT_WORK``,
@@ -177,6 +177,6 @@ def revocation_cost(keys: Collection[bytes]) -> int:
     return (ROW_VISIT_COST + ROW_FETCH_COST) * len(keys) + sum([len(key) >> _KIB_SHIFT for key in keys])
 
 
-def overlay_cost(change_count: int) -> int:
+def overlay_scan_cost(change_count: int) -> int:
     """Return the cost of merging a transaction's uncommitted changes into a range scan."""
     return change_count >> _OVERLAY_SHIFT

@@ -22,7 +22,7 @@ class ApplyResult:
     results: Sequence[Any] | None
     # The batch's total cost in steps, the unit of work in ``cost.py``. Puts and deletes without a lease or
     # TTL aren't counted.
-    work: int = 0
+    total_steps: int = 0
     # The steps of each command, keyed by its position in the batch. Zero-cost commands may be omitted.
     command_steps: dict[int, int] = field(default_factory=dict)
 

@@ -100,7 +100,7 @@ class RejectionCode(StrEnum):
 class RejectionReason(NamedTuple):
     """The reason for rejecting a command without executing it. Used to build a ``RejectedResult``."""
 
-    reason: RejectionCode
+    code: RejectionCode
     detail: str
 
 

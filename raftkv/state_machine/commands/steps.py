@@ -40,7 +40,7 @@ MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, bool | tuple[bool, str]]
 MovedResult = tuple[str, _TimeMs, bytes, bytes]
 """An idempotency key, its age, and the fingerprint and result of its ``StoredResult``."""
 MovedClient = tuple[str, int, int, bytes]
-"""A client's id, last use time, low watermark and packed results (``numbered_keys.pack_client``)."""
+"""A client's id, last use time, low watermark and packed results (``numbered_keys.pack_client_row``)."""
 
 
 # -- group membership: see ``state_machine/engine/sharding/group_membership.py`` ---------------------------
@@ -126,7 +126,7 @@ class Prepare(OfMove, frozen=True, tag=3):
 class Import(OfMove, frozen=True, tag=4):
     """On the target: store one chunk of the shard, which was read at the source's ``revision``.
 
-    ``number`` identifies the copy of the shard, and this chunk's position in it (``moves.chunk_number``).
+    ``number`` identifies the copy of the shard, and this chunk's position in it (``moves.make_chunk_number``).
     ``rows`` is None in the first chunk after all rows were sent. Leases without keys are only sent from that
     chunk onward.
     """

@@ -214,12 +214,12 @@ class _CompositeRestorer(StateRestorer[KvMachine]):
     ) -> None:
         super().__init__(install)
         self._custom_machine = custom_machine
-        self._custom_chunks: list[bytes] = []
+        self._custom_payloads: list[bytes] = []
         self._decoder = CustomChunkDecoder()
 
     def feed(self, chunk: bytes) -> None:
         if chunk and not self._decoder.is_complete:
-            self._custom_chunks.append(self._decoder.decode(chunk))
+            self._custom_payloads.append(self._decoder.decode(chunk))
         else:
             super().feed(chunk)
 
@@ -229,5 +229,5 @@ class _CompositeRestorer(StateRestorer[KvMachine]):
         machine = super().finish()
         assert isinstance(machine, CompositeMachine)
         machine._now_ms = self._decoder.time_ms
-        restore_custom_machine(self._custom_machine, b"".join(self._custom_chunks))
+        restore_custom_machine(self._custom_machine, b"".join(self._custom_payloads))
         return machine

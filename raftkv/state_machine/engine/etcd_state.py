@@ -45,12 +45,12 @@ class ImportState:
     # An import arrives as numbered commands, its *parts*. This is the number of the last applied part.
     last_part_number: int = 0
     # The cluster time at which that part was applied.
-    time_ms: int = 0
+    last_part_ms: int = 0
     # The store's revision, and the history's length and size, after that part. They let the history retain
     # the imported changes in addition to its usual limits (``ChangeHistory.extra_retention``).
     revision: int = 0
-    changes: int = 0
-    size_bytes: int = 0
+    history_change_count: int = 0
+    history_bytes: int = 0
 
     @property
     def is_running(self) -> bool:
@@ -66,7 +66,7 @@ class ImportState:
                 return self.rejection_reason(command.command)
             case Level() | Tick() | Compact() | Trim() | Etcd(EtcdImport() | EtcdLogin() | EtcdAlarm()):
                 return None
-            case Txn(then=then, otherwise=[]) if then and all(map(_changes_accounts, then)):
+            case Txn(then=then, otherwise=[]) if then and all(map(_only_changes_accounts, then)):
                 # Account changes don't consume a revision.
                 return None
             case _:
@@ -82,7 +82,7 @@ class ImportState:
         )
 
 
-def _changes_accounts(operation: Operation) -> bool:
+def _only_changes_accounts(operation: Operation) -> bool:
     """Return whether ``operation`` only writes users, roles or tokens, and uses no lease."""
     if isinstance(operation, Txn):
         return False

@@ -51,8 +51,8 @@ def execute_new_numbered_writes(
     time_ms = state.time_ms
     shards = state.shards
     # Only the scoped client id is needed, so the key's sequence numbers are placeholders.
-    scoped_client_id = table.scope_key(state.user, NumberedKey(client, 0, 0)).client
-    new_writes = table.select_new_writes(scoped_client_id, writes, time_ms)
+    scoped_client_id = table.scope_key(state.current_user, NumberedKey(client, 0, 0)).client
+    new_writes = table.admit_new_writes(scoped_client_id, writes, time_ms)
     if not new_writes:
         return []
     results = put_all([cast(PlainWrite, as_plain_write(write.command)) for write in new_writes])
@@ -92,8 +92,8 @@ def execute_once(
     """
     # The two tables have the same methods, but different key types.
     table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
-    scoped_key = table.scope_key(state.user, key)
-    stored: StoredResult | RejectionReason | None = table.look_up(scoped_key, state.time_ms)
+    scoped_key = table.scope_key(state.current_user, key)
+    stored: StoredResult | RejectionReason | None = table.admit_write(scoped_key, state.time_ms)
     revision = state.store.revision
     if isinstance(stored, RejectionReason):
         return RejectedResult(*stored, revision)
@@ -106,7 +106,7 @@ def execute_once(
 
     if stored is not None:
         # Compare the prefix, to ignore the suffix that identifies the result's shards.
-        is_same_request = stored.fingerprint.startswith(fingerprint)
+        is_same_request = stored.fingerprint_and_shards.startswith(fingerprint)
         if not is_same_request:
             detail = "this idempotency key was already used for a different request"
             return RejectedResult(RejectionCode.KEY_REUSED, detail, revision)

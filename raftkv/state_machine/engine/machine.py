@@ -20,7 +20,7 @@ Other terms:
 - A *numbered write* (``OnceForClient``) has a client id and a sequence number as its idempotency key.
 - Methods that return ``Sliced`` are generators. They yield between *slices* of a few milliseconds, so that a
   long command doesn't block the node (``state_machine/store/slices.py``).
-- ``time_ms`` is *cluster time*, the replicated clock by which leases expire. ``wall_ms`` is Unix time.
+- ``time_ms`` is *cluster time*, the replicated clock by which leases expire. ``entry_wall_ms`` is Unix time.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ from raftkv.state_machine.commands.cost import (
     BudgetExceeded,
     WorkBudget,
     format_budget_error,
-    max_entry_steps,
+    postpone_threshold_steps,
     read_cost,
     revocation_cost,
 )
@@ -102,7 +102,7 @@ from raftkv.state_machine.store.store import PlainWrite
 
 # After a snapshot replaces the store, each log entry frees this many of the old store's buckets (dicts of up
 # to several hundred keys), in about 0.5 ms.
-_BUCKETS_FREED_PER_BATCH = 8
+_BUCKETS_FREED_PER_ENTRY = 8
 
 # Predefined because a union written inside an ``isinstance`` call would be rebuilt for every command.
 _PutOrDelete = Put | Delete
@@ -142,7 +142,7 @@ class KvMachine(MachineState):
         # The source of the timestamps in those entries.
         self.wall_clock: Callable[[], int] = lambda: 0
         # The timestamp of the entry being applied.
-        self.wall_ms = 0
+        self.entry_wall_ms = 0
         self.revision_times = RevisionTimeIndex()
         self.history_listener: HistoryListener | None = None
         # Buckets of the old store after a snapshot was installed. They are freed incrementally.
@@ -150,8 +150,8 @@ class KvMachine(MachineState):
         # Restricts which commands may execute: the running import if any, otherwise the shard state if any.
         self._command_guard: GroupShardState | ImportState | None = None
         # The current entry's per-command work limit, and the steps spent on the entry so far.
-        self._batch_work_limit = 0
-        self._batch_steps = 0
+        self._command_work_limit = 0
+        self._entry_steps = 0
         # The steps spent on each command of the current entry, keyed by position.
         self._command_steps: dict[int, int] = {}
 
@@ -194,22 +194,22 @@ class KvMachine(MachineState):
         except ValueError:
             return None
         batch_id = logged.id
-        self._batch_work_limit = logged.work_limit
-        self.wall_ms = logged.wall_ms
+        self._command_work_limit = logged.work_limit
+        self.entry_wall_ms = logged.wall_ms
         if self._buckets_to_free:
-            del self._buckets_to_free[-_BUCKETS_FREED_PER_BATCH:]
+            del self._buckets_to_free[-_BUCKETS_FREED_PER_ENTRY:]
         # Reset these first, because a snapshot install may have interrupted the previous entry.
-        self._batch_steps = 0
+        self._entry_steps = 0
         self._command_steps = {}
-        self.user = NO_USER
+        self.current_user = NO_USER
         is_new = self._record_batch_if_new(batch_id)
         self.revision_times.record(self.store.revision, logged.wall_ms)
         self.timeline.advance(logged.wall_ms, time_ms)
-        yield from self._advance_time(time_ms)
+        yield from self._advance_time_and_expire_leases(time_ms)
         if not is_new:
-            return ApplyResult(batch_id, None, self._batch_steps)
+            return ApplyResult(batch_id, None, self._entry_steps)
         results = yield from self._execute_all([_decode_or_malformed(command) for command in logged.commands])
-        return ApplyResult(batch_id, results, self._batch_steps, self._command_steps)
+        return ApplyResult(batch_id, results, self._entry_steps, self._command_steps)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
@@ -225,7 +225,7 @@ class KvMachine(MachineState):
         """Adopt the state restored from a snapshot, and rebuild everything derived from it."""
         self._buckets_to_free = self.store.replace_contents(restored.store).list_buckets()
         self.leases = restored.leases
-        self.sessions = restored.sessions
+        self.applied_batches = restored.applied_batches
         self.feature_level = restored.feature_level
         self.idempotency_keys = restored.idempotency_keys
         self.numbered_keys = restored.numbered_keys
@@ -236,7 +236,7 @@ class KvMachine(MachineState):
         self.timeline = restored.timeline
         self.revision_times.clear()
         moves.load_shard_state(self)
-        importing.apply_import_state(self)
+        importing.sync_leases_and_retention(self)
         self._update_command_guard()
         if self.history_listener is not None:
             self.history_listener.on_snapshot_installed()
@@ -245,9 +245,9 @@ class KvMachine(MachineState):
     # -- deduplication and lease expiry --------------------------------------------------------------------
 
     def _record_batch_if_new(self, batch_id: BatchId) -> bool:
-        return self.sessions.record_if_new(batch_id)
+        return self.applied_batches.record_if_new(batch_id)
 
-    def _advance_time(self, time_ms: int) -> Sliced[None]:
+    def _advance_time_and_expire_leases(self, time_ms: int) -> Sliced[None]:
         """Advance cluster time, and remove expired leases together with their keys.
 
         Expiry stops once it has used half of the entry's steps. Later entries remove the remaining expired
@@ -259,12 +259,12 @@ class KvMachine(MachineState):
         self.store.history.free_compacted()
         while (
             self.leases.next_expiry_ms <= time_ms
-            and self._batch_steps < max_entry_steps(self._batch_work_limit) // 2
+            and self._entry_steps < postpone_threshold_steps(self._command_work_limit) // 2
         ):
             lease_id = self.leases.find_first_expired(time_ms)
             if lease_id is None:
                 return
-            self._batch_steps += OPERATION_COST
+            self._entry_steps += OPERATION_COST
             yield from self._delete_lease_and_keys(lease_id)
 
     def _delete_lease_and_keys(self, lease_id: int) -> Sliced[int]:
@@ -275,11 +275,11 @@ class KvMachine(MachineState):
         store = self.store
         # In the store's format for changes, a key that maps to None is deleted.
         deletions: dict[bytes, None] = {}
-        for keys in batched(store.leased_keys.iter_keys(lease_id), store.slice_rows):
+        for keys in batched(store.leased_keys.iter_keys(lease_id), store.rows_per_slice):
             if deletions:
                 yield
             deletions.update(dict.fromkeys(keys))
-            self._batch_steps += revocation_cost(keys)
+            self._entry_steps += revocation_cost(keys)
         if deletions:
             yield from store.commit_in_slices(deletions)
             # The store lists the leases that have lost their last key. This lease is removed right below.
@@ -305,7 +305,7 @@ class KvMachine(MachineState):
         """
         results: list[Result] = []
         # The user of commands without an ``AsUser`` wrapper: the user of the enclosing ``Batch``, if any.
-        outer_user = self.user
+        outer_user = self.current_user
         # Every command produces one result, so the result count is the position of the next command.
         while (position := len(results)) < len(commands):
             command = commands[position]
@@ -314,21 +314,21 @@ class KvMachine(MachineState):
                 continue
 
             unwrapped: Command = command
-            self.user = outer_user
+            self.current_user = outer_user
             if type(command) is AsUser:
                 unwrapped = command.command
-                self.user = command.user
+                self.current_user = command.user
 
             has_user_wrapper = unwrapped is not command
             guard = self._command_guard
             rejection = None if guard is None else guard.rejection_reason(unwrapped)
             if rejection is not None:
-                results.append(self._reject(*rejection))
+                results.append(self._build_rejection(*rejection))
             elif (write := as_plain_write(unwrapped)) is not None:
                 run = self._collect_plain_writes(write, commands, position, outer_user)
-                results += self._write_all(run)
+                results += self._apply_plain_writes(run)
             elif type(unwrapped) is OnceForClient and (
-                run_results := self._execute_numbered_writes(unwrapped, commands, position)
+                run_results := self._try_execute_numbered_writes(unwrapped, commands, position)
             ):
                 results += run_results
             elif has_user_wrapper and is_unleased_write(unwrapped):
@@ -336,12 +336,12 @@ class KvMachine(MachineState):
                 # a budget, and could be postponed.
                 results.append((yield from self._execute(unwrapped, shared_budget)))
             else:
-                steps_before = self._batch_steps
+                steps_before = self._entry_steps
                 results.append((yield from self._execute(command, shared_budget)))
                 is_top_level = shared_budget is None
-                if is_top_level and self._batch_steps > steps_before:
-                    self._command_steps[position] = self._batch_steps - steps_before
-        self.user = outer_user
+                if is_top_level and self._entry_steps > steps_before:
+                    self._command_steps[position] = self._entry_steps - steps_before
+        self.current_user = outer_user
         return results
 
     def _collect_plain_writes(
@@ -356,7 +356,7 @@ class KvMachine(MachineState):
                 user = command.user
                 command = command.command
             write = as_plain_write(command)
-            if write is None or user != self.user:
+            if write is None or user != self.current_user:
                 break
             if (
                 self._command_guard is not None
@@ -366,7 +366,9 @@ class KvMachine(MachineState):
             run.append(write)
         return run
 
-    def _execute_numbered_writes(self, first: OnceForClient, commands: _Commands, start: int) -> list[Result]:
+    def _try_execute_numbered_writes(
+        self, first: OnceForClient, commands: _Commands, start: int
+    ) -> list[Result]:
         """Execute the run of numbered writes that starts with ``first``, at position ``start``.
 
         Return an empty list if ``first`` isn't eligible for this fast path.
@@ -374,7 +376,7 @@ class KvMachine(MachineState):
         if as_plain_write(first.command) is None or self._must_postpone:
             return []
         return execute_new_numbered_writes(
-            self, first.client, self._iter_numbered_writes(first, commands, start), self._write_all
+            self, first.client, self._iter_numbered_writes(first, commands, start), self._apply_plain_writes
         )
 
     def _iter_numbered_writes(
@@ -391,13 +393,13 @@ class KvMachine(MachineState):
                 command = command.command
             if type(command) is not OnceForClient or as_plain_write(command.command) is None:
                 return
-            if command.client != first.client or user != self.user:
+            if command.client != first.client or user != self.current_user:
                 return
             if self._command_guard is not None and self._command_guard.rejection_reason(command) is not None:
                 return
             yield command
 
-    def _write_all(self, writes: list[PlainWrite]) -> list[Result]:
+    def _apply_plain_writes(self, writes: list[PlainWrite]) -> list[Result]:
         """Apply a run of writes to the store, and return one result per write."""
         results: list[Result] = []
         revision = self.store.revision
@@ -412,7 +414,7 @@ class KvMachine(MachineState):
                 revision += 1
                 results.append(PutResult(revision, version))
         if self.store.emptied_leases:
-            run_to_completion(self._remove_unused_leases())
+            run_to_completion(self._remove_empty_implicit_leases())
         return results
 
     # -- single commands -----------------------------------------------------------------------------------
@@ -420,21 +422,21 @@ class KvMachine(MachineState):
     def _execute(self, command: Command, shared_budget: WorkBudget | None = None) -> Sliced[Result]:
         """Execute one command. ``shared_budget`` belongs to the enclosing ``Batch`` command, if any."""
         if isinstance(command, _PutOrDelete) and is_unleased_write(command):
-            result = self._write_one(command)
+            result = self._apply_unleased_write(command)
         elif shared_budget is None:
-            result = yield from self._execute_budgeted(command)
+            result = yield from self._execute_or_postpone(command)
         else:
             result = yield from self._execute_subcommand(command, shared_budget)
             yield from shared_budget.maybe_yield()
         if self.store.emptied_leases:
-            yield from self._remove_unused_leases()
+            yield from self._remove_empty_implicit_leases()
         return result
 
     @property
     def _must_postpone(self) -> bool:
-        return self._batch_steps > max_entry_steps(self._batch_work_limit)
+        return self._entry_steps > postpone_threshold_steps(self._command_work_limit)
 
-    def _execute_budgeted(self, command: Command) -> Sliced[Result]:
+    def _execute_or_postpone(self, command: Command) -> Sliced[Result]:
         """Execute a command with a fresh budget, or postpone it if the entry has already cost too much.
 
         A bare ``KeepAlive`` is never postponed, because its lease might expire. This exemption doesn't cover
@@ -442,9 +444,9 @@ class KvMachine(MachineState):
         """
         if self._must_postpone and type(command) is not KeepAlive:
             return PostponedResult(command)
-        budget = WorkBudget(self._batch_work_limit, self.store.slice_rows)
+        budget = WorkBudget(self._command_work_limit, self.store.rows_per_slice)
         result = yield from self._dispatch(command, budget)
-        self._batch_steps += self._batch_work_limit - budget.remaining_steps
+        self._entry_steps += self._command_work_limit - budget.remaining_steps
         self._update_command_guard()
         return result
 
@@ -461,7 +463,7 @@ class KvMachine(MachineState):
                 return GetResult(unpack_item(row), self.store.revision)
         return (yield from self._dispatch(command, budget))
 
-    def _write_one(self, command: Put | Delete) -> Result:
+    def _apply_unleased_write(self, command: Put | Delete) -> Result:
         """Execute a put or delete outside a run. It may have a condition, but no lease or TTL."""
         store = self.store
         key = command.key
@@ -473,11 +475,11 @@ class KvMachine(MachineState):
         version = store.put(key, command.value, command.content_type)
         return PutResult(store.revision, version)
 
-    def _remove_unused_leases(self) -> Sliced[None]:
+    def _remove_empty_implicit_leases(self) -> Sliced[None]:
         """Remove implicit leases (created for a single key's TTL) whose key is no longer attached."""
         emptied = self.store.emptied_leases
-        key_counts = self.store.leased_keys.counts
-        for slice_index, lease_ids in enumerate(batched(emptied, self.store.slice_rows)):
+        key_counts = self.store.leased_keys.key_counts
+        for slice_index, lease_ids in enumerate(batched(emptied, self.store.rows_per_slice)):
             if slice_index > 0:
                 yield
             self.leases.remove_implicit([lease for lease in lease_ids if lease not in key_counts])
@@ -490,7 +492,7 @@ class KvMachine(MachineState):
         if isinstance(command, Etcd):
             return (yield from self._execute_etcd(command, budget))
         if isinstance(command, _AtomicCommand):
-            return (yield from self._execute_txn(command, budget))
+            return (yield from self._execute_atomically(command, budget))
         match command:
             case OnceForClient():
                 key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
@@ -503,9 +505,9 @@ class KvMachine(MachineState):
                     yield from execute_once(self, key, command.fingerprint, command.command, self._execute)
                 )
             case AsUser():
-                self.user = command.user
+                self.current_user = command.user
                 result = yield from self._execute(command.command)
-                self.user = NO_USER
+                self.current_user = NO_USER
                 return result
             case Batch():
                 return (yield from self._execute_batch_command(command.commands, budget))
@@ -523,7 +525,7 @@ class KvMachine(MachineState):
             case Purge():
                 return self._purge(command.key, command.prefix)
             case Level():
-                return self._raise_feature_level(command.level)
+                return self._upgrade_feature_level(command.level)
             case FromHome():
                 return moves.execute(self, command.home, command.step)
             case Custom():
@@ -547,7 +549,7 @@ class KvMachine(MachineState):
         try:
             budget.spend(PLAIN_COST * len(commands))
         except BudgetExceeded:
-            return self._reject_over_budget()
+            return self._build_over_budget_rejection()
         results = yield from self._execute_all(commands, budget)
         return BatchResult(tuple(results), self.store.revision)
 
@@ -557,7 +559,7 @@ class KvMachine(MachineState):
         deleted = yield from self._delete_lease_and_keys(lease_id)
         return RevokeResult(deleted, self.store.revision)
 
-    def _raise_feature_level(self, level: int) -> Result:
+    def _upgrade_feature_level(self, level: int) -> Result:
         # Stop the node: later entries may contain commands that this release would skip, which would make its
         # state diverge.
         if level > FEATURE_LEVEL:
@@ -576,17 +578,17 @@ class KvMachine(MachineState):
         except TxnFailed as failure:
             return failure.result
         except BudgetExceeded:
-            return self._reject_over_budget()
+            return self._build_over_budget_rejection()
 
-    def _execute_txn(self, command: _AtomicCommand, budget: WorkBudget) -> Sliced[Result]:
+    def _execute_atomically(self, command: _AtomicCommand, budget: WorkBudget) -> Sliced[Result]:
         """Execute a command atomically: commit all of its effects, or roll them back on failure."""
-        txn = TxnExecutor(self.store, self.leases, self.time_ms, budget, self.user)
+        txn = TxnExecutor(self.store, self.leases, self.time_ms, budget, self.current_user)
         try:
             if isinstance(command, Grant):
                 return txn.grant_lease(command.ttl_ms, command.lease, command.key)
             result = yield from txn.execute(command)
             # The only transactions allowed during an import are account changes (users, roles, tokens).
-            if self.etcd.last_import.is_running or self._needs_no_revision(command):
+            if self.etcd.last_import.is_running or self._should_commit_without_revision(command):
                 txn.commit_without_revision()
             else:
                 yield from txn.commit()
@@ -595,10 +597,10 @@ class KvMachine(MachineState):
             return failure.result
         except BudgetExceeded:
             txn.roll_back()
-            return self._reject_over_budget()
+            return self._build_over_budget_rejection()
         return result
 
-    def _needs_no_revision(self, command: Operation) -> bool:
+    def _should_commit_without_revision(self, command: Operation) -> bool:
         """Return whether ``command`` should be committed without consuming a revision.
 
         As in etcd, this applies to account changes. However, they do consume a revision:
@@ -610,32 +612,32 @@ class KvMachine(MachineState):
         changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
 
-    def _reject_over_budget(self) -> RejectedResult:
-        return self._reject(RejectionCode.TOO_COSTLY, format_budget_error(self._batch_work_limit))
+    def _build_over_budget_rejection(self) -> RejectedResult:
+        return self._build_rejection(RejectionCode.TOO_COSTLY, format_budget_error(self._command_work_limit))
 
     def _compact(self, command: Compact | Trim) -> Result:
         """Discard old in-memory history. Unlike ``Trim``, ``Compact`` also covers the on-disk history."""
         history = self.store.history
         current_revision = self.store.revision
         if command.revision > current_revision:
-            return self._reject(
+            return self._build_rejection(
                 RejectionCode.FUTURE_REVISION, f"the store is at revision {current_revision} only"
             )
         history.compact(command.revision)
         if isinstance(command, Compact):
-            self.timeline.compacted = max(self.timeline.compacted, command.revision)
-        return CompactResult(history.compacted, current_revision)
+            self.timeline.compacted_revision = max(self.timeline.compacted_revision, command.revision)
+        return CompactResult(history.compacted_revision, current_revision)
 
     def _purge(self, key: bytes, prefix: bytes) -> Result:
         """Discard all in-memory history, and have the listener erase the keys' old versions from disk."""
         self.store.history.compact(self.store.revision)
         self.store.revision += 1
-        self.timeline.purged = self.store.revision
+        self.timeline.purged_revision = self.store.revision
         if self.history_listener is not None:
             self.history_listener.on_purge(key, prefix)
         return EmptyResult(self.store.revision)
 
-    def _reject(self, reason: RejectionCode, detail: str) -> RejectedResult:
+    def _build_rejection(self, reason: RejectionCode, detail: str) -> RejectedResult:
         return RejectedResult(reason, detail, self.store.revision)
 
 

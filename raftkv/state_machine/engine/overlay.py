@@ -54,7 +54,7 @@ class TxnOverlay:
         """Count the keys in a range. This scans every change, and yields so as not to block the node."""
         store = self._store
         count = store.count(start, end)
-        rows_per_slice = _COUNT_SLICE_FACTOR * store.slice_rows
+        rows_per_slice = _COUNT_SLICE_FACTOR * store.rows_per_slice
         for slice_index, changes in enumerate(batched(self.rows.items(), rows_per_slice)):
             if slice_index > 0:
                 yield

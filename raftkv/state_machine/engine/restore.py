@@ -37,7 +37,7 @@ from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
 from raftkv.state_machine.store.row import MAX_REVISION
 
 # The number of revisions to skip if the clock-based revision isn't ahead of the known revision.
-_BUMP_WITHOUT_CLOCK = 1_000_000_000
+_FALLBACK_REVISION_SKIP = 1_000_000_000
 
 # A chunk is a flat array, in which each lease, stored result, client or change takes this many values.
 _VALUES_PER_ROW = 4
@@ -53,7 +53,7 @@ def choose_unused_revision(known_revision: int, now_s: float) -> int:
     grows faster than any cluster can write. Floats represent it exactly until 2311.
     """
     clock_revision = revision_from_time(now_s)
-    return clock_revision if clock_revision > known_revision else known_revision + _BUMP_WITHOUT_CLOCK
+    return clock_revision if clock_revision > known_revision else known_revision + _FALLBACK_REVISION_SKIP
 
 
 def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes]:

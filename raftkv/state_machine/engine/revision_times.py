@@ -34,7 +34,7 @@ class RevisionTimeIndex:
         self._revisions.append(revision)
         self._times_ms.append(wall_ms)
 
-    def wall_ms(self, revision: int) -> float:
+    def estimate_wall_ms(self, revision: int) -> float:
         """Return a revision's Unix time in milliseconds, accurate to about a second, or 0 if unknown."""
         # A sample precedes its entry's changes, so use the last sample with a lower revision.
         position = bisect_left(self._revisions, revision)

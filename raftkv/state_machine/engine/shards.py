@@ -48,7 +48,13 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
-from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, effective_key_range, shard_of_row
+from raftkv.state_machine.store.locks import (
+    ELECTION,
+    LOCK,
+    SERVICE,
+    shard_of_stored_key,
+    to_ordinary_key_range,
+)
 from raftkv.state_machine.store.ring import SHARDS, extract_hash_tag, shard_of_key
 from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
 from raftkv.state_machine.store.store import prefix_end
@@ -100,16 +106,16 @@ class LocalShard(NamedTuple):
     arrival_revision: int = 0
     # Whether the group may store keys of the shard, other than those of a copy that is being imported. They
     # must be deleted (``steps.Sweep``) before a new copy can be imported.
-    has_rows: bool = False
-    # The number of the last chunk imported from the source group (see ``moves.chunk_number``), or 0 if none.
-    last_chunk: int = 0
+    may_have_rows: bool = False
+    # The number of the last chunk imported from the source group (see ``moves.make_chunk_number``), or 0 if none.
+    last_chunk_number: int = 0
     # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
     frozen_revision: int = 0
     # The cluster time (the group's replicated clock) at ``frozen_revision``.
-    frozen_ms: int = 0
+    frozen_at_ms: int = 0
 
     @property
-    def is_complete(self) -> bool:
+    def has_complete_copy(self) -> bool:
         """Whether the group has a complete, though possibly outdated, copy of the shard."""
         return self.stage in (ShardStage.SERVING, ShardStage.FROZEN)
 
@@ -122,22 +128,22 @@ def apply_move_step(shard: LocalShard, step: type[steps.OfMove], epoch: int) -> 
     is_staging = shard.stage is ShardStage.STAGING
     is_frozen = shard.stage is ShardStage.FROZEN
     # ``Prepare`` and ``Refuse`` abandon any unfinished copy, whose chunks become leftover rows.
-    has_leftover_rows = shard.has_rows or shard.last_chunk > 0
+    has_leftover_rows = shard.may_have_rows or shard.last_chunk_number > 0
     match step:
         case steps.Prepare if is_newer_move and not is_serving:
-            return LocalShard(ShardStage.STAGING, epoch, has_rows=has_leftover_rows)
+            return LocalShard(ShardStage.STAGING, epoch, may_have_rows=has_leftover_rows)
         case steps.Freeze if is_newer_move and is_serving:
             return shard._replace(stage=ShardStage.FROZEN, epoch=epoch)
-        case steps.Activate if is_same_move and is_staging and not shard.has_rows:
-            return LocalShard(ShardStage.SERVING, epoch, has_rows=True)
+        case steps.Activate if is_same_move and is_staging and not shard.may_have_rows:
+            return LocalShard(ShardStage.SERVING, epoch, may_have_rows=True)
         case steps.Refuse if (is_same_move and is_staging) or (is_newer_move and not is_serving):
-            return LocalShard(ShardStage.REFUSED, epoch, has_rows=has_leftover_rows)
+            return LocalShard(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_rows)
         case steps.Thaw if (is_same_move and is_frozen) or (is_newer_move and is_serving):
             # If the epoch is newer, the move was aborted before ``Freeze`` arrived. Adopting the epoch
             # ensures that a delayed ``Freeze`` is rejected.
-            return shard._replace(stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_ms=0)
+            return shard._replace(stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_at_ms=0)
         case steps.Drop if (is_same_move or is_newer_move) and is_frozen:
-            return shard._replace(stage=ShardStage.NONE, has_rows=True)
+            return shard._replace(stage=ShardStage.NONE, may_have_rows=True)
         case _:
             return None
 
@@ -149,10 +155,10 @@ class GroupMembership(NamedTuple):
     store_id: str
     group_id: str
     # The incarnation of the home cluster that the group follows; "" after a restore, until it follows one.
-    home: str
+    home_incarnation: str
     status: GroupStatus
     # Lease ids from this value onward encode their shard, as the id modulo ``SHARDS``.
-    first_lease: int = 0
+    first_sharded_lease_id: int = 0
     # The store's ``restored_revision`` when ``home_incarnation`` was set. A mismatch reveals a later restore.
     restored_revision: int = 0
     # The revision at which this record last changed. Used to reject steps meant for an earlier state.
@@ -168,32 +174,32 @@ class GroupShardState:
     def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShard]) -> None:
         # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``serves_shard`` in sync.
         self.local_shards = list(local_shards)
-        self._packed = [msgpack.packb(local_shard) for local_shard in local_shards]
+        self._encoded_shards = [msgpack.packb(local_shard) for local_shard in local_shards]
         self.set_membership(membership)
 
     def set_membership(self, membership: GroupMembership) -> None:
         self.membership = membership
-        self.group = membership.name
-        self.first_lease = membership.first_lease
+        self.group_name = membership.name
+        self.first_sharded_lease_id = membership.first_sharded_lease_id
         self.is_member = membership.status is GroupStatus.MEMBER
-        self.serving = bytes(
+        self.serves_shard = bytes(
             self.is_member and local_shard.stage is ShardStage.SERVING for local_shard in self.local_shards
         )
 
     def accepts_steps_from(self, home_incarnation: str) -> bool:
         """Return whether this incarnation of the home cluster may move this group's shards."""
-        return self.is_member and self.membership.home == home_incarnation
+        return self.is_member and self.membership.home_incarnation == home_incarnation
 
     def set_shard(self, shard: int, local_shard: LocalShard) -> None:
         self.local_shards[shard] = local_shard
-        self._packed[shard] = msgpack.packb(local_shard)
+        self._encoded_shards[shard] = msgpack.packb(local_shard)
         is_serving = self.is_member and local_shard.stage is ShardStage.SERVING
-        self.serving = self.serving[:shard] + bytes([is_serving]) + self.serving[shard + 1 :]
+        self.serves_shard = self.serves_shard[:shard] + bytes([is_serving]) + self.serves_shard[shard + 1 :]
 
     def encode(self) -> bytes:
         # Each shard's encoding is cached for speed: this runs at every step of every move, including while
         # the moving shard is unavailable.
-        return b"".join([msgpack.packb(self.membership), *self._packed])
+        return b"".join([msgpack.packb(self.membership), *self._encoded_shards])
 
     @staticmethod
     def decode(data: bytes, restored_revision: int) -> GroupShardState:
@@ -209,14 +215,14 @@ class GroupShardState:
         if membership.restored_revision == restored_revision:
             membership = membership._replace(status=GroupStatus(membership.status))
         else:
-            membership = membership._replace(home="", status=GroupStatus.WAITING)
+            membership = membership._replace(home_incarnation="", status=GroupStatus.WAITING)
         return GroupShardState(
             membership, [LocalShard(_STAGES[stage], *rest) for stage, *rest in shard_fields]
         )
 
     def shard_of_lease(self, lease_id: int) -> int | None:
         """Return a lease's shard, or None if the lease predates sharding and may have keys in any shard."""
-        return lease_id % SHARDS if lease_id >= self.first_lease else None
+        return lease_id % SHARDS if lease_id >= self.first_sharded_lease_id else None
 
     # -- mapping commands to shards ------------------------------------------------------------------------
 
@@ -232,7 +238,7 @@ class GroupShardState:
         # Fast path for the most common command. A key with a leading NUL may be internal, so it is excluded.
         if type(command) is Put and not command.lease:
             key = command.key
-            if key[:1] != b"\0" and self.serving[shard_of_key(key)]:
+            if key[:1] != b"\0" and self.serves_shard[shard_of_key(key)]:
                 return None
         match command:
             case Batch() if not has_idempotency_key:
@@ -247,9 +253,9 @@ class GroupShardState:
             shard = self.shard_of_command(command)
         except MultipleShardsError as error:
             return RejectionReason(RejectionCode.CROSS_SHARD, str(error))
-        if shard is None or self.serving[shard]:
+        if shard is None or self.serves_shard[shard]:
             return None
-        return RejectionReason(RejectionCode.MOVED, self.not_served_reason(shard))
+        return RejectionReason(RejectionCode.MOVED, self.format_not_served_reason(shard))
 
     def shard_of_command(self, command: Command) -> int | None:
         """Return the shard that ``command`` accesses, or None if it accesses no client data.
@@ -263,11 +269,11 @@ class GroupShardState:
                     raise MultipleShardsError(
                         "in a sharded store, a lease is for the keys of one shard: name one of them (--key)"
                     )
-                return shard_of_row(command.key)
+                return shard_of_stored_key(command.key)
             case Grant():
-                if command.lease < self.first_lease:
+                if command.lease < self.first_sharded_lease_id:
                     raise MultipleShardsError(
-                        f"in a sharded store, a lease's id must be at least {self.first_lease}"
+                        f"in a sharded store, a lease's id must be at least {self.first_sharded_lease_id}"
                     )
                 return command.lease % SHARDS
             case KeepAlive() | Revoke():
@@ -301,7 +307,7 @@ class GroupShardState:
             first_label = first_label or label
         return common_shard
 
-    def translate_revision(self, shard: int, revision: int) -> int | None:
+    def to_local_revision(self, shard: int, revision: int) -> int | None:
         """Translate a ``revision``, which may come from the shard's previous owner, to a local revision.
 
         Each group counts revisions independently. Suppose that the shard left its previous owner at revision
@@ -313,29 +319,27 @@ class GroupShardState:
             return None
         return max(revision, local_shard.arrival_revision)
 
-    def not_served_reason(self, shard: int) -> str:
+    def format_not_served_reason(self, shard: int) -> str:
         """Return a message that explains why this group doesn't serve ``shard``."""
         if self.is_member:
-            return f"shard {shard} isn't served by group {self.group}"
-        return self.non_member_reason()
+            return f"shard {shard} isn't served by group {self.group_name}"
+        return self.format_non_member_reason()
 
-    def non_member_reason(self) -> str:
+    def format_non_member_reason(self) -> str:
         """Return a message that explains why this group isn't a member, and what to do about it."""
         match self.membership.status:
             case GroupStatus.REMOVED:
-                return f"group {self.group} was removed from the store. Use the nodes of another group"
+                return f"group {self.group_name} was removed from the store. Use the nodes of another group"
             case GroupStatus.REPLACED:
                 return (
-                    f"this cluster was group {self.group}, and a restored one has replaced it. Use the nodes "
+                    f"this cluster was group {self.group_name}, and a restored one has replaced it. Use the nodes "
                     "of that one, and stop these"
                 )
-            case _ if self.membership.home:
-                return (
-                    f"group {self.group} waits for the home cluster to confirm it. All groups must be running"
-                )
+            case _ if self.membership.home_incarnation:
+                return f"group {self.group_name} waits for the home cluster to confirm it. All groups must be running"
             case _:
                 return (
-                    f"group {self.group} was restored, and serves nothing until you run raftkv shards "
+                    f"group {self.group_name} was restored, and serves nothing until you run raftkv shards "
                     "confirm at the home cluster"
                 )
 
@@ -371,7 +375,7 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     An ``end`` of None means no upper bound. Raises ``MultipleShardsError`` if the range may span shards.
     """
     # This maps the keys of a lock, an election or a service to its name, which determines their shard.
-    effective_range = effective_key_range(start, end)
+    effective_range = to_ordinary_key_range(start, end)
     if effective_range is None:
         # The range starts among the reserved keys, which begin with NUL and sort below ``FIRST_KEY``.
         is_internal = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))

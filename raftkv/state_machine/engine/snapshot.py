@@ -41,7 +41,7 @@ from raftkv.state_machine.engine.custom_chunks import (
 )
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.timeline import Timeline
-from raftkv.state_machine.idempotency.numbered_keys import pack_client, unpack_client
+from raftkv.state_machine.idempotency.numbered_keys import pack_client_row, unpack_client_row
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.lease import (
@@ -122,12 +122,14 @@ class StateExporter(Iterator[bytes]):
         self._snapshot = machine.store.snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
         self.revision = self._snapshot.revision
-        self.keys = self._snapshot.key_count
-        session_chunks = machine.sessions.export_rows()
+        self.key_count = self._snapshot.key_count
+        session_chunks = machine.applied_batches.export_rows()
         etcd_values = machine.etcd.export_values()
         header_fields, other_chunks = _export_metadata(machine, machine.store.history)
         version = VERSION if etcd_values else VERSION_WITHOUT_ETCD
-        header = list(StateHeader(version, self.revision, self.keys, len(session_chunks), **header_fields))
+        header = list(
+            StateHeader(version, self.revision, self.key_count, len(session_chunks), **header_fields)
+        )
         header += machine.timeline.export_values()
         etcd_chunks = [etcd_values] if etcd_values else []
         self._metadata_chunks = chain([header], etcd_chunks, session_chunks, other_chunks)
@@ -160,14 +162,14 @@ def _export_metadata(
     machine: MachineState, history: ChangeHistory
 ) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """Return header fields, and the chunks for the leases, idempotency keys, clients and history."""
-    leases = machine.leases.rows()
+    leases = machine.leases.iter_snapshot()
     idempotency_keys = machine.idempotency_keys.export_rows()
     blocks = history.export_blocks()
     clients = machine.numbered_keys.export_rows()
     header_fields = {
         "feature_level": machine.feature_level,
         "time_ms": machine.time_ms,
-        "compacted_revision": history.compacted,
+        "compacted_revision": history.compacted_revision,
         "checksum": history.checksum,
         "next_lease_id": machine.leases.next_id,
         "lease_count": len(machine.leases),
@@ -178,7 +180,7 @@ def _export_metadata(
     }
     lease_records = ((lease_id, lease.ttl_ms, lease.expires_ms, lease.origin) for lease_id, lease in leases)
     result_records = ((name, *stored_result) for name, stored_result in idempotency_keys)
-    client_records = map(pack_client, clients)
+    client_records = map(pack_client_row, clients)
     return header_fields, chain(
         _chunk_records(lease_records),
         _chunk_records(result_records),
@@ -242,7 +244,7 @@ class StateRestorer(Generic[Machine]):
         self._install = install
         self._last_key: bytes | None = None
         # The latest row of each key in the history so far.
-        self._latest_rows: dict[bytes, bytes | None] = {}
+        self._latest_history_rows: dict[bytes, bytes | None] = {}
         # Record count per section according to the header, in snapshot order.
         self._expected_counts: dict[str, int] = {}
         # Records still to be read, per section.
@@ -258,7 +260,7 @@ class StateRestorer(Generic[Machine]):
         handler(chunk)
         incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
         # Once all sections are complete, the handler for keys rejects any surplus chunk.
-        self._next_handler = self._chunk_handler(next(incomplete_sections, "keys"))
+        self._next_handler = self._handler_for_section(next(incomplete_sections, "keys"))
 
     def finish(self) -> Machine:
         """Install the state, which is fast, and return the machine. No chunks can be fed afterward."""
@@ -268,7 +270,7 @@ class StateRestorer(Generic[Machine]):
             if self._remaining_counts[section]:
                 received = expected - self._remaining_counts[section]
                 raise ValueError(f"only {received} of {expected} {section.replace('_', ' ')} were found")
-        self._latest_rows.clear()
+        self._latest_history_rows.clear()
         return self._install(self._state)
 
     def _pop_next_handler(self) -> Callable[[bytes], None]:
@@ -279,7 +281,7 @@ class StateRestorer(Generic[Machine]):
         self._next_handler = None
         return handler
 
-    def _chunk_handler(self, section: str) -> Callable[[bytes], None]:
+    def _handler_for_section(self, section: str) -> Callable[[bytes], None]:
         return {
             _ETCD_SECTION: self._load_etcd_state,
             "sessions": self._load_session,
@@ -310,9 +312,12 @@ class StateRestorer(Generic[Machine]):
         timeline_values = unpack_chunk(chunk, _MAX_HEADER_VALUES)[len(header) :]
         timeline = Timeline.from_values(timeline_values)
         state.timeline = timeline
-        if max(timeline.begins_after, timeline.compacted, timeline.purged) > header.revision:
+        if (
+            max(timeline.start_after_revision, timeline.compacted_revision, timeline.purged_revision)
+            > header.revision
+        ):
             raise ValueError("the first chunk has invalid numbers")
-        if timeline.begins_after < header.restored_revision:
+        if timeline.start_after_revision < header.restored_revision:
             # The history can't reach back beyond a restore from a backup.
             timeline.start_history_at(header.restored_revision)
 
@@ -332,12 +337,12 @@ class StateRestorer(Generic[Machine]):
         self._remaining_counts[_ETCD_SECTION] -= 1
 
     def _load_session(self, chunk: bytes) -> None:
-        self._state.sessions.restore_row(unpack_chunk(chunk, _METADATA_RECORD_VALUES))
+        self._state.applied_batches.restore_row(unpack_chunk(chunk, _METADATA_RECORD_VALUES))
         self._remaining_counts["sessions"] -= 1
 
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
-        for lease_id, ttl_ms, expires_ms, origin in self._decode_records(chunk, "leases"):
+        for lease_id, ttl_ms, expires_ms, origin in self._decode_and_count_records(chunk, "leases"):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
             # Ids from ``next_id`` onward can't be in use yet. The exception is ids above ``MAX_CHOSEN_ID``,
@@ -355,7 +360,9 @@ class StateRestorer(Generic[Machine]):
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
-        for idempotency_key, time_ms, fingerprint, result in self._decode_records(chunk, "idempotency_keys"):
+        for idempotency_key, time_ms, fingerprint, result in self._decode_and_count_records(
+            chunk, "idempotency_keys"
+        ):
             if (
                 type(idempotency_key) is not str
                 or type(time_ms) is not int
@@ -368,13 +375,13 @@ class StateRestorer(Generic[Machine]):
             table.add(idempotency_key, StoredResult(time_ms, fingerprint, result).validate())
 
     def _load_clients(self, chunk: bytes) -> None:
-        for record in self._decode_records(chunk, "clients"):
-            self._state.numbered_keys.restore_row(unpack_client(record))
+        for record in self._decode_and_count_records(chunk, "clients"):
+            self._state.numbered_keys.restore_row(unpack_client_row(record))
 
     def _load_changes(self, chunk: bytes) -> None:
         history = self._state.store.history
-        latest_rows = self._latest_rows
-        min_revision = max(history.last_revision, history.compacted + 1)
+        latest_rows = self._latest_history_rows
+        min_revision = max(history.last_revision, history.compacted_revision + 1)
         values = unpack_chunk(chunk, _MAX_HISTORY_CHUNK_VALUES)
         block_start_ms = values[0] if values else None
         change_values = values[1:]
@@ -383,7 +390,7 @@ class StateRestorer(Generic[Machine]):
         continues_block = block_start_ms is None and bool(latest_rows)
         if not (starts_block or continues_block):
             raise ValueError("a history chunk has no valid start time")
-        records = self._split_into_records(change_values, _METADATA_RECORD_VALUES, "changes")
+        records = self._split_and_count_records(change_values, _METADATA_RECORD_VALUES, "changes")
         for revision, key, new_row, encoded_old_row in records:
             if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")
@@ -406,7 +413,7 @@ class StateRestorer(Generic[Machine]):
 
     def _load_keys(self, chunk: bytes) -> None:
         values = unpack_chunk(chunk, _KEY_RECORD_VALUES * MAX_CHUNK_ROWS)
-        self._count_records(values, _KEY_RECORD_VALUES, "keys")
+        self._deduct_from_remaining_count(values, _KEY_RECORD_VALUES, "keys")
         value_types = set(map(type, values))
         if value_types != {bytes}:
             raise ValueError("a key or row is not bytes")
@@ -423,32 +430,34 @@ class StateRestorer(Generic[Machine]):
         lease_ids = set(map(unpack_lease_id, filter(has_lease, rows)))
         if not all(map(self._state.leases.get, lease_ids)):
             raise ValueError("a key is attached to a lease that doesn't exist")
-        self._append_rows(keys, self._share_rows_with_history(keys, rows))
+        self._handle_rows(keys, self._share_rows_with_history(keys, rows))
         self._last_key = keys[-1]
 
     def _share_rows_with_history(self, keys: list[bytes], rows: list[bytes]) -> list[bytes]:
         """Return ``rows``, reusing equal objects from the history to save memory, as the exporter did."""
-        history_rows = self._latest_rows
+        history_rows = self._latest_history_rows
         if history_rows.keys().isdisjoint(keys):
             return rows
         pairs = zip(map(history_rows.get, keys), rows, strict=True)
         return [history_row if history_row == row else row for history_row, row in pairs]
 
-    def _append_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
-        self._state.store.extend(keys, rows)
+    def _handle_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
+        self._state.store.load_sorted_rows(keys, rows)
 
-    def _decode_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
+    def _decode_and_count_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
         """Decode a chunk of leases, idempotency keys or clients, and count its records toward ``section``."""
         values = unpack_chunk(chunk, _MAX_TABLE_CHUNK_VALUES)
-        return self._split_into_records(values, _METADATA_RECORD_VALUES, section)
+        return self._split_and_count_records(values, _METADATA_RECORD_VALUES, section)
 
-    def _split_into_records(self, values: list[Any], width: int, section: str) -> Iterator[tuple[Any, ...]]:
+    def _split_and_count_records(
+        self, values: list[Any], width: int, section: str
+    ) -> Iterator[tuple[Any, ...]]:
         """Group ``values`` into records of ``width`` values, and count the records toward ``section``."""
-        self._count_records(values, width, section)
+        self._deduct_from_remaining_count(values, width, section)
         columns = [values[field_index::width] for field_index in range(width)]
         return zip(*columns, strict=True)
 
-    def _count_records(self, values: list[Any], width: int, section: str) -> None:
+    def _deduct_from_remaining_count(self, values: list[Any], width: int, section: str) -> None:
         """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
         if not values or len(values) % width:
             raise ValueError("a chunk has no records, or an incomplete record")
@@ -467,7 +476,7 @@ class SnapshotChecker(StateRestorer[None]):
     def __init__(self) -> None:
         super().__init__(lambda machine: None)
         # The number of keys that were fed so far.
-        self.keys = 0
+        self.key_count = 0
         self._custom_decoder: CustomChunkDecoder | None = None
 
     def feed(self, chunk: bytes) -> None:
@@ -475,11 +484,11 @@ class SnapshotChecker(StateRestorer[None]):
         if self._custom_decoder is None and is_before_header and is_custom_chunk(chunk):
             self._custom_decoder = CustomChunkDecoder()
         if chunk and self._custom_decoder is not None and not self._custom_decoder.is_complete:
-            self._append_custom_state(self._custom_decoder.decode(chunk))
+            self._visit_custom_payload(self._custom_decoder.decode(chunk))
         else:
             super().feed(chunk)
 
-    def _append_custom_state(self, payload: bytes) -> None:
+    def _visit_custom_payload(self, payload: bytes) -> None:
         """Handle the payload of a custom state chunk. A hook for subclasses."""
 
     @property
@@ -492,13 +501,13 @@ class SnapshotChecker(StateRestorer[None]):
         """The revision of the store."""
         return self._state.store.revision
 
-    def _append_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
+    def _handle_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
         for key, row in zip(keys, rows, strict=True):
-            self._append_row(key, row)
+            self._visit_row(key, row)
 
-    def _append_row(self, key: bytes, row: bytes) -> None:
+    def _visit_row(self, key: bytes, row: bytes) -> None:
         """Count a key. Subclasses extend this hook to inspect each key."""
-        self.keys += 1
+        self.key_count += 1
 
 
 def decode_state_header(chunk: bytes) -> StateHeader:

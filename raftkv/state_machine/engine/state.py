@@ -26,7 +26,7 @@ class MachineState:
         # The same for *numbered keys*: idempotency keys that clients generate from sequence numbers.
         self.numbered_keys = NumberedKeyTable()
         # Which of each node's command batches were applied, so that duplicates are skipped.
-        self.sessions = AppliedBatches()
+        self.applied_batches = AppliedBatches()
         # The shards that this cluster serves, decoded from a reserved key. None if the store isn't sharded.
         self.shards: GroupShardState | None = None
         self.etcd = EtcdState()
@@ -37,7 +37,7 @@ class MachineState:
         # The *cluster time* of the last batch: a replicated clock that only runs while there is a leader.
         self.time_ms = 0
         # The user of the command that is being executed. Not stored in snapshots.
-        self.user = NO_USER
+        self.current_user = NO_USER
 
     def has_stored_result(self, user: str, key: str) -> bool:
         """Return whether a command with this idempotency key was applied, and its result is still stored."""
@@ -55,7 +55,7 @@ class MachineState:
         An implicit lease (created for one key with a TTL) is only visible while it has a key. Both thus
         appear and disappear atomically, even if reads interleave with a long-running command.
         """
-        return not lease_state.is_implicit or lease_id in self.store.leased_keys.counts
+        return not lease_state.is_implicit or lease_id in self.store.leased_keys.key_counts
 
     @property
     def next_expiry_ms(self) -> float:

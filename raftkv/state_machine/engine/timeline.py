@@ -28,7 +28,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 # The maximum skew between the timestamps of two nodes with correct clocks.
-TOLERANCE_MS = 2_000
+SKEW_TOLERANCE_MS = 2_000
 # Timestamps that lag for this long indicate a rewind, rather than a few delayed log entries.
 REWIND_CONFIRMATION_MS = 3_000
 # Beyond this number, the two oldest rewinds are merged.
@@ -43,9 +43,9 @@ class ClockRewind(NamedTuple):
     # The history time of the rewind.
     at_ms: int
     # How far the clocks were set back.
-    step_ms: int
+    amount_ms: int
     # The history time of the last forward jump before the rewind.
-    steady_ms: int
+    steady_since_ms: int
 
 
 class HistoryTimeRange(NamedTuple):
@@ -63,22 +63,22 @@ class Timeline:
     """
 
     # Changes up to this revision aren't part of the history.
-    begins_after: int = 0
+    start_after_revision: int = 0
     # The earliest point in time that can be read.
-    begins_ms: int = 0
+    start_ms: int = 0
     # Whether ``start_ms`` is still unknown. The next timestamped log entry sets it.
-    is_undated: bool = False
+    is_start_time_unknown: bool = False
     # The revision up to which a client has compacted the history. Earlier revisions can't be read by number.
-    compacted: int = 0
+    compacted_revision: int = 0
     # The revision of the last purge, which erases a key's old versions from the history.
-    purged: int = 0
+    purged_revision: int = 0
     # The time of the last timestamped log entry, or 0 if there has been none.
-    now_ms: int = 0
+    last_entry_ms: int = 0
     # The cluster time of that entry.
-    cluster_ms: int = 0
+    last_entry_cluster_ms: int = 0
     # The time of the last forward jump in the timestamps. They jump when the clocks are set forward, and
     # after a leaderless period.
-    steady_ms: int = 0
+    steady_since_ms: int = 0
     # The cluster time since which all timestamps have been lagging, or 0 if they aren't lagging.
     lagging_since_cluster_ms: int = 0
     rewinds: tuple[ClockRewind, ...] = ()
@@ -92,92 +92,93 @@ class Timeline:
         """
         if not timestamp_ms:
             return
-        history_ms = timestamp_ms + self._offset_ms
-        expected_ms = self._expected_time_ms(cluster_ms)
-        if history_ms >= expected_ms - TOLERANCE_MS:
+        history_ms = timestamp_ms + self._total_rewind_ms
+        expected_ms = self._expected_history_ms(cluster_ms)
+        if history_ms >= expected_ms - SKEW_TOLERANCE_MS:
             # The timestamp is on time or ahead, so trust it.
-            self.now_ms = max(self.now_ms, history_ms)
+            self.last_entry_ms = max(self.last_entry_ms, history_ms)
             self.lagging_since_cluster_ms = 0
-            has_jumped_forward = history_ms > expected_ms + TOLERANCE_MS
+            has_jumped_forward = history_ms > expected_ms + SKEW_TOLERANCE_MS
             if has_jumped_forward:
-                self.steady_ms = history_ms
+                self.steady_since_ms = history_ms
         else:
             # The entry was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
-            self.now_ms = expected_ms
+            self.last_entry_ms = expected_ms
             if not self.lagging_since_cluster_ms:
                 self.lagging_since_cluster_ms = cluster_ms
             if self._lag_confirms_rewind(cluster_ms):
                 self._record_rewind(expected_ms - history_ms)
-        self.cluster_ms = cluster_ms
-        if self.is_undated:
-            self.begins_ms = self.now_ms
-            self.is_undated = False
+        self.last_entry_cluster_ms = cluster_ms
+        if self.is_start_time_unknown:
+            self.start_ms = self.last_entry_ms
+            self.is_start_time_unknown = False
 
     def _lag_confirms_rewind(self, cluster_ms: int) -> bool:
         return cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def _record_rewind(self, amount_ms: int) -> None:
-        rewinds = (*self.rewinds, ClockRewind(self.now_ms, amount_ms, self.steady_ms))
+        rewinds = (*self.rewinds, ClockRewind(self.last_entry_ms, amount_ms, self.steady_since_ms))
         if len(rewinds) > MAX_REWINDS:
             first, second, *rest = rewinds
-            rewinds = (second._replace(step_ms=first.step_ms + second.step_ms), *rest)
+            rewinds = (second._replace(amount_ms=first.amount_ms + second.amount_ms), *rest)
         self.rewinds = rewinds
         self.lagging_since_cluster_ms = 0
 
     def start_history_at(self, revision: int) -> None:
         """Start the history at ``revision``, so that reads of earlier points in time are rejected."""
-        self.begins_after = revision
-        self.begins_ms = self.now_ms
-        self.is_undated = not self.now_ms
+        self.start_after_revision = revision
+        self.start_ms = self.last_entry_ms
+        self.is_start_time_unknown = not self.last_entry_ms
 
     def on_store_joined(self, revision: int) -> None:
         """Record that the cluster joins a sharded store at ``revision``.
 
         Earlier points in time remain readable, because the cluster had none of the store's keys then.
         """
-        self.begins_after = revision
-        self.begins_ms = _START_OF_TIME_MS
-        self.is_undated = False
+        self.start_after_revision = revision
+        self.start_ms = _START_OF_TIME_MS
+        self.is_start_time_unknown = False
 
     # -- converting between wall time and history time -----------------------------------------------------
 
     @property
-    def _offset_ms(self) -> int:
+    def _total_rewind_ms(self) -> int:
         """The difference between history time and wall time: the sum of all recorded rewinds."""
-        return sum([rewind.step_ms for rewind in self.rewinds])
+        return sum([rewind.amount_ms for rewind in self.rewinds])
 
-    def _expected_time_ms(self, cluster_ms: int) -> int:
+    def _expected_history_ms(self, cluster_ms: int) -> int:
         """Extrapolate the history time from the elapsed cluster time. Return 0 before the first timestamp."""
-        if not self.now_ms:
+        if not self.last_entry_ms:
             return 0
-        return self.now_ms + max(0, cluster_ms - self.cluster_ms)
+        return self.last_entry_ms + max(0, cluster_ms - self.last_entry_cluster_ms)
 
     @property
-    def is_complete(self) -> bool:
+    def covers_all_times(self) -> bool:
         """Whether the history covers all past times: no restore, import or reset has moved its start."""
         return self.covers_time(_START_OF_TIME_MS)
 
     def covers_time(self, history_ms: int) -> bool:
         """Return whether ``history_ms`` is known to be at or after the start of the history."""
-        return not self.is_undated and history_ms >= self.begins_ms
+        return not self.is_start_time_unknown and history_ms >= self.start_ms
 
     def to_wall_ms(self, history_ms: int) -> int:
         """Convert a history time to the wall time that the clocks showed then."""
-        return history_ms - sum(rewind.step_ms for rewind in self.rewinds if rewind.at_ms <= history_ms)
+        return history_ms - sum(rewind.amount_ms for rewind in self.rewinds if rewind.at_ms <= history_ms)
 
     def unrecorded_rewind_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
         """Return how far the clocks appear to be set back beyond the recorded rewinds. Usually 0."""
-        expected_wall_ms = self._expected_time_ms(cluster_ms) - self._offset_ms
+        expected_wall_ms = self._expected_history_ms(cluster_ms) - self._total_rewind_ms
         behind_ms = expected_wall_ms - wall_now_ms
-        return behind_ms if behind_ms > TOLERANCE_MS else 0
+        return behind_ms if behind_ms > SKEW_TOLERANCE_MS else 0
 
-    def current_time_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
+    def current_history_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
         """Return the history time that a log entry would be assigned now."""
         return max(
-            self.now_ms, wall_now_ms + self._offset_ms + self.unrecorded_rewind_ms(wall_now_ms, cluster_ms)
+            self.last_entry_ms,
+            wall_now_ms + self._total_rewind_ms + self.unrecorded_rewind_ms(wall_now_ms, cluster_ms),
         )
 
-    def needs_timestamp(self, wall_now_ms: int, cluster_ms: int) -> bool:
+    def needs_timestamped_entry(self, wall_now_ms: int, cluster_ms: int) -> bool:
         """Return whether the log needs a timestamped entry now, even if there are no writes.
 
         Such an entry dates the start of the history, or helps to confirm or rule out a suspected rewind.
@@ -185,7 +186,7 @@ class Timeline:
         if not wall_now_ms:
             # This node has no wall time to offer.
             return False
-        if self.is_undated:
+        if self.is_start_time_unknown:
             return True
         is_log_lagging = self.lagging_since_cluster_ms > 0
         is_local_clock_behind = self.unrecorded_rewind_ms(wall_now_ms, cluster_ms) > 0
@@ -215,13 +216,13 @@ class Timeline:
         rewinds = self.rewinds
         if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
             # This node's clock is behind the log. Treat that as a rewind that happens now.
-            rewind = ClockRewind(self._expected_time_ms(cluster_ms), behind_ms, self.steady_ms)
+            rewind = ClockRewind(self._expected_history_ms(cluster_ms), behind_ms, self.steady_since_ms)
             if not is_age:
                 # Only this node's clock may be wrong. Make the rewind ambiguous for every past time, so that
                 # the range covers both cases: that it happened, and that it didn't.
-                rewind = rewind._replace(steady_ms=_START_OF_TIME_MS)
+                rewind = rewind._replace(steady_since_ms=_START_OF_TIME_MS)
             rewinds += (rewind,)
-        latest_ms = wall_ms + self._offset_ms + behind_ms
+        latest_ms = wall_ms + self._total_rewind_ms + behind_ms
         return HistoryTimeRange(_earliest_history_time_ms(latest_ms, rewinds, is_age=is_age), latest_ms)
 
     # -- snapshots -------------------------------------------------------------------------------------------
@@ -258,15 +259,15 @@ def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *,
     """
     earliest_ms = latest_ms
     for rewind in reversed(rewinds):
-        without_rewind_ms = earliest_ms - rewind.step_ms
+        without_rewind_ms = earliest_ms - rewind.amount_ms
         if is_age:
             # The age reaches back across a forward jump, which may be when the clocks went wrong.
-            is_ambiguous = earliest_ms < rewind.steady_ms
+            is_ambiguous = earliest_ms < rewind.steady_since_ms
         else:
             # Before the rewind, the clocks may or may not have been ahead already.
             precedes_rewind = earliest_ms < rewind.at_ms
             # The user may have read the time from the clocks while they were ahead.
-            was_shown_before_rewind = rewind.steady_ms <= without_rewind_ms < rewind.at_ms
+            was_shown_before_rewind = rewind.steady_since_ms <= without_rewind_ms < rewind.at_ms
             is_ambiguous = precedes_rewind or was_shown_before_rewind
         if is_ambiguous:
             earliest_ms = without_rewind_ms

@@ -21,7 +21,7 @@ from itertools import islice
 from typing import assert_never
 
 from raftkv.base.text import format_size
-from raftkv.state_machine.commands.compare import compare_range, compare_row
+from raftkv.state_machine.commands.compare import range_satisfies, row_satisfies
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
     GRANT_COST,
@@ -34,7 +34,7 @@ from raftkv.state_machine.commands.cost import (
     WorkBudget,
     deletion_cost,
     max_keys_per_lease,
-    overlay_cost,
+    overlay_scan_cost,
     read_cost,
     write_cost,
 )
@@ -73,7 +73,7 @@ from raftkv.state_machine.commands.results import (
 from raftkv.state_machine.engine.overlay import RowsByKey, ScanPage, TxnOverlay
 from raftkv.state_machine.store.fair_share import NO_USER, format_share_exhausted
 from raftkv.state_machine.store.lease import MAX_LEASES, MIN_TTL_MS, LeaseTable
-from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import (
     Item,
     pack_row,
@@ -164,7 +164,7 @@ class TxnExecutor:
         """
         store = self._store
         store.import_rows(
-            (key, _as_created_at(row, store.revision) if row else row)
+            (key, _repack_as_new_row(row, store.revision) if row else row)
             for key, row in self._overlay.rows.items()
         )
         if self._overlay:
@@ -205,7 +205,7 @@ class TxnExecutor:
             case Delete():
                 return self._delete_key(operation)
             case Get():
-                row = self._read(operation.key)
+                row = self._read_row_and_charge(operation.key)
                 self._charge_read_bytes(0 if row is None else len(operation.key) + len(row))
                 return GetResult(None if row is None else unpack_item(row), self.revision)
             case GetRange():
@@ -220,7 +220,7 @@ class TxnExecutor:
             case Claim():
                 if operation.lease:
                     return (yield from self._claim(operation))
-                return (yield from self._assign_to_waiter(operation))
+                return (yield from self._claim_for_first_waiter(operation))
             case Txn():
                 succeeded = yield from self._evaluate_compares(operation.compares)
                 results = []
@@ -241,16 +241,16 @@ class TxnExecutor:
             # A key with a TTL gets its own *implicit* lease, which is removed along with the key.
             lease = self._add_lease(put.ttl_ms, is_implicit=True, key=key)
         elif lease:
-            self._register_lease_use(lease)
-        return self._write(key, put.value, put.content_type, lease)
+            self._require_and_track_lease(lease)
+        return self._buffer_put(key, put.value, put.content_type, lease)
 
-    def _write(
+    def _buffer_put(
         self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
     ) -> PutResult:
         """Buffer a put. ``sub_revision`` is its position in the transaction, and is only set for etcd."""
         old_row = self._overlay.get_row(key)
         revision = self._store.revision + 1
-        create_revision, version = _next_version(old_row, revision)
+        create_revision, version = _next_create_revision_and_version(old_row, revision)
         row = pack_row(value, create_revision, revision, version, content_type, lease, sub_revision)
         self._overlay.put(key, row)
         return PutResult(revision, version, lease)
@@ -262,7 +262,7 @@ class TxnExecutor:
             self._overlay.remove([delete.key])
         return DeleteResult(int(exists), self.revision)
 
-    def _register_lease_use(self, lease: int) -> None:
+    def _require_and_track_lease(self, lease: int) -> None:
         """Check that ``lease`` exists, and record it so that ``commit`` checks its key limit."""
         self._require_lease(lease)
         self._attached_leases.add(lease)
@@ -273,7 +273,7 @@ class TxnExecutor:
 
     def _increment(self, key: bytes, delta: int) -> IncrementResult:
         """Add ``delta`` to the key's integer value, preserving its content type and lease."""
-        row = self._read(key)
+        row = self._read_row_and_charge(key)
         revision = self._store.revision + 1
         item = _NO_ITEM if row is None else unpack_item(row)
         digits = item.value if row is not None else b"0"
@@ -286,7 +286,7 @@ class TxnExecutor:
             raise TxnFailed(
                 self._build_rejection(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits")
             )
-        create_revision, version = _next_version(row, revision)
+        create_revision, version = _next_create_revision_and_version(row, revision)
         row = pack_row(b"%d" % value, create_revision, revision, version, item.content_type, item.lease)
         self._overlay.put(key, row)
         return IncrementResult(value, revision, version)
@@ -297,26 +297,26 @@ class TxnExecutor:
         A key is claimed while its marker key, ``key + CLAIM_SUFFIX``, exists. If no key is available and
         ``claim.waiter`` is set, register the lease as a *waiter*, to which a key can be assigned later.
         """
-        self._register_lease_use(claim.lease)
+        self._require_and_track_lease(claim.lease)
         unclaimed = yield from self._find_unclaimed_key(claim)
         waiter_key = claim.waiter_prefix + claim.waiter
         if unclaimed is None:
             if claim.waiter:
-                self._write(waiter_key, b"", content_type=None, lease=claim.lease)
+                self._buffer_put(waiter_key, b"", content_type=None, lease=claim.lease)
             return ClaimResult(None, self.revision)
         key, item = unclaimed
         if claim.waiter and self._overlay.get_row(waiter_key) is not None:
             self._overlay.remove([waiter_key])
         return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
-    def _assign_to_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
+    def _claim_for_first_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
         """Claim the first unclaimed key on behalf of the first waiter.
 
         The waiter is notified by a *receipt* key, which contains ``<key length>:<key><value>``. For the key
         ``q/1`` with the value ``hello``, that is ``3:q/1hello``. A receipt that would be too large is empty.
         """
         waiters = yield from self._read_first_rows(
-            self._iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), limit=1
+            self._charge_and_iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), limit=1
         )
         if not waiters:
             return ClaimResult(None, self.revision)
@@ -332,19 +332,19 @@ class TxnExecutor:
         # through many dead waiters, and its claim count would suggest that the job had crashed them.
         if item.version >= _MIN_CLAIMED_VERSION:
             return ClaimResult(None, self.revision)
-        self._register_lease_use(waiter_lease)
+        self._require_and_track_lease(waiter_lease)
         self._overlay.remove([waiter_key])
         item = self._write_claim(key, item, waiter_lease)
         fits_in_receipt = len(key) + len(item.value) <= MAX_RECEIPT_BYTES
         receipt = b"%d:%b%b" % (len(key), key, item.value) if fits_in_receipt else b""
         self._budget.spend(CHANGE_COST + write_cost(receipt))
         receipt_key = b"%b%d" % (claim.receipt_prefix, waiter_lease)
-        self._write(receipt_key, receipt, content_type=None, lease=waiter_lease)
+        self._buffer_put(receipt_key, receipt, content_type=None, lease=waiter_lease)
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
         """Return the first claimable key and its item. Its marker key must be within the range, too."""
-        for page in self._iter_pages(claim.start, claim.end):
+        for page in self._charge_and_iter_pages(claim.start, claim.end):
             for key, row in page:
                 self._budget.spend(_COST_PER_READ_ROW)
                 if key.endswith(CLAIM_SUFFIX):
@@ -362,9 +362,9 @@ class TxnExecutor:
         """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item."""
         self._charge_read_bytes(len(key) + len(item.value))
         self._budget.spend(write_cost(item.value))
-        self._write(key + CLAIM_SUFFIX, b"", content_type=None, lease=lease)
+        self._buffer_put(key + CLAIM_SUFFIX, b"", content_type=None, lease=lease)
         revision = self._store.revision + 1
-        create_revision, version = _next_version(self._overlay.get_row(key), revision)
+        create_revision, version = _next_create_revision_and_version(self._overlay.get_row(key), revision)
         # A key that this transaction created would otherwise stay at version 1.
         version = max(_MIN_CLAIMED_VERSION, version)
         row = pack_row(item.value, create_revision, revision, version, item.content_type, item.lease)
@@ -374,7 +374,7 @@ class TxnExecutor:
     def _get_range(self, operation: GetRange) -> Sliced[RangeResult]:
         """Read a range. The result is truncated at the byte limit, but always includes the first item."""
         budget = self._budget
-        pages = self._iter_pages(operation.start, operation.end, reverse=operation.reverse)
+        pages = self._charge_and_iter_pages(operation.start, operation.end, reverse=operation.reverse)
         affordable_rows = budget.remaining_steps // _COST_PER_READ_ROW
         max_rows = min(operation.limit, affordable_rows)
         # Read one extra row, to learn whether the range has more.
@@ -404,7 +404,7 @@ class TxnExecutor:
         leases would exceed the budget.
         """
         budget = self._budget
-        pages = self._iter_pages(start, end)
+        pages = self._charge_and_iter_pages(start, end)
         affordable_rows = budget.remaining_steps // _COST_PER_DELETED_ROW
         has_limit = limit != 0
         is_limited_by_budget = not has_limit or affordable_rows < limit
@@ -423,7 +423,7 @@ class TxnExecutor:
             has_more = True
 
         total_cost = 0
-        for chunk in map(dict, batched(rows.items(), self._store.slice_rows)):
+        for chunk in map(dict, batched(rows.items(), self._store.rows_per_slice)):
             total_cost += deletion_cost(chunk)
             if total_cost > budget.remaining_steps:
                 # Use up the budget. Otherwise, later commands that share it could repeat this work for free.
@@ -433,12 +433,14 @@ class TxnExecutor:
         budget.spend(total_cost)
         return rows, has_more
 
-    def _iter_pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[ScanPage]:
+    def _charge_and_iter_pages(
+        self, start: bytes, end: bytes | None, *, reverse: bool = False
+    ) -> Iterator[ScanPage]:
         """Iterate over a range in pages, including this transaction's uncommitted writes.
 
         Only the overlay's cost is charged here. The caller charges ``RANGE_COST`` and the cost of the rows.
         """
-        self._budget.spend(overlay_cost(len(self._overlay)))
+        self._budget.spend(overlay_scan_cost(len(self._overlay)))
         return self._overlay.iter_pages(start, end, reverse=reverse)
 
     def _read_first_rows(self, pages: Iterable[ScanPage], limit: int) -> Sliced[RowsByKey]:
@@ -462,7 +464,7 @@ class TxnExecutor:
         self, ttl_ms: int, *, is_implicit: bool = False, lease: int = 0, key: bytes | None = None
     ) -> int:
         user = self._user
-        leases_per_user = self._leases.shares
+        leases_per_user = self._leases.count_by_user
         if not leases_per_user.has_capacity(user, MAX_LEASES):
             detail = (
                 format_share_exhausted(user, "leases")
@@ -474,14 +476,14 @@ class TxnExecutor:
             raise TxnFailed(
                 self._build_rejection(RejectionCode.LEASE_EXISTS, f"there is a lease {lease} already")
             )
-        shard = None if key is None else shard_of_row(key)
+        shard = None if key is None else shard_of_stored_key(key)
         granted_id = self._leases.grant(
             ttl_ms, self._time_ms, is_implicit=is_implicit, lease=lease, shard=shard, user=user
         )
         self._granted_leases.append(granted_id)
         return granted_id
 
-    def _read(self, key: bytes) -> OptionalRow:
+    def _read_row_and_charge(self, key: bytes) -> OptionalRow:
         """Return the key's row, and charge the budget for reading its value."""
         row = self._overlay.get_row(key)
         if row is not None:
@@ -510,12 +512,12 @@ class TxnExecutor:
             key = compare.key
             if compare.end is None:
                 needs_value = compare.target == CompareTarget.VALUE
-                row = self._read(key) if needs_value else self._overlay.get_row(key)
-                is_met = compare_row(row, compare)
+                row = self._read_row_and_charge(key) if needs_value else self._overlay.get_row(key)
+                is_met = row_satisfies(row, compare)
             else:
                 self._budget.spend(RANGE_COST)
-                is_met = yield from compare_range(
-                    self._iter_pages(key, compare.end or None), compare, self._budget
+                is_met = yield from range_satisfies(
+                    self._charge_and_iter_pages(key, compare.end or None), compare, self._budget
                 )
             if not is_met:
                 return False
@@ -523,7 +525,7 @@ class TxnExecutor:
         return True
 
 
-def _next_version(old_row: OptionalRow, revision: int) -> tuple[int, int]:
+def _next_create_revision_and_version(old_row: OptionalRow, revision: int) -> tuple[int, int]:
     """Return (create_revision, version) for the row that replaces ``old_row`` at ``revision``.
 
     The version counts the revisions that wrote the key, so it increases only once per transaction.
@@ -536,7 +538,7 @@ def _next_version(old_row: OptionalRow, revision: int) -> tuple[int, int]:
     return create_revision, version
 
 
-def _as_created_at(row: bytes, revision: int) -> bytes:
+def _repack_as_new_row(row: bytes, revision: int) -> bytes:
     """Return a row with the value of ``row``, and the metadata of a key that was created at ``revision``."""
     return pack_row(
         unpack_item(row).value, create_revision=revision, mod_revision=revision, version=1, content_type=None

@@ -49,7 +49,7 @@ def _make_scoped_key(user: str, key: str) -> str:
     return key if user == NO_USER else user + _USER_SEPARATOR + key
 
 
-def parse_user(scoped_key: str) -> str:
+def user_of_scoped_key(scoped_key: str) -> str:
     """Return the user of a scoped key, or ``NO_USER`` if it has none."""
     return scoped_key.rpartition(_USER_SEPARATOR)[0]
 
@@ -73,7 +73,7 @@ class IdempotencyTable:
         """Return the scoped key that the other methods expect for ``user``'s key."""
         return resolve_scoped_key(self._results, self._bytes_by_user, user, key)
 
-    def look_up(self, scoped_key: str, time_ms: int) -> StoredResult | RejectionReason | None:
+    def admit_write(self, scoped_key: str, time_ms: int) -> StoredResult | RejectionReason | None:
         """Evict expired keys, and decide how to handle a command with this key. Return one of:
 
         - The stored result, if the command is a retry.
@@ -82,7 +82,7 @@ class IdempotencyTable:
         """
         self._evict_expired(time_ms)
         stored = self._results.get(scoped_key)
-        user = parse_user(scoped_key)
+        user = user_of_scoped_key(scoped_key)
         if stored is not None and stored.time_ms + RETENTION_MS <= time_ms:
             self._remove(scoped_key)
             stored = None
@@ -109,10 +109,10 @@ class IdempotencyTable:
         A batch that spans shards is applied in parts under one key, so the result may extend an existing one.
         """
         if (existing := self._results.get(scoped_key)) is not None:
-            self._bytes_by_user.add(parse_user(scoped_key), -len(scoped_key) - existing.size_bytes)
+            self._bytes_by_user.add(user_of_scoped_key(scoped_key), -len(scoped_key) - existing.size_bytes)
             result = existing.merge(result)
         self._results[scoped_key] = result
-        self._bytes_by_user.add(parse_user(scoped_key), len(scoped_key) + result.size_bytes)
+        self._bytes_by_user.add(user_of_scoped_key(scoped_key), len(scoped_key) + result.size_bytes)
 
     def import_result(self, scoped_key: str, result: StoredResult) -> None:
         """Store a result that arrived with a moved shard.
@@ -129,7 +129,7 @@ class IdempotencyTable:
 
     def _remove(self, scoped_key: str) -> StoredResult:
         result = self._results.pop(scoped_key)
-        self._bytes_by_user.add(parse_user(scoped_key), -len(scoped_key) - result.size_bytes)
+        self._bytes_by_user.add(user_of_scoped_key(scoped_key), -len(scoped_key) - result.size_bytes)
         return result
 
     def _evict_expired(self, time_ms: int) -> None:

@@ -32,7 +32,7 @@ from raftkv.state_machine.commands.commands import (
     is_seq_in_window,
 )
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
-from raftkv.state_machine.idempotency.keys import parse_user, resolve_scoped_key
+from raftkv.state_machine.idempotency.keys import resolve_scoped_key, user_of_scoped_key
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.fair_share import FairShareQuota, format_share_exhausted
 
@@ -76,7 +76,7 @@ def parse_numbered_key(key: str) -> NumberedKey | None:
         return None
     match key.split(":"):
         case [_, client, seq, low] if len(client) == _CLIENT_ID_CHARS and _HEX.issuperset(client):
-            parsed = NumberedKey(client, _parse_number(seq), _parse_number(low))
+            parsed = NumberedKey(client, _parse_number_or_zero(seq), _parse_number_or_zero(low))
             return parsed if is_seq_in_window(parsed.seq, parsed.low_watermark) else None
         case _:
             return None
@@ -89,7 +89,7 @@ def make_idempotent(key: str, fingerprint: bytes, command: UserCommand) -> Once 
     return OnceForClient(*numbered_key, fingerprint, command)
 
 
-def _parse_number(text: str) -> int:
+def _parse_number_or_zero(text: str) -> int:
     """Parse a decimal number. If ``text`` is invalid, return 0, which ``is_seq_in_window`` rejects."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else 0
 
@@ -120,27 +120,27 @@ class NumberedKeyTable:
     """The results of unsettled writes, grouped by client. The least recently active client comes first."""
 
     def __init__(self) -> None:
-        self._clients: OrderedDict[str, _ClientSession] = OrderedDict()
-        self._clients_by_user = FairShareQuota()
+        self._sessions: OrderedDict[str, _ClientSession] = OrderedDict()
+        self._client_count_by_user = FairShareQuota()
         self._bytes_by_user = FairShareQuota()
 
     def __len__(self) -> int:
-        return len(self._clients)
+        return len(self._sessions)
 
     def scope_key(self, user: str, key: NumberedKey) -> NumberedKey:
         """Return ``key`` with its client id scoped to ``user``, as the other methods expect it."""
         return NumberedKey(
-            resolve_scoped_key(self._clients, self._clients_by_user, user, key.client),
+            resolve_scoped_key(self._sessions, self._client_count_by_user, user, key.client),
             key.seq,
             key.low_watermark,
         )
 
     def get(self, key: NumberedKey) -> StoredResult | None:
         """Return the key's stored result, if any."""
-        session = self._clients.get(key.client)
+        session = self._sessions.get(key.client)
         return None if session is None else session.results.get(key.seq)
 
-    def look_up(self, key: NumberedKey, time_ms: int) -> StoredResult | RejectionReason | None:
+    def admit_write(self, key: NumberedKey, time_ms: int) -> StoredResult | RejectionReason | None:
         """Decide how to handle a write with this key. Return one of:
 
         - The stored result, if the write is a retry.
@@ -150,28 +150,28 @@ class NumberedKeyTable:
         This also evicts idle clients, marks this client as active, and advances its low watermark.
         """
         self._evict_idle_clients(time_ms)
-        session = self._clients.get(key.client)
+        session = self._sessions.get(key.client)
         if session is not None:
             session.last_used_ms = time_ms
-            self._clients.move_to_end(key.client)
+            self._sessions.move_to_end(key.client)
             self._advance_low_watermark(session, key.low_watermark)
             if key.seq < session.low_watermark:
                 detail = "this copy of the write was not applied: its client is no longer waiting for it"
                 return RejectionReason(RejectionCode.KEY_RELEASED, detail)
             if key.seq in session.results:
                 return session.results[key.seq]
-        user = parse_user(key.client)
+        user = user_of_scoped_key(key.client)
         if self._bytes_by_user.has_capacity(user, MAX_BYTES) and (
-            session is not None or self._clients_by_user.has_capacity(user, MAX_CLIENTS)
+            session is not None or self._client_count_by_user.has_capacity(user, MAX_CLIENTS)
         ):
             return None
         share_hint = (
-            f": {format_share_exhausted(user, 'space for them')}" if self._clients_by_user[user] else ""
+            f": {format_share_exhausted(user, 'space for them')}" if self._client_count_by_user[user] else ""
         )
         detail = f"too many clients are writing, or have written recently{share_hint}; try again later"
         return RejectionReason(RejectionCode.TOO_MANY_CLIENTS, detail)
 
-    def select_new_writes(
+    def admit_new_writes(
         self, scoped_client: str, writes: Iterable[OnceForClient], time_ms: int
     ) -> list[OnceForClient]:
         """Admit one client's plain puts and deletes in bulk, and return the admitted prefix of ``writes``.
@@ -182,11 +182,11 @@ class NumberedKeyTable:
         """
         self._evict_idle_clients(time_ms)
         new_writes: dict[int, OnceForClient] = {}
-        if (session := self._clients.get(scoped_client)) is None:
+        if (session := self._sessions.get(scoped_client)) is None:
             return []
 
         # While the table is at most half full, every user is within their fair share.
-        uncontended_bytes = max(0, MAX_BYTES // 2 - self._bytes_by_user.total)
+        uncontended_bytes = max(0, MAX_BYTES // 2 - self._bytes_by_user.total_usage)
         max_writes = uncontended_bytes // _MAX_PLAIN_RESULT_BYTES
         low_watermark = session.low_watermark
         min_seq = inf
@@ -203,13 +203,13 @@ class NumberedKeyTable:
             new_writes[seq] = write
         if new_writes:
             session.last_used_ms = time_ms
-            self._clients.move_to_end(scoped_client)
+            self._sessions.move_to_end(scoped_client)
             self._advance_low_watermark(session, low_watermark)
         return list(new_writes.values())
 
     def add_new_results(self, scoped_client: str, results: Mapping[int, StoredResult]) -> None:
         """Store the results, keyed by sequence number, of the writes that ``admit_new_writes`` returned."""
-        session = self._clients[scoped_client]
+        session = self._sessions[scoped_client]
         session.results.update(results)
         self._bytes_by_user.add(session.user, sum([result.size_bytes for result in results.values()]))
 
@@ -228,18 +228,18 @@ class NumberedKeyTable:
 
     def add(self, key: NumberedKey, result: StoredResult) -> None:
         """Store a write's result. Call ``admit_write`` with ``key`` first."""
-        session = self._get_or_create_client(key.client, result.time_ms, key.low_watermark)
+        session = self._get_or_create_session(key.client, result.time_ms, key.low_watermark)
         self._store_result(session, key.seq, result)
 
-    def _get_or_create_client(
+    def _get_or_create_session(
         self, scoped_client: str, last_used_ms: int, low_watermark: int
     ) -> _ClientSession:
         """Return a client's session. The other arguments are only used to initialize a new session."""
-        session = self._clients.get(scoped_client)
+        session = self._sessions.get(scoped_client)
         if session is None:
-            session = _ClientSession(parse_user(scoped_client), last_used_ms, low_watermark)
-            self._clients[scoped_client] = session
-            self._clients_by_user.add(session.user, 1)
+            session = _ClientSession(user_of_scoped_key(scoped_client), last_used_ms, low_watermark)
+            self._sessions[scoped_client] = session
+            self._client_count_by_user.add(session.user, 1)
         return session
 
     def _store_result(self, session: _ClientSession, seq: int, result: StoredResult) -> None:
@@ -253,11 +253,11 @@ class NumberedKeyTable:
     def _evict_idle_clients(self, time_ms: int) -> None:
         """Remove a batch of clients that have been idle for at least ``RETENTION_MS``."""
         for _ in range(_EVICTION_BATCH_SIZE):
-            session = next(iter(self._clients.values()), None)
+            session = next(iter(self._sessions.values()), None)
             if session is None or session.last_used_ms + RETENTION_MS > time_ms:
                 return
-            self._clients.popitem(last=False)
-            self._clients_by_user.add(session.user, -1)
+            self._sessions.popitem(last=False)
+            self._client_count_by_user.add(session.user, -1)
             freed_bytes = sum(result.size_bytes for result in session.results.values())
             self._bytes_by_user.add(session.user, -freed_bytes)
 
@@ -267,38 +267,38 @@ class NumberedKeyTable:
             ClientRow(
                 scoped_client, session.last_used_ms, session.low_watermark, tuple(session.results.items())
             )
-            for scoped_client, session in self._clients.items()
+            for scoped_client, session in self._sessions.items()
         ]
 
     def restore_row(self, row: ClientRow) -> None:
         """Add a row from ``export_rows``. Rows must be restored in order. Raises ValueError if invalid."""
-        if row.client in self._clients or row.low_watermark < 1 or row.last_used_ms < 0:
+        if row.client in self._sessions or row.low_watermark < 1 or row.last_used_ms < 0:
             raise ValueError("a client entry is a duplicate, or has invalid numbers")
-        session = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
+        session = self._get_or_create_session(row.client, row.last_used_ms, row.low_watermark)
         for seq, result in row.results:
             if seq in session.results or seq < row.low_watermark:
                 raise ValueError("a client entry has invalid writes")
             self._store_result(session, seq, result)
 
-    def merge(self, row: ClientRow) -> None:
+    def merge_row(self, row: ClientRow) -> None:
         """Merge a session that arrived with a moved shard into any local session, and mark it as active."""
-        session = self._get_or_create_client(row.client, row.last_used_ms, row.low_watermark)
+        session = self._get_or_create_session(row.client, row.last_used_ms, row.low_watermark)
         session.last_used_ms = row.last_used_ms
-        self._clients.move_to_end(row.client)
+        self._sessions.move_to_end(row.client)
         self._advance_low_watermark(session, row.low_watermark)
         for seq, result in row.results:
             if seq >= session.low_watermark:
                 self._store_result(session, seq, result)
 
 
-def pack_client(row: ClientRow) -> tuple[str, int, int, bytes]:
+def pack_client_row(row: ClientRow) -> tuple[str, int, int, bytes]:
     """Encode ``row`` in its snapshot format."""
     flat_results = [value for seq, result in row.results for value in (seq, *result)]
     return row.client, row.last_used_ms, row.low_watermark, msgpack.packb(flat_results)
 
 
-def unpack_client(values: Sequence[Any]) -> ClientRow:
-    """Decode the output of ``pack_client``. Raises ValueError if it is invalid."""
+def unpack_client_row(values: Sequence[Any]) -> ClientRow:
+    """Decode the output of ``pack_client_row``. Raises ValueError if it is invalid."""
     # The guard excludes booleans, which ``int(...)`` also matches.
     match values:
         case [str(client), int(used_ms), int(low), bytes(packed)] if type(used_ms) is type(low) is int:

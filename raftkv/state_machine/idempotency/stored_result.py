@@ -43,7 +43,7 @@ class StoredResult(NamedTuple):
 
     # The time at which the command was applied, on the cluster's replicated clock.
     time_ms: int
-    fingerprint: bytes
+    fingerprint_and_shards: bytes
     result: bytes
 
     @staticmethod
@@ -64,19 +64,19 @@ class StoredResult(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The approximate memory use."""
-        return len(self.fingerprint) + len(self.result) + _ENTRY_OVERHEAD_BYTES
+        return len(self.fingerprint_and_shards) + len(self.result) + _ENTRY_OVERHEAD_BYTES
 
     @property
-    def has_shard(self) -> bool:
+    def has_shard_suffix(self) -> bool:
         """Whether the result belongs to particular shards. Results that predate sharding don't."""
-        return len(self.fingerprint) > FINGERPRINT_BYTES
+        return len(self.fingerprint_and_shards) > FINGERPRINT_BYTES
 
     def first_matching_shard(self, shards: Collection[int]) -> int | None:
         """Return the first of ``shards`` that this result must move with, or None.
 
         A result without a shard suffix moves with every shard.
         """
-        suffix = self.fingerprint[FINGERPRINT_BYTES:]
+        suffix = self.fingerprint_and_shards[FINGERPRINT_BYTES:]
         if len(suffix) == 1:
             return suffix[0] if suffix[0] in shards else None
         shard_mask = int.from_bytes(suffix) if suffix else _ALL_SHARDS_MASK
@@ -98,9 +98,9 @@ class StoredResult(NamedTuple):
         batch = _StoredBatch.from_stored_result(self)
         if batch_shard is not None and not batch.covers_shard(batch_shard):
             return None
-        if batch_shard is None or batch.results is None:
+        if batch_shard is None or batch.shard_results is None:
             return BatchResult(None, batch.revision)
-        encoded_results = batch.results[batch.result_index(batch_shard)]
+        encoded_results = batch.shard_results[batch.result_index(batch_shard)]
         return BatchResult(unpack_results(encoded_results), batch.revision)
 
     def merge(self, other: StoredResult) -> StoredResult:
@@ -108,9 +108,9 @@ class StoredResult(NamedTuple):
 
         If they don't belong to the same batch, return this result unchanged.
         """
-        fingerprint = self.fingerprint[:FINGERPRINT_BYTES]
+        fingerprint = self.fingerprint_and_shards[:FINGERPRINT_BYTES]
         are_both_batches = self._is_sharded_batch and other._is_sharded_batch
-        if not are_both_batches or not other.fingerprint.startswith(fingerprint):
+        if not are_both_batches or not other.fingerprint_and_shards.startswith(fingerprint):
             return self
         batch = _StoredBatch.from_stored_result(self)
         other_batch = _StoredBatch.from_stored_result(other)
@@ -127,7 +127,7 @@ class StoredResult(NamedTuple):
 
     @property
     def _is_sharded_batch(self) -> bool:
-        return len(self.fingerprint) == FINGERPRINT_BYTES + _SHARD_MASK_BYTES
+        return len(self.fingerprint_and_shards) == FINGERPRINT_BYTES + _SHARD_MASK_BYTES
 
 
 class _StoredBatch(NamedTuple):
@@ -142,12 +142,12 @@ class _StoredBatch(NamedTuple):
     # The highest revision among those shards.
     revision: int
     # An encoded tuple of results for each shard in the mask, in shard order. None if too large to store.
-    results: list[bytes] | None
+    shard_results: list[bytes] | None
 
     @staticmethod
     def from_stored_result(stored: StoredResult) -> _StoredBatch:
         """Decode the stored result of a batch. Raises ValueError if it is invalid."""
-        shard_mask = int.from_bytes(stored.fingerprint[FINGERPRINT_BYTES:])
+        shard_mask = int.from_bytes(stored.fingerprint_and_shards[FINGERPRINT_BYTES:])
         match msgpack.unpackb(stored.result, max_array_len=SHARDS):
             case [int(revision), None]:
                 return _StoredBatch(shard_mask, revision, None)
@@ -160,7 +160,9 @@ class _StoredBatch(NamedTuple):
 
     def to_stored_result(self, time_ms: int, fingerprint: bytes) -> StoredResult:
         fingerprint_and_shards = fingerprint + self.shard_mask.to_bytes(_SHARD_MASK_BYTES)
-        return StoredResult(time_ms, fingerprint_and_shards, msgpack.packb((self.revision, self.results)))
+        return StoredResult(
+            time_ms, fingerprint_and_shards, msgpack.packb((self.revision, self.shard_results))
+        )
 
     def covers_shard(self, shard: int) -> bool:
         return bool(self.shard_mask & (1 << shard))
@@ -176,15 +178,15 @@ class _StoredBatch(NamedTuple):
         if not added_mask:
             return self
         merged = _StoredBatch(self.shard_mask | added_mask, max(self.revision, other.revision), None)
-        if self.results is None or other.results is None:
+        if self.shard_results is None or other.shard_results is None:
             return merged
-        results = self.results.copy()
+        results = self.shard_results.copy()
         while added_mask:
             lowest_bit = added_mask & -added_mask
             added_mask -= lowest_bit
             shard = lowest_bit.bit_length() - 1
-            added_results = other.results[other.result_index(shard)]
+            added_results = other.shard_results[other.result_index(shard)]
             results.insert(merged.result_index(shard), added_results)
         # Count the size as if the results were one tuple, as they are in a store with a single group.
         size_bytes = sum(map(len, results)) - _EMPTY_TUPLE_BYTES * len(results)
-        return merged._replace(results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged
+        return merged._replace(shard_results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged

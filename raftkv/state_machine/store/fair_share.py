@@ -19,30 +19,30 @@ class FairShareQuota:
     """Tracks each user's usage of one table, in that table's unit (such as entries or bytes)."""
 
     def __init__(self) -> None:
-        self.total = 0
+        self.total_usage = 0
         # Users with zero usage are omitted.
-        self._by_user: dict[str, int] = {}
+        self._usage_by_user: dict[str, int] = {}
 
     def __getitem__(self, user: str) -> int:
-        return self._by_user.get(user, 0)
+        return self._usage_by_user.get(user, 0)
 
     def users(self) -> list[str]:
         """Return the users with nonzero usage, sorted."""
-        return sorted(self._by_user)
+        return sorted(self._usage_by_user)
 
     def add(self, user: str, amount: int) -> None:
         """Add ``amount`` to the user's usage. A negative amount releases capacity."""
-        self.total += amount
+        self.total_usage += amount
         if user == NO_USER:
             return
-        usage = self._by_user.get(user, 0) + amount
+        usage = self._usage_by_user.get(user, 0) + amount
         if usage:
-            self._by_user[user] = usage
+            self._usage_by_user[user] = usage
         else:
-            self._by_user.pop(user, None)
+            self._usage_by_user.pop(user, None)
 
     @contextmanager
-    def reserve(self, user: str) -> Iterator[None]:
+    def hold_one_unit(self, user: str) -> Iterator[None]:
         """Add 1 to the user's usage for the duration of the ``with`` block."""
         self.add(user, 1)
         try:
@@ -52,13 +52,13 @@ class FairShareQuota:
 
     def has_capacity(self, user: str, capacity: int) -> bool:
         """Return whether ``user`` may add to a table whose total capacity is ``capacity``."""
-        usage = self._by_user.get(user, 0)
-        if usage < capacity - self.total:
+        usage = self._usage_by_user.get(user, 0)
+        if usage < capacity - self.total_usage:
             return True
         # Entries that arrive with a moved shard bypass this check, and can push one user above half of the
         # capacity. Ignore that excess, so that it doesn't lock out the other users.
-        excess = max(0, max(self._by_user.values(), default=0) - (capacity + 1) // 2)
-        return usage < capacity - self.total + excess
+        excess = max(0, max(self._usage_by_user.values(), default=0) - (capacity + 1) // 2)
+        return usage < capacity - self.total_usage + excess
 
 
 def format_share_exhausted(user: str, resource: str) -> str:

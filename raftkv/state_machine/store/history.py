@@ -45,7 +45,7 @@ _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
 # The maximum length of ``ChangeHistory.last_compacted_changes``.
 _MAX_LAST_COMPACTED = 10_000
 # The memory overhead of one change, in addition to its key and new row.
-_TUPLE_BYTES = 80
+_CHANGE_OVERHEAD_BYTES = 80
 # Below this number, changes may have large values, and are cheaper to append individually.
 _MIN_BULK_CHANGES = 8
 # A read walks back through at most this many changes of a key. It then falls back to scanning forward from
@@ -58,7 +58,7 @@ class CompactedError(Exception):
 
     def __init__(self, oldest_revision: int) -> None:
         super().__init__(f"revisions before {oldest_revision} are compacted")
-        self.oldest = oldest_revision
+        self.oldest_revision = oldest_revision
 
 
 class ExtraRetention(NamedTuple):
@@ -67,8 +67,8 @@ class ExtraRetention(NamedTuple):
     It is needed because a history imported from etcd can have any length.
     """
 
-    revision: int = 0
-    changes: int = 0
+    until_revision: int = 0
+    change_count: int = 0
     size_bytes: int = 0
 
 
@@ -83,8 +83,8 @@ class ChangeHistory:
     checksum at the same revision have applied the same changes.
     """
 
-    def __init__(self, compacted: int, checksum: int = 0) -> None:
-        self.compacted = compacted
+    def __init__(self, compacted_revision: int, checksum: int = 0) -> None:
+        self.compacted_revision = compacted_revision
         self.checksum = checksum
         # (revision, checksum) at the end of the last closed block. Nodes compare it to detect divergence.
         self.checksum_checkpoint: tuple[int, int] | None = None
@@ -100,7 +100,7 @@ class ChangeHistory:
         self._blocks: list[list[Change]] = [[]]
         self._first_revisions: list[int] = [0]
         self._start_times_ms: list[int] = [0]
-        self._sizes: list[int] = [0]
+        self._block_sizes_bytes: list[int] = [0]
         # Totals over the closed blocks.
         self._closed_change_count = 0
         self._closed_bytes = 0
@@ -126,7 +126,7 @@ class ChangeHistory:
     def last_revision(self) -> int:
         """The revision of the last change; ``compacted_revision`` if there is none."""
         if not self._last_block:
-            return self.compacted
+            return self.compacted_revision
         revision, _, _, _ = self._last_block[-1]
         return revision
 
@@ -145,19 +145,19 @@ class ChangeHistory:
             if free_bytes <= 0 and block[-1][0] != revision:
                 self._block_bytes_left = free_bytes
                 self.checksum = checksum
-                self._start_block(revision)
+                self._rotate_block(revision)
                 block = self._last_block
                 free_bytes = self._block_bytes_left
             block.append(change)
             if new_row is None:
-                free_bytes -= len(key) + _TUPLE_BYTES
+                free_bytes -= len(key) + _CHANGE_OVERHEAD_BYTES
                 # A row contains its revision. A deletion has no row, so mix in the revision's low 32 bits.
                 checksum = crc32(key, checksum ^ (revision & 0xFFFFFFFF))
                 if key in last_deletions:
                     self._earlier_deletions.setdefault(key, []).append(last_deletions[key])
                 last_deletions[key] = revision
             else:
-                free_bytes -= len(key) + len(new_row) + _TUPLE_BYTES
+                free_bytes -= len(key) + len(new_row) + _CHANGE_OVERHEAD_BYTES
                 checksum = crc32(new_row, crc32(key, checksum))
         self._block_bytes_left = free_bytes
         self.checksum = checksum
@@ -166,7 +166,7 @@ class ChangeHistory:
         """Append changes that include no deletions. This is the fast path for nearly all writes."""
         if len(changes) >= _MIN_BULK_CHANGES:
             keys_and_rows = [part for _, key, _, new in changes for part in (key, new) if part is not None]
-            added_bytes = sum(map(len, keys_and_rows)) + len(changes) * _TUPLE_BYTES
+            added_bytes = sum(map(len, keys_and_rows)) + len(changes) * _CHANGE_OVERHEAD_BYTES
             free_bytes = self._block_bytes_left - added_bytes
             # If the block fills up, fall back to ``extend``, which starts a new block.
             if free_bytes > 0:
@@ -191,7 +191,7 @@ class ChangeHistory:
     def publish_draft(self, draft: ChangeHistory) -> None:
         """Append the changes of ``draft``."""
         if self._block_bytes_left <= 0 and draft._last_block:
-            self._start_block(draft.last_revision)
+            self._rotate_block(draft.last_revision)
         self._last_block += draft._last_block
         self._block_bytes_left -= draft.size_bytes
         self.checksum = draft.checksum
@@ -207,26 +207,26 @@ class ChangeHistory:
         self.extra_retention = _UNLIMITED
         if block_start_ms is not None and self._last_block:
             self.time_ms = block_start_ms
-            self._start_block(_get_revision(changes[0]))
+            self._rotate_block(_get_revision(changes[0]))
         self.extend(changes)
         self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms = saved_state
 
-    def _is_too_long(self) -> bool:
-        has_allowance = self.compacted < self.extra_retention.revision
+    def _exceeds_retention(self) -> bool:
+        has_allowance = self.compacted_revision < self.extra_retention.until_revision
         extra = self.extra_retention if has_allowance else ExtraRetention()
         return (
-            self._closed_change_count > MAX_CHANGES + extra.changes
+            self._closed_change_count > MAX_CHANGES + extra.change_count
             or self._closed_bytes > MAX_BYTES + extra.size_bytes
         )
 
-    def _start_block(self, revision: int) -> None:
+    def _rotate_block(self, revision: int) -> None:
         """Close the last block, start a new block at ``revision``, and enforce the size limits."""
         # An import from etcd may have raised the store's revision beyond that of the last change.
-        imported_revision = self.extra_retention.revision
+        imported_revision = self.extra_retention.until_revision
         checkpoint_revision = max(_last_revision_in(self._last_block), imported_revision)
         self.checksum_checkpoint = checkpoint_revision, self.checksum
         closed_block_bytes = BLOCK_BYTES - self._block_bytes_left
-        self._sizes[-1] = closed_block_bytes
+        self._block_sizes_bytes[-1] = closed_block_bytes
         self._closed_bytes += closed_block_bytes
         self._closed_change_count += len(self._last_block)
         self._last_block = []
@@ -234,10 +234,10 @@ class ChangeHistory:
         self._blocks.append(self._last_block)
         self._first_revisions.append(revision)
         self._start_times_ms.append(self.time_ms)
-        self._sizes.append(0)
+        self._block_sizes_bytes.append(0)
         # Always retain two blocks: the new block, and the block that was just closed, however large, because
         # watchers may not have read it yet.
-        while self._is_too_long() and len(self._blocks) > 2:
+        while self._exceeds_retention() and len(self._blocks) > 2:
             self.compact(_last_revision_in(self._blocks[0]))
         # Free as many bytes as were added, so that freeing keeps up even with large log entries.
         self.free_compacted(closed_block_bytes)
@@ -248,9 +248,9 @@ class ChangeHistory:
         ``free_compacted`` frees their memory later, because freeing 100,000 changes or 1,000 large values in
         one go takes up to 100 ms.
         """
-        if revision <= self.compacted:
+        if revision <= self.compacted_revision:
             return
-        self.compacted = revision
+        self.compacted_revision = revision
         self.last_compacted_changes = self._copy_changes_without_old_rows(revision)
         while len(self._blocks) > 1 and _last_revision_in(self._blocks[0]) <= revision:
             self._drop_first_block()
@@ -268,7 +268,7 @@ class ChangeHistory:
     def _drop_first_block(self) -> None:
         block = self._blocks.pop(0)
         self._blocks_to_free.append(block)
-        self._closed_bytes -= self._sizes.pop(0)
+        self._closed_bytes -= self._block_sizes_bytes.pop(0)
         self._closed_change_count -= len(block)
         del self._first_revisions[0]
         del self._start_times_ms[0]
@@ -319,7 +319,7 @@ class ChangeHistory:
             self._block_bytes_left += removed_bytes
         else:
             self._closed_bytes -= removed_bytes
-            self._sizes[0] -= removed_bytes
+            self._block_sizes_bytes[0] -= removed_bytes
             self._closed_change_count -= removed_count
 
     def _prune_deletion_index(self, changes: list[Change]) -> None:
@@ -340,8 +340,8 @@ class ChangeHistory:
 
     def check_not_compacted(self, revision: int) -> None:
         """Raise ``CompactedError`` if the store can no longer be read at ``revision``."""
-        if revision < self.compacted:
-            raise CompactedError(self.compacted)
+        if revision < self.compacted_revision:
+            raise CompactedError(self.compacted_revision)
 
     def changes_since(self, revision: int, offset: int = 0) -> Iterator[Change]:
         """Iterate over the changes after ``revision``, skipping the first ``offset`` of the next revision.
@@ -390,7 +390,7 @@ class ChangeHistory:
                 change_revision = unpack_mod_revision(row)
                 if change_revision <= revision:
                     return row
-            row = self._find_old_row(change_revision, key)
+            row = self._find_row_before_change(change_revision, key)
         # The key has changed too often. Use the old row of its first change after ``revision``.
         return next(
             old for _, changed_key, old, _ in self._iter_changes_from(revision + 1) if changed_key == key
@@ -404,7 +404,7 @@ class ChangeHistory:
         index = bisect_left(earlier, before)
         return earlier[index - 1] if index else 0
 
-    def _find_old_row(self, revision: int, key: bytes) -> bytes | None:
+    def _find_row_before_change(self, revision: int, key: bytes) -> bytes | None:
         """Return the row that ``key`` had just before its change at ``revision``."""
         for change_revision, changed_key, old, _ in self._iter_changes_from(revision):
             if changed_key == key and change_revision == revision:
@@ -413,7 +413,7 @@ class ChangeHistory:
                 break
         raise KeyError(f"no change of {key!r} at {revision}")
 
-    def compactable_revision(self, keep: int, before_ms: float, max_bytes: float = inf) -> int:
+    def compactable_revision(self, keep_changes: int, before_ms: float, max_bytes: float = inf) -> int:
         """Return the revision up to which whole blocks can be discarded, or 0 if none can.
 
         The last block is always retained. Other blocks can be discarded, oldest first, while any of these
@@ -428,9 +428,11 @@ class ChangeHistory:
         revision = 0
         # A block is closed when the next one starts. The last block has no such time, so the loop omits it.
         close_times_ms = self._start_times_ms[1:]
-        for block, size_bytes, closed_ms in zip(self._blocks, self._sizes, close_times_ms, strict=False):
+        for block, size_bytes, closed_ms in zip(
+            self._blocks, self._block_sizes_bytes, close_times_ms, strict=False
+        ):
             remaining_changes -= len(block)
-            if remaining_changes < keep and closed_ms >= before_ms and remaining_bytes <= max_bytes:
+            if remaining_changes < keep_changes and closed_ms >= before_ms and remaining_bytes <= max_bytes:
                 break
             remaining_bytes -= size_bytes
             revision = _last_revision_in(block)
@@ -452,4 +454,4 @@ def _last_revision_in(block: list[Change]) -> int:
 
 def _change_size_bytes(change: Change) -> int:
     _, key, _, new = change
-    return len(key) + (len(new) if new is not None else 0) + _TUPLE_BYTES
+    return len(key) + (len(new) if new is not None else 0) + _CHANGE_OVERHEAD_BYTES

@@ -97,33 +97,33 @@ class LeaseTable:
 
     def __init__(self) -> None:
         self.next_id = 1
-        self.shares = FairShareQuota()
+        self.count_by_user = FairShareQuota()
         # Ids at or above this one encode the lease's shard as id modulo SHARDS. None in an unsharded store.
         self.first_sharded_id: int | None = None
         # No lease expires before this cluster time.
         self.next_expiry_ms = float("inf")
-        self._leases = OrderedRows()
+        self._rows_by_id = OrderedRows()
         # The ids of all leases, grouped by id modulo SHARDS.
-        self._by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
+        self._ids_by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
         # The shift of each shard that has ever been paused.
         self._shifts_ms: dict[int, int] = {}
         # The expiry indexes are sorted sets of ``_EXPIRY_KEY``, so their values are empty. Each lease is in
         # exactly one index. When a shard first gets a shift, its leases stay in the main index until they are
         # rewritten, or ``find_first_expired`` reaches them.
-        self._expiry_index = OrderedRows()
-        self._shifted_expiry_indexes: dict[int, OrderedRows] = {}
+        self._main_expiry_index = OrderedRows()
+        self._shard_expiry_indexes: dict[int, OrderedRows] = {}
         # No lease in the shard's expiry index expires before this cluster time.
-        self._shard_expiry_ms: dict[int, int] = {}
+        self._next_expiry_ms_by_shard: dict[int, int] = {}
 
     def __len__(self) -> int:
-        return len(self._leases)
+        return len(self._rows_by_id)
 
     def get(self, lease_id: int) -> Lease | None:
         if not MIN_ID <= lease_id <= MAX_ID:
             return None
         key = _encode_lease_id(lease_id)
-        row = self._leases.find_bucket(key).get(key)
-        return None if row is None else self._unpack(lease_id, row, self._shifts_ms)
+        row = self._rows_by_id.find_bucket(key).get(key)
+        return None if row is None else self._unpack_lease(lease_id, row, self._shifts_ms)
 
     def grant(
         self,
@@ -159,7 +159,7 @@ class LeaseTable:
         renewed = Lease(current.ttl_ms, time_ms + current.ttl_ms, current.is_implicit, current.user)
         # A paused lease without a shard stays paused. It resumes with its full TTL anyway.
         if current.expires_ms != PAUSED_WITHOUT_SHARD_MS:
-            self._put(lease_id, renewed)
+            self._write_lease(lease_id, renewed)
         return renewed
 
     def add(self, lease_id: int, lease: Lease) -> None:
@@ -167,17 +167,17 @@ class LeaseTable:
 
         Adding a paused lease pauses its whole shard.
         """
-        self._by_shard[lease_id % SHARDS].add(lease_id)
+        self._ids_by_shard[lease_id % SHARDS].add(lease_id)
         # Don't advance past a huge id that an etcd client chose. A sharded store has no etcd clients.
         if lease_id <= MAX_CHOSEN_ID or self.first_sharded_id is not None:
             self.next_id = max(self.next_id, lease_id + 1)
-        self._put(lease_id, lease)
+        self._write_lease(lease_id, lease)
 
     def remove(self, lease_id: int) -> None:
-        self._by_shard[lease_id % SHARDS].discard(lease_id)
-        if (row := self._leases.remove(_encode_lease_id(lease_id))) is not None:
-            self.shares.add(_decode_user(row), -1)
-            self._remove_expiry(lease_id, _expiry_key_from_row(lease_id, row))
+        self._ids_by_shard[lease_id % SHARDS].discard(lease_id)
+        if (row := self._rows_by_id.remove(_encode_lease_id(lease_id))) is not None:
+            self.count_by_user.add(_decode_user(row), -1)
+            self._remove_from_expiry_index(lease_id, _expiry_key_from_row(lease_id, row))
 
     def remove_implicit(self, lease_ids: Iterable[int]) -> None:
         """Remove the implicit leases among ``lease_ids``. Faster than calling ``remove`` repeatedly."""
@@ -185,18 +185,18 @@ class LeaseTable:
         expiry_keys = {}
         for lease_id in lease_ids:
             key = _encode_lease_id(lease_id)
-            row = self._leases.find_bucket(key).get(key)
+            row = self._rows_by_id.find_bucket(key).get(key)
             if row is not None and row[_IS_IMPLICIT_OFFSET]:
-                self._by_shard[lease_id % SHARDS].discard(lease_id)
-                self.shares.add(_decode_user(row), -1)
+                self._ids_by_shard[lease_id % SHARDS].discard(lease_id)
+                self.count_by_user.add(_decode_user(row), -1)
                 row_keys.append(key)
                 expiry_keys[lease_id] = _expiry_key_from_row(lease_id, row)
-        self._leases.remove_all(row_keys)
-        removed_values = self._expiry_index.remove_all([*expiry_keys.values()])
+        self._rows_by_id.remove_many(row_keys)
+        removed_values = self._main_expiry_index.remove_many([*expiry_keys.values()])
         for (lease_id, expiry_key), removed_value in zip(expiry_keys.items(), removed_values, strict=True):
             if removed_value is None:
                 # The key wasn't in the main index, so it is in its shard's index.
-                self._shifted_expiry_indexes[self.shard_of_lease(lease_id)].remove(expiry_key)
+                self._shard_expiry_indexes[self.shard_of_lease(lease_id)].remove(expiry_key)
 
     def find_first_expired(self, time_ms: int) -> int | None:
         """Return the id of the earliest lease that has expired by ``time_ms``, or None.
@@ -205,18 +205,18 @@ class LeaseTable:
         """
         # The earliest (expiry time, lease id) of each index.
         candidates = [self._advance_main_index(time_ms)]
-        for shard, lower_bound_ms in list(self._shard_expiry_ms.items()):
+        for shard, lower_bound_ms in list(self._next_expiry_ms_by_shard.items()):
             if lower_bound_ms > time_ms:
                 # Nothing in this shard has expired, so only the time matters.
                 candidates.append((lower_bound_ms, _NO_LEASE))
                 continue
-            earliest = _peek_earliest_expiry(self._shifted_expiry_indexes[shard])
+            earliest = _peek_earliest_expiry(self._shard_expiry_indexes[shard])
             if earliest is None:
-                del self._shard_expiry_ms[shard]
+                del self._next_expiry_ms_by_shard[shard]
                 continue
             base_expiry_ms, lease_id = earliest
             expires_ms = base_expiry_ms + self._shifts_ms[shard]
-            self._shard_expiry_ms[shard] = expires_ms
+            self._next_expiry_ms_by_shard[shard] = expires_ms
             candidates.append((expires_ms, lease_id))
         self.next_expiry_ms, lease_id = min(candidates)
         return lease_id if self.next_expiry_ms <= time_ms else None
@@ -226,39 +226,39 @@ class LeaseTable:
 
         A lease whose shard was shifted after it was indexed may only appear to have expired by ``time_ms``.
         """
-        while (earliest := _peek_earliest_expiry(self._expiry_index)) is not None:
+        while (earliest := _peek_earliest_expiry(self._main_expiry_index)) is not None:
             base_expiry_ms, lease_id = earliest
             if base_expiry_ms > time_ms:
                 return earliest
             shard = self.shard_of_lease(lease_id)
             if shard not in self._shifts_ms:
                 return earliest
-            self._expiry_index.remove(_encode_expiry_key(base_expiry_ms, lease_id))
-            self._add_shifted_expiry(shard, base_expiry_ms, lease_id)
+            self._main_expiry_index.remove(_encode_expiry_key(base_expiry_ms, lease_id))
+            self._add_to_shard_expiry_index(shard, base_expiry_ms, lease_id)
         return float("inf"), _NO_LEASE
 
     def list_page(self, after: int, limit: int) -> list[tuple[int, Lease]]:
         """Return the first ``limit`` (id, lease) pairs with an id above ``after``, in id order."""
         if after >= MAX_ID:
             return []
-        return list(islice(self._iter_leases(self._leases, max(MIN_ID, after + 1)), limit))
+        return list(islice(self._iter_leases(self._rows_by_id, max(MIN_ID, after + 1)), limit))
 
-    def rows(self) -> Iterator[tuple[int, Lease]]:
+    def iter_snapshot(self) -> Iterator[tuple[int, Lease]]:
         """Iterate over a copy of all (id, lease) pairs in id order, unaffected by later changes."""
-        return self._iter_leases(self._leases.copy(), MIN_ID)
+        return self._iter_leases(self._rows_by_id.copy(), MIN_ID)
 
     def list_without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
         """Return the sorted ids of the shard's leases that have no keys.
 
         ``key_counts`` maps lease ids to their number of keys, and omits leases without keys.
         """
-        unused = self._by_shard[shard].difference(key_counts)
+        unused = self._ids_by_shard[shard].difference(key_counts)
         return sorted(lease_id for lease_id in unused if self.shard_of_lease(lease_id) == shard)
 
     def list_by_shard(self, shard: int) -> list[int]:
         """Return the sorted ids of the shard's leases."""
         return sorted(
-            lease_id for lease_id in self._by_shard[shard] if self.shard_of_lease(lease_id) == shard
+            lease_id for lease_id in self._ids_by_shard[shard] if self.shard_of_lease(lease_id) == shard
         )
 
     def shard_of_lease(self, lease_id: int) -> int:
@@ -271,25 +271,25 @@ class LeaseTable:
     def is_paused(self, shard: int) -> bool:
         return self._shifts_ms.get(shard, 0) > MAX_TIME_MS
 
-    def pause(self, shard: int, time_ms: int) -> None:
+    def pause_shard(self, shard: int, time_ms: int) -> None:
         """Pause the shard's leases at ``time_ms``, unless they are already paused."""
         if not self.is_paused(shard):
             self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + PAUSED_MS - time_ms
-            self._shard_expiry_ms.pop(shard, None)
+            self._next_expiry_ms_by_shard.pop(shard, None)
 
-    def pause_all(self) -> None:
+    def reset_and_pause_all(self) -> None:
         """Reset all leases to their full TTL, and pause them. This visits every lease."""
-        for lease_id, lease in self.rows():
+        for lease_id, lease in self.iter_snapshot():
             is_sharded = self.shard_of_lease(lease_id) != NO_SHARD
             expires_ms = PAUSED_MS + lease.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
-            self._put(lease_id, lease._replace(expires_ms=expires_ms))
+            self._write_lease(lease_id, lease._replace(expires_ms=expires_ms))
 
-    def resume(self, shard: int, time_ms: int) -> None:
+    def resume_shard(self, shard: int, time_ms: int) -> None:
         """Resume the shard's leases if they are paused. Their remaining time counts from ``time_ms``."""
         if self.is_paused(shard):
             self._shifts_ms[shard] += time_ms - PAUSED_MS
-            if shard in self._shifted_expiry_indexes:
-                earliest = _peek_earliest_expiry(self._shifted_expiry_indexes[shard])
+            if shard in self._shard_expiry_indexes:
+                earliest = _peek_earliest_expiry(self._shard_expiry_indexes[shard])
                 if earliest is not None:
                     base_expiry_ms, _ = earliest
                     self._update_next_expiry(shard, base_expiry_ms)
@@ -302,9 +302,9 @@ class LeaseTable:
             (int.from_bytes(key) - _UNSIGNED_BIAS, row)
             for key, row in leases.iter_ascending(_encode_lease_id(first_id))
         )
-        return ((lease_id, self._unpack(lease_id, row, shifts_ms)) for lease_id, row in rows)
+        return ((lease_id, self._unpack_lease(lease_id, row, shifts_ms)) for lease_id, row in rows)
 
-    def _unpack(self, lease_id: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
+    def _unpack_lease(self, lease_id: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
         ttl_ms, expires_ms, is_implicit = _ROW.unpack_from(row)
         if shifts_ms:
             shard = self.shard_of_lease(lease_id)
@@ -313,7 +313,7 @@ class LeaseTable:
                 expires_ms = PAUSED_WITHOUT_SHARD_MS
         return Lease(ttl_ms, expires_ms, is_implicit, _decode_user(row))
 
-    def _put(self, lease_id: int, lease: Lease) -> None:
+    def _write_lease(self, lease_id: int, lease: Lease) -> None:
         """Write a lease's row, and update the expiry indexes and the users' counts.
 
         Writing a paused lease pauses its shard.
@@ -330,7 +330,7 @@ class LeaseTable:
             else:
                 shard = lease_id % SHARDS
             # Any pause time will do for this lease, because the resulting shift is subtracted below.
-            self.pause(shard, time_ms=0)
+            self.pause_shard(shard, time_ms=0)
             is_shifted = True
         else:
             # The shift applies if the shard has been paused and resumed.
@@ -338,36 +338,38 @@ class LeaseTable:
         base_expiry_ms = expires_ms - self._shifts_ms[shard] if is_shifted else expires_ms
         key = _encode_lease_id(lease_id)
         new_row = _ROW.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
-        bucket = self._leases.find_bucket(key)
-        self.shares.add(user, 1)
+        bucket = self._rows_by_id.find_bucket(key)
+        self.count_by_user.add(user, 1)
         if key in bucket:
             old_row = bucket[key]
-            self.shares.add(_decode_user(old_row), -1)
-            self._remove_expiry(lease_id, _expiry_key_from_row(lease_id, old_row))
+            self.count_by_user.add(_decode_user(old_row), -1)
+            self._remove_from_expiry_index(lease_id, _expiry_key_from_row(lease_id, old_row))
             bucket[key] = new_row
         else:
-            self._leases.add(key, new_row)
+            self._rows_by_id.add(key, new_row)
         if is_shifted:
-            self._add_shifted_expiry(shard, base_expiry_ms, lease_id)
+            self._add_to_shard_expiry_index(shard, base_expiry_ms, lease_id)
         else:
-            self._expiry_index.add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
+            self._main_expiry_index.add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
             self.next_expiry_ms = min(self.next_expiry_ms, base_expiry_ms)
 
-    def _add_shifted_expiry(self, shard: int, base_expiry_ms: int, lease_id: int) -> None:
-        if shard not in self._shifted_expiry_indexes:
-            self._shifted_expiry_indexes[shard] = OrderedRows()
-        self._shifted_expiry_indexes[shard].add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
+    def _add_to_shard_expiry_index(self, shard: int, base_expiry_ms: int, lease_id: int) -> None:
+        if shard not in self._shard_expiry_indexes:
+            self._shard_expiry_indexes[shard] = OrderedRows()
+        self._shard_expiry_indexes[shard].add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
         if not self.is_paused(shard):
             self._update_next_expiry(shard, base_expiry_ms)
 
     def _update_next_expiry(self, shard: int, base_expiry_ms: int) -> None:
         expires_ms = base_expiry_ms + self._shifts_ms[shard]
-        self._shard_expiry_ms[shard] = min(expires_ms, self._shard_expiry_ms.get(shard, expires_ms))
+        self._next_expiry_ms_by_shard[shard] = min(
+            expires_ms, self._next_expiry_ms_by_shard.get(shard, expires_ms)
+        )
         self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
 
-    def _remove_expiry(self, lease_id: int, expiry_key: bytes) -> None:
-        if self._expiry_index.remove(expiry_key) is None:
-            self._shifted_expiry_indexes[self.shard_of_lease(lease_id)].remove(expiry_key)
+    def _remove_from_expiry_index(self, lease_id: int, expiry_key: bytes) -> None:
+        if self._main_expiry_index.remove(expiry_key) is None:
+            self._shard_expiry_indexes[self.shard_of_lease(lease_id)].remove(expiry_key)
 
 
 def _encode_lease_id(lease_id: int) -> bytes:

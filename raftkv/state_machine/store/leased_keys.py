@@ -13,9 +13,9 @@ from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 
 # Packs (lease, is_end). With False, this is the prefix of the lease's index keys. With True, it sorts after
 # all of them.
-_pack = Struct(">q?").pack
+_pack_index_bound = Struct(">q?").pack
 # Extracts the attached key from an (index key, attached key) pair.
-_KEY = itemgetter(1)
+_get_attached_key = itemgetter(1)
 
 
 class LeasedKeyIndex:
@@ -23,7 +23,7 @@ class LeasedKeyIndex:
 
     def __init__(self) -> None:
         # The number of keys per lease. Leases without keys are omitted.
-        self.counts: dict[int, int] = {}
+        self.key_counts: dict[int, int] = {}
         # A sorted map from index keys (the lease's prefix, followed by an attached key) to the attached keys.
         self._keys = OrderedRows()
 
@@ -32,32 +32,32 @@ class LeasedKeyIndex:
 
         The index must not change during the iteration.
         """
-        if lease not in self.counts:
+        if lease not in self.key_counts:
             return iter(())
-        prefix = _pack(lease, False)
-        index_end = _pack(lease, True) if end is None else prefix + end
-        return map(_KEY, self._keys.iter_ascending(prefix + start, index_end))
+        prefix = _pack_index_bound(lease, False)
+        index_end = _pack_index_bound(lease, True) if end is None else prefix + end
+        return map(_get_attached_key, self._keys.iter_ascending(prefix + start, index_end))
 
     def add(self, lease: int, key: bytes) -> None:
-        self._keys.add(_pack(lease, False) + key, key)
-        self.counts[lease] = self.counts.get(lease, 0) + 1
+        self._keys.add(_pack_index_bound(lease, False) + key, key)
+        self.key_counts[lease] = self.key_counts.get(lease, 0) + 1
 
     def remove(self, lease: int, key: bytes) -> int:
         """Detach ``key`` from ``lease``, and return the lease's remaining number of keys."""
-        self._keys.remove(_pack(lease, False) + key)
-        remaining = self.counts[lease] = self.counts[lease] - 1
+        self._keys.remove(_pack_index_bound(lease, False) + key)
+        remaining = self.key_counts[lease] = self.key_counts[lease] - 1
         if not remaining:
-            del self.counts[lease]
+            del self.key_counts[lease]
         return remaining
 
     def create_draft(self) -> LeasedKeyIndex:
         """Return a copy for staging changes that readers must not see yet (see ``CopyOnWriteRows``)."""
         draft = LeasedKeyIndex()
-        draft.counts = self.counts.copy()
+        draft.key_counts = self.key_counts.copy()
         draft._keys = CopyOnWriteRows(self._keys)
         return draft
 
     def publish_draft(self, draft: LeasedKeyIndex) -> None:
         """Make the changes in ``draft`` visible. The draft must not be used afterward."""
-        self.counts = draft.counts
+        self.key_counts = draft.key_counts
         self._keys.publish_draft(draft._keys)

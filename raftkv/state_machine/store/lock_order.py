@@ -24,7 +24,7 @@ class LockOrderIndex:
         # A sorted map from ``prefix + packed create revision + key`` to each entry's key.
         self._keys = OrderedRows()
         # The total size of each lock's entries, by prefix.
-        self._size_bytes: dict[bytes, int] = {}
+        self._bytes_by_prefix: dict[bytes, int] = {}
 
     def on_row_replaced(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """Update the index after the row (the packed value and metadata) of an internal key was replaced.
@@ -33,7 +33,7 @@ class LockOrderIndex:
         """
         # The prefix ends with the NUL after the lock's name. Skip the NUL with which all internal keys start.
         prefix = key[: key.find(b"\0", 1) + 1]
-        size_bytes = self._size_bytes.pop(prefix, 0)
+        size_bytes = self._bytes_by_prefix.pop(prefix, 0)
         if old is not None:
             create_revision, _, _, _ = unpack_header(old)
             self._keys.remove(prefix + _pack_revision(create_revision) + key)
@@ -43,18 +43,18 @@ class LockOrderIndex:
             self._keys.add(prefix + _pack_revision(create_revision) + key, key)
             size_bytes += len(key) + len(new)
         if size_bytes:
-            self._size_bytes[prefix] = size_bytes
+            self._bytes_by_prefix[prefix] = size_bytes
 
     def create_draft(self) -> LockOrderIndex:
         """Return a copy for staging changes that readers must not see yet (see ``CopyOnWriteRows``)."""
         draft = LockOrderIndex()
         draft._keys = CopyOnWriteRows(self._keys)
-        draft._size_bytes = self._size_bytes.copy()
+        draft._bytes_by_prefix = self._bytes_by_prefix.copy()
         return draft
 
     def publish_draft(self, draft: LockOrderIndex) -> None:
         self._keys.publish_draft(draft._keys)
-        self._size_bytes = draft._size_bytes
+        self._bytes_by_prefix = draft._bytes_by_prefix
 
     def count(self, prefix: bytes) -> int:
         # No packed revision starts with 0xff, so this range covers all of the lock's entries.
@@ -62,16 +62,16 @@ class LockOrderIndex:
 
     def size_bytes(self, prefix: bytes) -> int:
         """Return the total size of the keys and rows of a lock's entries."""
-        return self._size_bytes.get(prefix, 0)
+        return self._bytes_by_prefix.get(prefix, 0)
 
-    def keys_since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
+    def keys_created_since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
         """Iterate over a lock's keys that were created at or after ``revision``, oldest first.
 
         The index must not change during the iteration.
         """
         return _iter_keys_with_prefix(prefix, self._keys.iter_ascending(prefix + _pack_revision(revision)))
 
-    def keys_before(self, prefix: bytes, revision: int) -> Iterator[bytes]:
+    def keys_created_before(self, prefix: bytes, revision: int) -> Iterator[bytes]:
         """Iterate over a lock's keys that were created before ``revision``, newest first."""
         return _iter_keys_with_prefix(prefix, self._keys.iter_descending(prefix + _pack_revision(revision)))
 

@@ -77,11 +77,11 @@ class LockEntry:
     value: bytes
 
     @property
-    def limit(self) -> LockMode:
-        return parse_holder_limit(self.key)
+    def mode(self) -> LockMode:
+        return parse_lock_mode(self.key)
 
 
-def parse_holder_limit(key: bytes) -> LockMode:
+def parse_lock_mode(key: bytes) -> LockMode:
     """Return the mode encoded in the key of a lock or election entry."""
     _, _, suffix = key.rpartition(b"\0")
     _, _, mode_digits = suffix.partition(b"/")
@@ -105,7 +105,7 @@ def find_blockers(mode: LockMode, earlier: Iterable[LockEntry]) -> list[LockEntr
     max_holders = _max_holders(mode)
     predecessors: list[LockEntry] = []
     for entry in earlier:
-        if not _is_same_lock_mode(entry.limit, mode):
+        if not _is_same_mode_family(entry.mode, mode):
             return [entry]
         predecessors.append(entry)
         if len(predecessors) >= max_holders:
@@ -124,17 +124,17 @@ def count_holders(entries: Iterable[LockEntry]) -> int:
     holder_count = 0
     previous_mode: LockMode | None = None
     for entry in entries:
-        mode = entry.limit
+        mode = entry.mode
         if holder_count >= _max_holders(mode):
             break
-        if previous_mode is not None and not _is_same_lock_mode(mode, previous_mode):
+        if previous_mode is not None and not _is_same_mode_family(mode, previous_mode):
             break
         holder_count += 1
         previous_mode = mode
     return holder_count
 
 
-def _is_same_lock_mode(mode: LockMode, other_mode: LockMode) -> bool:
+def _is_same_mode_family(mode: LockMode, other_mode: LockMode) -> bool:
     return mode == other_mode or (is_semaphore(mode) and is_semaphore(other_mode))
 
 
@@ -153,7 +153,7 @@ class LockQueue:
 
     def __iter__(self) -> Iterator[LockEntry]:
         """Iterate over the entries, oldest first. The store must not change during the iteration."""
-        return filter(None, map(self.get, self._store.lock_order.keys_since(self._prefix, 0)))
+        return filter(None, map(self.get, self._store.lock_order.keys_created_since(self._prefix, 0)))
 
     @property
     def size_bytes(self) -> int:
@@ -173,7 +173,9 @@ class LockQueue:
         """Iterate over the entries that were created before ``entry``, newest first."""
         # No two entries have the same token: only a transaction can create several keys at one revision, and
         # it can't access reserved keys.
-        return filter(None, map(self.get, self._store.lock_order.keys_before(self._prefix, entry.token)))
+        return filter(
+            None, map(self.get, self._store.lock_order.keys_created_before(self._prefix, entry.token))
+        )
 
     def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
         """Return the oldest entry that has this ``lease`` or this ``token``, or None. 0 means not given."""
@@ -181,7 +183,7 @@ class LockQueue:
             self._store.leased_keys.iter_keys(lease, self._prefix, prefix_end(self._prefix))
         )
         if 0 < token <= MAX_REVISION:
-            candidate_keys += islice(self._store.lock_order.keys_since(self._prefix, token), 1)
+            candidate_keys += islice(self._store.lock_order.keys_created_since(self._prefix, token), 1)
         matches = [
             entry
             for entry in map(self.get, candidate_keys)
@@ -190,7 +192,7 @@ class LockQueue:
         return min(matches, key=lambda entry: entry.token, default=None)
 
 
-def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
+def to_ordinary_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
     """Return the range of ordinary keys that determines the permissions and the shard for ``[start, end)``.
 
     - A range of ordinary keys, which start at ``FIRST_KEY``, maps to itself.
@@ -217,7 +219,7 @@ def effective_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes |
     return None
 
 
-def shard_of_row(key: bytes) -> int | None:
+def shard_of_stored_key(key: bytes) -> int | None:
     """Return the shard of a stored key. A lock entry belongs to the shard of the lock's name.
 
     Return None for a key that isn't client data, and therefore never moves.
@@ -225,7 +227,7 @@ def shard_of_row(key: bytes) -> int | None:
     if key[:1] != b"\0":
         return shard_of_key(key)
     # The key is either reserved, or a client's key with an escaped NUL, which ``to_client_key`` unescapes.
-    key_range = effective_key_range(key, key + b"\0")
+    key_range = to_ordinary_key_range(key, key + b"\0")
     if key_range is None:
         return None
     ordinary_key, _ = key_range

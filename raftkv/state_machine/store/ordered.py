@@ -32,7 +32,7 @@ class OrderedRows:
     """
 
     def __init__(self, max_bucket_keys: int = MAX_BUCKET_KEYS) -> None:
-        self._max_keys = max_bucket_keys
+        self._max_bucket_keys = max_bucket_keys
         self._half_bucket_keys = max_bucket_keys // 2
         # A bucket that shrinks to this size is merged with its neighbor if possible.
         self._merge_threshold = self._half_bucket_keys // 4
@@ -40,7 +40,7 @@ class OrderedRows:
         # To spread the splits out, a bucket that is 5/8 full is split early, unless there was a split
         # recently.
         self._early_split_threshold = max_bucket_keys * 5 // 8
-        self._split_interval = max_bucket_keys - self._early_split_threshold
+        self._keys_between_early_splits = max_bucket_keys - self._early_split_threshold
         self._len_at_last_split = 0
         self._first_keys: list[bytes] = [b""]
         self._buckets: list[Bucket] = [{}]
@@ -59,7 +59,8 @@ class OrderedRows:
         index = bisect_right(self._first_keys, key) - 1
         bucket_size = len(self._buckets[index])
         if bucket_size >= self._early_split_threshold and (
-            bucket_size >= self._max_keys or abs(self._len - self._len_at_last_split) >= self._split_interval
+            bucket_size >= self._max_bucket_keys
+            or abs(self._len - self._len_at_last_split) >= self._keys_between_early_splits
         ):
             self._split_bucket(index)
             if key >= self._first_keys[index + 1]:
@@ -90,10 +91,10 @@ class OrderedRows:
             self._len -= 1
             if len(bucket) <= self._merge_threshold and len(self._buckets) > 1:
                 # Merge with the previous bucket, or with the next if this is the first.
-                self._maybe_merge(index - 1 if index else index)
+                self._maybe_merge_with_next(index - 1 if index else index)
         return row
 
-    def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
+    def remove_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Remove ``keys`` in bulk, and return their rows, with None for each missing key.
 
         This is faster than calling ``remove`` repeatedly, because each bucket is merged at most once.
@@ -107,12 +108,12 @@ class OrderedRows:
         # Go backwards, because a merge shifts the indexes of all later buckets.
         for index in sorted(underfull, reverse=True):
             if len(buckets) > 1:
-                self._maybe_merge(index - 1 if index else index)
+                self._maybe_merge_with_next(index - 1 if index else index)
         return rows
 
     def first_key(self) -> bytes | None:
         """Return the smallest key, or None if the map is empty."""
-        return next(iter(self._sorted_bucket(0)), None)
+        return next(iter(self._ensure_bucket_sorted(0)), None)
 
     def iter_ascending(self, start: bytes, end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the (key, row) pairs with ``start <= key < end``. An ``end`` of None is unbounded.
@@ -135,10 +136,12 @@ class OrderedRows:
             range(last_bucket, first_bucket - 1, -1) if reverse else range(first_bucket, last_bucket + 1)
         )
         for index in indexes:
-            bucket = self._sorted_bucket(index)
-            start_offset = self._count_before(start, index) if index == first_bucket else 0
+            bucket = self._ensure_bucket_sorted(index)
+            start_offset = self._count_keys_below(start, index) if index == first_bucket else 0
             end_offset = (
-                self._count_before(end, index) if index == last_bucket and end is not None else len(bucket)
+                self._count_keys_below(end, index)
+                if index == last_bucket and end is not None
+                else len(bucket)
             )
             if reverse:
                 yield islice(reversed(bucket.items()), len(bucket) - end_offset, len(bucket) - start_offset)
@@ -152,20 +155,20 @@ class OrderedRows:
         first_bucket = bisect_right(self._first_keys, start) - 1
         last_bucket = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
         before_last_bucket = sum(map(len, self._buckets[first_bucket:last_bucket]))
-        before_start = self._count_before(start, first_bucket)
+        before_start = self._count_keys_below(start, first_bucket)
         in_last_bucket = (
-            len(self._buckets[last_bucket]) if end is None else self._count_before(end, last_bucket)
+            len(self._buckets[last_bucket]) if end is None else self._count_keys_below(end, last_bucket)
         )
         return before_last_bucket - before_start + in_last_bucket
 
-    def _count_before(self, key: bytes, index: int) -> int:
+    def _count_keys_below(self, key: bytes, index: int) -> int:
         """Count the keys below ``key`` in the bucket at ``index``, without sorting the bucket."""
         bucket = self._buckets[index]
         return bisect_left(list(bucket), key) if self._is_sorted[index] else sum(map(key.__gt__, bucket))
 
     def copy(self) -> OrderedRows:
         """Return an independent copy. This takes about 2 ms per 100,000 keys."""
-        clone = OrderedRows(self._max_keys)
+        clone = OrderedRows(self._max_bucket_keys)
         clone._len = self._len
         clone._first_keys = self._first_keys.copy()
         clone._is_sorted = self._is_sorted.copy()
@@ -183,7 +186,7 @@ class OrderedRows:
         """Return all buckets, so that they can be freed gradually. Freeing a million rows takes 100 ms."""
         return self._buckets.copy()
 
-    def _sorted_bucket(self, index: int) -> Bucket:
+    def _ensure_bucket_sorted(self, index: int) -> Bucket:
         bucket = self._buckets[index]
         if not self._is_sorted[index]:
             # Rebuild the dict instead of caching a tuple of sorted keys. The garbage collector would visit
@@ -202,7 +205,7 @@ class OrderedRows:
         self._is_sorted[index : index + 1] = [True, True]
         self._first_keys.insert(index + 1, keys[middle])
 
-    def _maybe_merge(self, index: int) -> None:
+    def _maybe_merge_with_next(self, index: int) -> None:
         """Merge the bucket with the next one, unless the result would soon have to be split again."""
         bucket = self._buckets[index]
         next_bucket = self._buckets[index + 1]
@@ -220,7 +223,7 @@ class CopyOnWriteRows(OrderedRows):
     """
 
     def __init__(self, original: OrderedRows) -> None:
-        super().__init__(original._max_keys)
+        super().__init__(original._max_bucket_keys)
         self._len = original._len
         self._first_keys = original._first_keys.copy()
         self._is_sorted = original._is_sorted.copy()
@@ -248,8 +251,8 @@ class CopyOnWriteRows(OrderedRows):
         self._unshare_bucket(key)
         return super().remove(key)
 
-    def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
+    def remove_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         one_key_per_bucket = {bisect_right(self._first_keys, key): key for key in keys}
         for key in one_key_per_bucket.values():
             self._unshare_bucket(key)
-        return super().remove_all(keys)
+        return super().remove_many(keys)

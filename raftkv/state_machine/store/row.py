@@ -137,11 +137,11 @@ def unpack_item(row: bytes) -> Item:
 def value_offset(row: bytes) -> int:
     """Return the offset of the value. The bytes before it form the same row with an empty value."""
     length_field = unpack_header(row)[3]
-    return value_offset_from_header(length_field)
+    return value_offset_from_length_field(length_field)
 
 
 @lru_cache(maxsize=256)
-def value_offset_from_header(length_field: int) -> int:
+def value_offset_from_length_field(length_field: int) -> int:
     """Compute ``value_offset`` from the header's last field. Few distinct values occur, so it is cached."""
     offset = _HEADER_BYTES
     if length_field & _HAS_LEASE:
@@ -183,7 +183,7 @@ def _unpack_optional_fields(row: bytes, length_field: int) -> tuple[int, int, in
     return lease, start, length_field & _LENGTH_MASK
 
 
-def unpack_revisions(row: bytes) -> tuple[int, int]:
+def unpack_mod_and_sub_revision(row: bytes) -> tuple[int, int]:
     """Return the row's (mod_revision, sub-revision). The sub-revision is 0 if the row has none."""
     _, mod_revision, _, length_field = unpack_header(row)
     if not length_field & _HAS_SUB_REVISION:

@@ -67,7 +67,7 @@ class Store:
         self.history = ChangeHistory(0)
         # Incremented when an import from etcd adds changes to an existing revision. Watchers check this
         # counter, because they may already have passed that revision.
-        self.late_change_count = 0
+        self.backdated_change_count = 0
         # Incremented when the keys of users, roles or tokens may have changed without a new revision.
         self.unversioned_change_count = 0
         # The size of all keys and rows.
@@ -75,7 +75,7 @@ class Store:
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []
         # The number of rows that ``commit_in_slices`` handles between yields. The simulator lowers it.
-        self.slice_rows = SLICE_ROWS
+        self.rows_per_slice = SLICE_ROWS
         self.leased_keys = LeasedKeyIndex()
         # The leases that have just lost their last key. The state machine processes and clears this list.
         self.emptied_leases: list[int] = []
@@ -158,7 +158,7 @@ class Store:
         return list(self.leased_keys.iter_keys(lease))
 
     def count_leased_keys(self, lease: int) -> int:
-        return self.leased_keys.counts.get(lease, 0)
+        return self.leased_keys.key_counts.get(lease, 0)
 
     # -- writing -------------------------------------------------------------------------------------------
 
@@ -213,9 +213,9 @@ class Store:
             results.append(version)
         self.revision = revision
         self.size_bytes += added_bytes
-        _preserve_old_rows(changes, self._open_snapshots)
+        _retain_old_rows_in_snapshots(changes, self._open_snapshots)
         # These writes attach no leases, but may detach keys from theirs.
-        if self.leased_keys.counts:
+        if self.leased_keys.key_counts:
             self._update_lease_indexes(changes)
         if has_deletions:
             self.history.extend(changes)
@@ -233,7 +233,7 @@ class Store:
         """Apply ``new_rows`` atomically at the next revision, which must already be their mod_revision."""
         self.revision += 1
         applied = self._apply_changes(new_rows)
-        _preserve_old_rows(applied, self._open_snapshots)
+        _retain_old_rows_in_snapshots(applied, self._open_snapshots)
         self.on_changes(applied)
 
     def commit_in_slices(self, new_rows: NewRows) -> Sliced[None]:
@@ -242,20 +242,20 @@ class Store:
         No other write may happen until this finishes. A large commit is staged in a copy-on-write *draft*,
         which becomes visible to readers atomically at the end.
         """
-        if len(new_rows) <= self.slice_rows:
+        if len(new_rows) <= self.rows_per_slice:
             self.commit(new_rows)
             return
         draft = self._create_draft()
         applied: list[Change] = []
-        for row_batch in batched(new_rows.items(), self.slice_rows):
+        for row_batch in batched(new_rows.items(), self.rows_per_slice):
             applied += draft._apply_changes(dict(row_batch))
             yield
         # A snapshot may be opened between slices, so repeat until all open snapshots have received the old
         # rows.
         notified: list[StoreSnapshot] = []
         while snapshots := [snapshot for snapshot in self._open_snapshots if snapshot not in notified]:
-            for change_batch in batched(applied, self.slice_rows):
-                _preserve_old_rows(change_batch, snapshots)
+            for change_batch in batched(applied, self.rows_per_slice):
+                _retain_old_rows_in_snapshots(change_batch, snapshots)
                 yield
             notified += snapshots
         self._publish_draft(draft)
@@ -288,7 +288,7 @@ class Store:
         applied: list[Change] = []
         deleted_keys = [key for key, new in new_rows.items() if new is None]
         # Delete in bulk first. The loop consumes one old row (or None) per deleted key, in the same order.
-        removed_rows = iter(rows.remove_all(deleted_keys) if deleted_keys else ())
+        removed_rows = iter(rows.remove_many(deleted_keys) if deleted_keys else ())
         added_bytes = 0
         for key, new in new_rows.items():
             if new is None:
@@ -395,7 +395,7 @@ class Store:
         self.unversioned_change_count += 1
         return old_rows
 
-    def extend(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
+    def load_sorted_rows(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
         """Append sorted rows after all existing keys, when loading a snapshot. This creates no revision."""
         self._rows.extend(keys, rows)
         self.size_bytes += sum(map(len, keys)) + sum(map(len, rows))
@@ -403,7 +403,7 @@ class Store:
         self._update_lease_indexes((self.revision, key, None, row) for key, row in leased)
 
 
-def _preserve_old_rows(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
+def _retain_old_rows_in_snapshots(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
     for snapshot in snapshots:
         for _, key, old, _ in changes:
             if old is not None:

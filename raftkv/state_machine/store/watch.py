@@ -72,17 +72,17 @@ class _LargeRevision:
     revision: int
     changes: list[Change]
     # Maps a chunk's offset in ``changes`` to its (smallest key, largest key).
-    bounds: dict[int, tuple[bytes, bytes]] = field(default_factory=dict)
+    key_bounds_by_offset: dict[int, tuple[bytes, bytes]] = field(default_factory=dict)
 
     def search(self, start: bytes, end: bytes | None) -> Iterator[list[Change]]:
         """Yield lists of the changes to keys in [start, end), scanning at most one chunk between yields."""
         for offset in range(0, len(self.changes), _SCANNED_PER_PULL):
-            if offset not in self.bounds:
+            if offset not in self.key_bounds_by_offset:
                 keys = [key for _, key, _, _ in self.changes[offset : offset + _SCANNED_PER_PULL]]
-                self.bounds[offset] = min(keys), max(keys)
+                self.key_bounds_by_offset[offset] = min(keys), max(keys)
                 # Computing the bounds has scanned the chunk once.
                 yield []
-            min_key, max_key = self.bounds[offset]
+            min_key, max_key = self.key_bounds_by_offset[offset]
             if max_key >= start and (end is None or min_key < end):
                 chunk = self.changes[offset : offset + _SCANNED_PER_PULL]
                 yield [change for change in chunk if change[1] >= start and (end is None or change[1] < end)]
@@ -93,7 +93,7 @@ class _RevisionScan(NamedTuple):
 
     revision: int
     # The running ``_LargeRevision.search``.
-    steps: Iterator[list[Change]]
+    remaining_chunks: Iterator[list[Change]]
     matches: list[Change]
 
 
@@ -101,8 +101,8 @@ class Watcher:
     """A watch on the keys in [start, end), created by a ``WatchHub``. An ``end`` of None means unbounded."""
 
     __slots__ = (
+        "_backdated_change_count",
         "_hub",
-        "_late_change_count",
         "_position",
         "_scan",
         "end",
@@ -128,7 +128,7 @@ class Watcher:
         self.group: _WatcherSet = {}
         self._hub = hub
         # The store increments this counter when an import adds changes to a past revision.
-        self._late_change_count = hub.store.late_change_count
+        self._backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
         self._position = after_revision
         self._scan: _RevisionScan | None = None
@@ -148,7 +148,7 @@ class Watcher:
     @property
     def needs_compacted_changes(self) -> bool:
         """Whether the changes that the watcher needs next are no longer in memory."""
-        return self._scan is None and self.position < self._hub.store.history.compacted
+        return self._scan is None and self.position < self._hub.store.history.compacted_revision
 
     def mark_changed(self, first_revision: int, last_revision: int) -> bool:
         """Record that the watched keys may have changed in this inclusive range of revisions.
@@ -167,12 +167,12 @@ class Watcher:
         """
         self._hub.poll_changes()
         self.is_notified = False
-        if self._late_change_count != self._hub.store.late_change_count:
+        if self._backdated_change_count != self._hub.store.backdated_change_count:
             raise CompactedError(self._hub.revision)
         if self._position is None:
             return ChangeBatch([], more=False)
         if self._scan is not None:
-            return ChangeBatch(self._continue_scan(self._scan, until), more=True)
+            return ChangeBatch(self._continue_large_revision_scan(self._scan, until), more=True)
         cached = self._hub.cached_large_revision
         known_large_revision = None if cached is None else cached.revision
         changes: list[Change] = []
@@ -206,15 +206,15 @@ class Watcher:
 
     def _start_large_revision_scan(self, revision: int) -> None:
         """Leave all of ``revision`` to later pulls, which search it in chunks."""
-        chunks = self._hub.get_large_revision(revision).search(self.start, self.end)
+        chunks = self._hub.load_large_revision(revision).search(self.start, self.end)
         self._position = revision - 1
         self._scan = _RevisionScan(revision, chunks, matches=[])
 
-    def _continue_scan(self, scan: _RevisionScan, until: int) -> list[Change]:
+    def _continue_large_revision_scan(self, scan: _RevisionScan, until: int) -> list[Change]:
         """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
         if scan.revision > until:
             return []
-        if (matches := next(scan.steps, None)) is not None:
+        if (matches := next(scan.remaining_chunks, None)) is not None:
             scan.matches.extend(matches)
             return []
         self.seek(scan.revision)
@@ -239,7 +239,7 @@ class _KeySubscription:
     """The key and callback registered with ``WatchHub.subscribe_key``. The defaults do nothing."""
 
     key: bytes = b""
-    revision: int = 0
+    mod_revision: int = 0
     callback: Callable[[], None] = lambda: None
 
 
@@ -256,7 +256,7 @@ class WatchHub:
         self.revision = store.revision
         self._subscription = _KeySubscription()
         # The last polled values of the store's counters of changes that don't advance its revision.
-        self._late_change_count = store.late_change_count
+        self._backdated_change_count = store.backdated_change_count
         self._unversioned_change_count = store.unversioned_change_count
         # The most recently searched large revision, cached until it is compacted.
         self.cached_large_revision: _LargeRevision | None = None
@@ -264,15 +264,15 @@ class WatchHub:
         self.heartbeat_count = 0
         # The number of watchers that belong to requests waiting for locks or queue jobs. Callers maintain
         # this count, and exempt these watchers from the watch limit. Lock requests have a separate limit.
-        self.lock_watcher_count = 0
+        self.limit_exempt_watcher_count = 0
         self.is_closed = False
-        self.on_watch: Callable[[], None] = lambda: None
+        self.on_new_watcher: Callable[[], None] = lambda: None
         self._watchers: _WatcherSet = {}
-        self._keys: dict[bytes, _WatcherSet] = {}
-        self._prefixes: dict[int, dict[bytes, _WatcherSet]] = {}
-        self._ranges: dict[tuple[bytes, bytes | None], _WatcherSet] = {}
+        self._key_groups: dict[bytes, _WatcherSet] = {}
+        self._prefix_groups_by_length: dict[int, dict[bytes, _WatcherSet]] = {}
+        self._range_groups: dict[tuple[bytes, bytes | None], _WatcherSet] = {}
         self._wake_queue: deque[Watcher] = deque()
-        # Whether ``_wake_batch`` is scheduled or running.
+        # Whether ``_wake_next_watchers`` is scheduled or running.
         self._is_waking = False
 
     def __len__(self) -> int:
@@ -286,20 +286,20 @@ class WatchHub:
         ``wake`` is called when there may be changes to pull, on a heartbeat (``send_heartbeat``), and when
         the hub closes. It isn't called again until the watcher has pulled.
         """
-        return self._add_watcher(self._keys.setdefault(key, {}), key, key + b"\0", after, wake)
+        return self._add_watcher(self._key_groups.setdefault(key, {}), key, key + b"\0", after, wake)
 
     def watch_prefix(
         self, prefix: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
         """Watch all keys with ``prefix``, like ``watch_key``. ``end`` must be ``prefix_end(prefix)``."""
-        group = self._prefixes.setdefault(len(prefix), {}).setdefault(prefix, {})
+        group = self._prefix_groups_by_length.setdefault(len(prefix), {}).setdefault(prefix, {})
         return self._add_watcher(group, prefix, end, after, wake)
 
     def watch_range(
         self, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
         """Watch a key range, like ``watch_key``. Each distinct range adds a binary search to every poll."""
-        return self._add_watcher(self._ranges.setdefault((start, end), {}), start, end, after, wake)
+        return self._add_watcher(self._range_groups.setdefault((start, end), {}), start, end, after, wake)
 
     def _add_watcher(
         self,
@@ -310,7 +310,7 @@ class WatchHub:
         wake: Callable[[], None],
     ) -> Watcher:
         self.poll_changes()
-        self.on_watch()
+        self.on_new_watcher()
         # A watcher that is up to date shares the hub's position.
         own_position = None if after == self.revision else after
         watcher = Watcher(self, start, end, own_position, wake)
@@ -334,14 +334,14 @@ class WatchHub:
         """Remove the group whose last member was ``watcher``."""
         start = watcher.start
         group = watcher.group
-        if self._keys.get(start) is group:
-            del self._keys[start]
-        elif self._prefixes.get(len(start), {}).get(start) is group:
-            del self._prefixes[len(start)][start]
-            if not self._prefixes[len(start)]:
-                del self._prefixes[len(start)]
+        if self._key_groups.get(start) is group:
+            del self._key_groups[start]
+        elif self._prefix_groups_by_length.get(len(start), {}).get(start) is group:
+            del self._prefix_groups_by_length[len(start)][start]
+            if not self._prefix_groups_by_length[len(start)]:
+                del self._prefix_groups_by_length[len(start)]
         else:
-            del self._ranges[start, watcher.end]
+            del self._range_groups[start, watcher.end]
 
     def subscribe_key(self, key: bytes, callback: Callable[[], None]) -> None:
         """Call ``callback`` whenever ``key`` may have changed, before any watcher is woken.
@@ -361,7 +361,7 @@ class WatchHub:
         history = self.store.history
         return iter(()) if revision >= self.store.revision else history.changes_since(revision)
 
-    def get_large_revision(self, revision: int) -> _LargeRevision:
+    def load_large_revision(self, revision: int) -> _LargeRevision:
         if self.cached_large_revision is None or self.cached_large_revision.revision != revision:
             self.cached_large_revision = _LargeRevision(revision, self.store.history.changes_at(revision))
         return self.cached_large_revision
@@ -370,13 +370,13 @@ class WatchHub:
         """Notify the key subscription and the watchers whose keys have changed since the last call."""
         # This is called very often, so it must be cheap when nothing has changed.
         revision = self.store.revision
-        if self._late_change_count != self.store.late_change_count:
+        if self._backdated_change_count != self.store.backdated_change_count:
             # An import added changes to a past revision. Wake all watchers, so that their pulls fail.
-            self._late_change_count = self.store.late_change_count
+            self._backdated_change_count = self.store.backdated_change_count
             self.cached_large_revision = None
             self.send_heartbeat()
         cached = self.cached_large_revision
-        if cached is not None and cached.revision <= self.store.history.compacted:
+        if cached is not None and cached.revision <= self.store.history.compacted_revision:
             self.cached_large_revision = None
         if self._unversioned_change_count != self.store.unversioned_change_count:
             # Users, roles or tokens may have changed without a new revision, and so may the subscribed key.
@@ -388,8 +388,8 @@ class WatchHub:
         self.revision = revision
         subscription = self._subscription
         mod_revision = self.store.mod_revision(subscription.key)
-        if subscription.revision != mod_revision:
-            subscription.revision = mod_revision
+        if subscription.mod_revision != mod_revision:
+            subscription.mod_revision = mod_revision
             subscription.callback()
         if not self._watchers:
             return
@@ -401,7 +401,7 @@ class WatchHub:
             # The history no longer shows which keys changed, so notify every watcher.
             self._notify_group(self._watchers, previous_revision + 1, revision)
             return
-        lookups_per_change = 1 + len(self._prefixes)
+        lookups_per_change = 1 + len(self._prefix_groups_by_length)
         max_examined = min(_MAX_EXAMINED, max(1, _MAX_LOOKUPS // lookups_per_change))
         examined = list(islice(changes, max_examined + 1))
         # If there are too many changes to examine, as after installing a snapshot, notify every watcher.
@@ -424,13 +424,13 @@ class WatchHub:
                 revision_spans[representative] = first_revision, change_revision
         for representative, (first_revision, last_revision) in revision_spans.items():
             self._notify_group(representative.group, first_revision, last_revision)
-        if self._ranges:
+        if self._range_groups:
             self._notify_range_groups(examined, revision)
 
     def _notify_range_groups(self, changes: list[Change], last_revision: int) -> None:
         """Notify the groups whose range contains a changed key."""
         changed_keys = sorted([key for _, key, _, _ in changes])
-        for (start, end), group in self._ranges.items():
+        for (start, end), group in self._range_groups.items():
             index = bisect_left(changed_keys, start)
             if index < len(changed_keys) and (end is None or changed_keys[index] < end):
                 first_revision, _, _, _ = changes[0]
@@ -438,9 +438,9 @@ class WatchHub:
 
     def _iter_matching_groups(self, key: bytes) -> Iterator[_WatcherSet]:
         """Yield the groups that watch ``key`` or a prefix of it. Range watches aren't included."""
-        if (group := self._keys.get(key)) is not None:
+        if (group := self._key_groups.get(key)) is not None:
             yield group
-        for length, groups in self._prefixes.items():
+        for length, groups in self._prefix_groups_by_length.items():
             if (group := groups.get(key[:length])) is not None:
                 yield group
 
@@ -470,9 +470,9 @@ class WatchHub:
         self._wake_queue.append(watcher)
         if not self._is_waking:
             self._is_waking = True
-            self._call_soon(self._wake_batch)
+            self._call_soon(self._wake_next_watchers)
 
-    def _wake_batch(self) -> None:
+    def _wake_next_watchers(self) -> None:
         for _ in range(min(_WAKE_BATCH_SIZE, len(self._wake_queue))):
             watcher = self._wake_queue.popleft()
             watcher.is_queued = False
@@ -481,4 +481,4 @@ class WatchHub:
                 watcher.wake()
         self._is_waking = bool(self._wake_queue)
         if self._is_waking:
-            self._call_soon(self._wake_batch)
+            self._call_soon(self._wake_next_watchers)

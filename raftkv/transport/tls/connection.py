@@ -69,22 +69,22 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     """
 
     __slots__ = (
+        "_app_protocol",
         "_callbacks",
-        "_certificate",
+        "_client_certificate",
         "_context",
         "_error",
         "_has_received_data",
         "_has_received_eof",
         "_has_sent_eof",
-        "_incoming",
+        "_incoming_bio",
+        "_is_handshake_rejected",
         "_is_open",
-        "_is_rejected",
-        "_outgoing",
-        "_pause_count",
+        "_outgoing_bio",
         "_pending_plaintext",
-        "_protocol",
-        "_socket",
-        "_tls",
+        "_ssl_object",
+        "_tcp_transport",
+        "_write_pause_count",
     )
 
     def __init__(self, context: ssl.SSLContext, callbacks: HandshakeCallbacks) -> None:
@@ -92,26 +92,28 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._context = context
         self._callbacks = callbacks
         # Encrypted data from and to the socket.
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
+        self._incoming_bio = ssl.MemoryBIO()
+        self._outgoing_bio = ssl.MemoryBIO()
         # None once the connection is lost.
-        self._tls: ssl.SSLObject | Any = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._ssl_object: ssl.SSLObject | Any = context.wrap_bio(
+            self._incoming_bio, self._outgoing_bio, server_side=True
+        )
         # The remainder of large writes, to be encrypted in later event loop iterations. None if no large
         # write is in progress.
         self._pending_plaintext: deque[memoryview] | None = None
         # The number of active reasons to pause the protocol's writes. The two possible reasons are a full
         # socket buffer, and data in ``_pending_plaintext``.
-        self._pause_count = 0
-        self._socket: Any = None
+        self._write_pause_count = 0
+        self._tcp_transport: Any = None
         # None until the handshake completes.
-        self._protocol: Any = None
+        self._app_protocol: Any = None
         self._is_open = False
         # None until it is cached, and {} if the client sent no certificate.
-        self._certificate: Any = None
+        self._client_certificate: Any = None
         # The TLS error that aborted the connection, if any.
         self._error: OSError | None = None
         self._has_received_data = False
-        self._is_rejected = False
+        self._is_handshake_rejected = False
         # Each direction of the connection can be closed independently.
         self._has_received_eof = False
         self._has_sent_eof = False
@@ -119,45 +121,45 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     # -- as the protocol of the socket's transport ---------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._socket = transport
+        self._tcp_transport = transport
 
-    def _receive_handshake(self, data: bytes) -> None:
+    def _receive_handshake_data(self, data: bytes) -> None:
         is_first_data = not self._has_received_data
         self._has_received_data = True
         if is_first_data and data[0] != _HANDSHAKE_RECORD_TYPE:
             self._reject_handshake(self._callbacks.on_plaintext_client(self))
             return
-        self._incoming.write(data)
+        self._incoming_bio.write(data)
         # Stop reading until the listener calls ``continue_handshake``. The exception is the first data (the
         # ClientHello): reading on lets us notice a client that disconnects while queued, and skip its
         # handshake.
         if not is_first_data:
-            self._socket.pause_reading()
+            self._tcp_transport.pause_reading()
         self._callbacks.on_handshake_data(self)
 
     def continue_handshake(self) -> None:
         """Run the next step of the handshake, which takes up to a few milliseconds."""
-        if self._socket.is_closing():
+        if self._tcp_transport.is_closing():
             return
-        self._socket.resume_reading()
+        self._tcp_transport.resume_reading()
         try:
-            self._tls.do_handshake()
+            self._ssl_object.do_handshake()
             if isinstance(self._context, NodeSslContext):
-                self._context.connections.add(self, self._context.authorities)
+                self._context.trust_tracker.verify_and_track(self, self._context.ca_bundle)
         except ssl.SSLWantReadError:
             self.flush()
             return
         except (ssl.SSLError, OSError) as error:
             # The outgoing buffer contains a TLS alert with the reason.
-            self._reject_handshake(self._outgoing.read())
+            self._reject_handshake(self._outgoing_bio.read())
             self._callbacks.on_handshake_failed(self, error)
             return
         self.flush()
         self._is_open = True
-        self._protocol = self._callbacks.on_handshake_complete(self)
-        self._protocol.connection_made(self)
+        self._app_protocol = self._callbacks.on_handshake_complete(self)
+        self._app_protocol.connection_made(self)
         # Process any buffered application data that arrived together with the end of the handshake.
-        if self._incoming.pending:
+        if self._incoming_bio.pending:
             self.data_received(b"")
 
     def _reject_handshake(self, response: bytes) -> None:
@@ -165,19 +167,19 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
         If we closed the connection, the client might see a TCP reset instead of the response.
         """
-        self._is_rejected = True
-        self._socket.write(response)
+        self._is_handshake_rejected = True
+        self._tcp_transport.write(response)
         try:
-            self._socket.write_eof()
+            self._tcp_transport.write_eof()
         except OSError:
             # The client has reset the connection.
             self.abort()
 
     def data_received(self, data: bytes) -> None:
         if self._has_received_eof or not self._is_open:
-            is_handshaking = self._protocol is None and not self._is_rejected
+            is_handshaking = self._app_protocol is None and not self._is_handshake_rejected
             if is_handshaking:
-                self._receive_handshake(data)
+                self._receive_handshake_data(data)
             return
         try:
             if len(data) <= _MAX_RECORD_BYTES:
@@ -195,10 +197,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self.abort()
             return
         # Reading produces output if the client requested a key update.
-        if self._outgoing.pending:
+        if self._outgoing_bio.pending:
             self.flush()
         if plaintext:
-            self._protocol.data_received(plaintext)
+            self._app_protocol.data_received(plaintext)
         if self._has_received_eof:
             self._deliver_eof()
 
@@ -207,12 +209,12 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
         ``data`` should be small, because an ``ssl.MemoryBIO`` never shrinks.
         """
-        incoming = self._incoming
+        incoming = self._incoming_bio
         plaintext = b""
         incoming.write(data)
         try:
             # Each read consumes a whole record, so no decrypted data remains buffered in OpenSSL.
-            while chunk := self._tls.read(_MAX_RECORD_BYTES):
+            while chunk := self._ssl_object.read(_MAX_RECORD_BYTES):
                 plaintext += chunk
                 if not incoming.pending:
                     return plaintext
@@ -227,7 +229,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Handle the socket's EOF, and return whether asyncio should leave the socket open for writing."""
-        if self._protocol is None:
+        if self._app_protocol is None:
             return False
         if not self._has_received_eof:
             self._has_received_eof = True
@@ -236,46 +238,46 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def _deliver_eof(self) -> None:
         """Pass the client's EOF to the protocol, and close unless the protocol keeps the connection open."""
-        if self._is_open and not self._protocol.eof_received():
+        if self._is_open and not self._app_protocol.eof_received():
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open = False
         if isinstance(self._context, NodeSslContext):
-            self._context.connections.discard(self)
-        self._free_tls()
-        if self._protocol is not None:
-            self._protocol.connection_lost(self._error or exc)
+            self._context.trust_tracker.untrack(self)
+        self._free_ssl_object()
+        if self._app_protocol is not None:
+            self._app_protocol.connection_lost(self._error or exc)
         else:
             self._callbacks.on_connection_lost(
-                self, during_handshake=self._has_received_data and not self._is_rejected
+                self, during_handshake=self._has_received_data and not self._is_handshake_rejected
             )
 
-    def _free_tls(self) -> None:
+    def _free_ssl_object(self) -> None:
         """Free OpenSSL's memory immediately, but cache the certificate for requests that are still running.
 
         A closed connection is often part of a reference cycle, and a node rarely garbage-collects old
         objects.
         """
-        if self._certificate is None:
+        if self._client_certificate is None:
             try:
-                self._certificate = self._tls.getpeercert() or {}
+                self._client_certificate = self._ssl_object.getpeercert() or {}
             except (ValueError, ssl.SSLError):
                 # The handshake wasn't completed.
-                self._certificate = {}
-        self._tls = None
+                self._client_certificate = {}
+        self._ssl_object = None
         # An ``ssl.MemoryBIO`` never shrinks, so replace the buffers to free them.
-        self._incoming = self._outgoing = ssl.MemoryBIO()
+        self._incoming_bio = self._outgoing_bio = ssl.MemoryBIO()
 
     def pause_writing(self) -> None:
-        self._pause_count += 1
-        if self._pause_count == 1 and self._protocol is not None:
-            self._protocol.pause_writing()
+        self._write_pause_count += 1
+        if self._write_pause_count == 1 and self._app_protocol is not None:
+            self._app_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._pause_count -= 1
-        if self._pause_count == 0 and self._protocol is not None:
-            self._protocol.resume_writing()
+        self._write_pause_count -= 1
+        if self._write_pause_count == 0 and self._app_protocol is not None:
+            self._app_protocol.resume_writing()
 
     # -- as the transport of the protocol above ------------------------------------------------------------
 
@@ -283,7 +285,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         if self._pending_plaintext is not None or len(data) > _ENCRYPT_BATCH_BYTES:
             self.writelines([data])
         else:
-            self._encrypt(data)
+            self._encrypt_and_send(data)
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         chunks = list(list_of_data)
@@ -292,108 +294,108 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._pending_plaintext += [memoryview(bytes(chunk)) for chunk in chunks]
         elif sum(map(len, chunks)) <= _ENCRYPT_BATCH_BYTES:
             for chunk in chunks:
-                self._encrypt(chunk)
+                self._encrypt_and_send(chunk)
         elif self._is_open and not self._has_sent_eof:
             # Start a large write, and pause the protocol's writes until it is encrypted.
             self._pending_plaintext = deque([memoryview(bytes(chunk)) for chunk in chunks])
             self.pause_writing()
-            self._encrypt_next_batch()
+            self._continue_large_write()
 
-    def _encrypt_next_batch(self) -> None:
+    def _continue_large_write(self) -> None:
         """Encrypt one batch of the pending plaintext, then schedule the next batch or resume writing."""
         budget_bytes = _ENCRYPT_BATCH_BYTES
         while self._pending_plaintext and budget_bytes > 0:
             data = self._pending_plaintext.popleft()
             if len(data) > budget_bytes:
                 self._pending_plaintext.appendleft(data[budget_bytes:])
-            self._encrypt(data[:budget_bytes])
+            self._encrypt_and_send(data[:budget_bytes])
             budget_bytes -= len(data)
         if self._pending_plaintext and self._is_open:
-            asyncio.get_running_loop().call_soon(self._encrypt_next_batch)
+            asyncio.get_running_loop().call_soon(self._continue_large_write)
             return
         self._pending_plaintext = None
         if self._is_open:
             self.resume_writing()
 
-    def _encrypt(self, data: Any) -> None:
+    def _encrypt_and_send(self, data: Any) -> None:
         """Encrypt ``data`` and write it to the socket, unless the connection is closed for writing."""
         size = len(data)
         if not size or not self._is_open or self._has_sent_eof:
             return
-        consumed_bytes = self._tls.write(data)
+        consumed_bytes = self._ssl_object.write(data)
         if consumed_bytes == size:
-            self._socket.write(self._outgoing.read())
+            self._tcp_transport.write(self._outgoing_bio.read())
             return
         view = memoryview(data)
-        records = [self._outgoing.read()]
+        records = [self._outgoing_bio.read()]
         # OpenSSL accepted only part of the data. Drain ``_outgoing_bio`` after each record, because an
         # ``ssl.MemoryBIO`` never shrinks.
         while consumed_bytes < size:
-            consumed_bytes += self._tls.write(view[consumed_bytes:])
-            records.append(self._outgoing.read())
-        self._socket.writelines(records)
+            consumed_bytes += self._ssl_object.write(view[consumed_bytes:])
+            records.append(self._outgoing_bio.read())
+        self._tcp_transport.writelines(records)
 
     def flush(self) -> None:
         """Write any pending encrypted data to the socket."""
-        if self._outgoing.pending:
-            self._socket.write(self._outgoing.read())
+        if self._outgoing_bio.pending:
+            self._tcp_transport.write(self._outgoing_bio.read())
 
     def can_write_eof(self) -> bool:
         return True
 
     def write_eof(self) -> None:
         self._send_close_notify()
-        self._socket.write_eof()
+        self._tcp_transport.write_eof()
 
     def _send_close_notify(self) -> None:
         """Encrypt all pending plaintext, then send close_notify, the TLS equivalent of EOF. Idempotent."""
         if self._is_open and not self._has_sent_eof:
             while self._pending_plaintext:
-                self._encrypt(self._pending_plaintext.popleft())
+                self._encrypt_and_send(self._pending_plaintext.popleft())
             self._has_sent_eof = True
             # ``unwrap`` raises because it expects the client's close_notify, which we don't wait for.
             with suppress(ssl.SSLError, OSError):
-                self._tls.unwrap()
+                self._ssl_object.unwrap()
             self.flush()
 
     def close(self) -> None:
         """Close the connection once all buffered data is sent."""
         self._send_close_notify()
         self._is_open = False
-        self._socket.close()
+        self._tcp_transport.close()
 
     def abort(self) -> None:
         self._is_open = False
-        if self._socket is not None:
-            self._socket.abort()
+        if self._tcp_transport is not None:
+            self._tcp_transport.abort()
 
     def is_closing(self) -> bool:
-        return not self._is_open or bool(self._socket.is_closing())
+        return not self._is_open or bool(self._tcp_transport.is_closing())
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        self._protocol = protocol
+        self._app_protocol = protocol
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        return self._protocol  # type: ignore[no-any-return]
+        return self._app_protocol  # type: ignore[no-any-return]
 
     def is_reading(self) -> bool:
-        return bool(self._socket.is_reading())
+        return bool(self._tcp_transport.is_reading())
 
     def pause_reading(self) -> None:
-        self._socket.pause_reading()
+        self._tcp_transport.pause_reading()
 
     def resume_reading(self) -> None:
-        self._socket.resume_reading()
+        self._tcp_transport.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._socket.set_write_buffer_limits(high, low)
+        self._tcp_transport.set_write_buffer_limits(high, low)
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        limits: tuple[int, int] = self._socket.get_write_buffer_limits()
+        limits: tuple[int, int] = self._tcp_transport.get_write_buffer_limits()
         return limits
 
     def get_write_buffer_size(self) -> int:
-        return int(self._socket.get_write_buffer_size()) + sum(map(len, self._pending_plaintext or ()))
+        return int(self._tcp_transport.get_write_buffer_size()) + sum(map(len, self._pending_plaintext or ()))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return ``sslcontext``, ``ssl_object`` or ``peercert``, and delegate other names to the socket.
@@ -401,11 +403,11 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         ``peercert`` is the client's certificate, or None.
         """
         if name == "peercert":
-            if self._certificate is None:
-                self._certificate = self._tls.getpeercert() or {}
-            return self._certificate or None
+            if self._client_certificate is None:
+                self._client_certificate = self._ssl_object.getpeercert() or {}
+            return self._client_certificate or None
         if name == "sslcontext":
             return self._context
         if name == "ssl_object":
-            return self._tls
-        return default if self._socket is None else self._socket.get_extra_info(name, default)
+            return self._ssl_object
+        return default if self._tcp_transport is None else self._tcp_transport.get_extra_info(name, default)

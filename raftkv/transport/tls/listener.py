@@ -57,18 +57,18 @@ class TlsListener:
         self._protocol_factory = protocol_factory
         self._get_context = get_context
         # The timeout timer of every unfinished handshake.
-        self._handshakes: dict[TlsConnection, asyncio.TimerHandle] = {}
+        self._handshake_timers: dict[TlsConnection, asyncio.TimerHandle] = {}
         # When each handshake started waiting for data from its client, oldest first.
         self._idle_since_s: dict[TlsConnection, float] = {}
         # The handshakes that have data to process. The dict is used as an ordered set.
-        self._ready: dict[TlsConnection, None] = {}
+        self._ready_handshakes: dict[TlsConnection, None] = {}
         self._log_throttle = RejectionLogThrottle()
 
     def __call__(self) -> TlsConnection:
         """Create the protocol for a newly accepted socket, and start its handshake timeout."""
         connection = TlsConnection(self._get_context(), self)
         loop = asyncio.get_running_loop()
-        self._handshakes[connection] = loop.call_later(
+        self._handshake_timers[connection] = loop.call_later(
             _HANDSHAKE_TIMEOUT_S, self._abort_handshake, connection
         )
         self._idle_since_s[connection] = loop.time()
@@ -76,7 +76,7 @@ class TlsListener:
 
     def try_ensure_capacity(self) -> bool:
         """Return whether another client may connect, dropping an idle handshake if that is necessary."""
-        if len(self._handshakes) < MAX_HANDSHAKES:
+        if len(self._handshake_timers) < MAX_HANDSHAKES:
             return True
         if not self._idle_since_s:
             return False
@@ -90,7 +90,7 @@ class TlsListener:
         """Wait up to ``_DRAIN_TIMEOUT_S`` for the handshakes in progress."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + _DRAIN_TIMEOUT_S
-        while self._handshakes and loop.time() < deadline_s:  # noqa: ASYNC110 - only shutdown polls
+        while self._handshake_timers and loop.time() < deadline_s:  # noqa: ASYNC110 - only shutdown polls
             await asyncio.sleep(_DRAIN_POLL_INTERVAL_S)
 
     # -- HandshakeCallbacks --------------------------------------------------------------------------------
@@ -98,24 +98,24 @@ class TlsListener:
     def on_handshake_data(self, connection: TlsConnection) -> None:
         """Queue the handshake for its next step. The first one in the queue schedules the processing."""
         self._idle_since_s.pop(connection, None)
-        if not self._ready:
+        if not self._ready_handshakes:
             asyncio.get_running_loop().call_soon(self._run_ready_handshakes)
-        self._ready[connection] = None
+        self._ready_handshakes[connection] = None
 
     def _run_ready_handshakes(self) -> None:
         """Advance queued handshakes within the time budget, and defer the rest to the next iteration."""
         loop = asyncio.get_running_loop()
         deadline_s = perf_counter() + _HANDSHAKE_BUDGET_S
-        while self._ready:
-            connection = next(iter(self._ready))
-            del self._ready[connection]
+        while self._ready_handshakes:
+            connection = next(iter(self._ready_handshakes))
+            del self._ready_handshakes[connection]
             connection.continue_handshake()
-            if connection in self._handshakes:
+            if connection in self._handshake_timers:
                 # The handshake is unfinished, and waits for its client again.
                 self._idle_since_s[connection] = loop.time()
             if perf_counter() >= deadline_s:
                 break
-        if self._ready:
+        if self._ready_handshakes:
             loop.call_soon(self._run_ready_handshakes)
 
     def on_handshake_complete(self, connection: TlsConnection) -> asyncio.BaseProtocol:
@@ -154,7 +154,7 @@ class TlsListener:
 
     def _untrack_handshake(self, connection: TlsConnection) -> None:
         self._idle_since_s.pop(connection, None)
-        timer = self._handshakes.pop(connection, None)
+        timer = self._handshake_timers.pop(connection, None)
         if timer is not None:
             timer.cancel()
 

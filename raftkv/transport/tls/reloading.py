@@ -33,31 +33,31 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
         """
         self._files = files
         self._host = host
-        self._connections = ConnectionTrustTracker()
+        self._trust_tracker = ConnectionTrustTracker()
         # The Unix time of the last expiry warning about the current certificates, or -inf if there was none.
-        self._warned_at_s = float("-inf")
+        self._expiry_warned_at_s = float("-inf")
         super().__init__("certificates", (files.certificate, files.key, files.ca))
 
     def _load(self) -> TlsContexts:
-        return load_tls_contexts(self._files, self._host, self._connections)
+        return load_tls_contexts(self._files, self._host, self._trust_tracker)
 
     def _should_defer_activation(self, loaded: TlsContexts) -> bool:
         """Defer a certificate that has only just become valid, unless the current one is about to expire."""
         valid_everywhere_at_s = loaded.valid_from_s + _CLOCK_SKEW_S
-        must_replace_at_s = self.current.expires_s - _CLOCK_SKEW_S
+        must_replace_at_s = self.current.expires_at_s - _CLOCK_SKEW_S
         return time.time() < min(valid_everywhere_at_s, must_replace_at_s)
 
     def _activate(self, loaded: TlsContexts) -> None:
         self.current = loaded
-        self._warned_at_s = float("-inf")
-        logger.info("Loaded the new certificates", expires=_format_timestamp(loaded.expires_s))
-        self._connections.set_trusted_cas(loaded.peers.authorities)
+        self._expiry_warned_at_s = float("-inf")
+        logger.info("Loaded the new certificates", expires=_format_timestamp(loaded.expires_at_s))
+        self._trust_tracker.set_trusted_cas(loaded.peers.ca_bundle)
 
     async def reload_if_changed(self) -> None:
         """Warn about expiry, close connections with expired certificates, and reload changed files."""
         now_s = time.time()
         self._warn_if_expiring(now_s)
-        self._connections.close_expired(now_s)
+        self._trust_tracker.close_expired(now_s)
         await super().reload_if_changed()
 
     def _warn_if_expiring(self, now_s: float) -> None:
@@ -65,11 +65,11 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
         name, valid_from_s, expires_at_s = self.current.first_to_expire
         lifetime_s = expires_at_s - valid_from_s
         expires_soon = expires_at_s - now_s < min(_EXPIRY_WARNING_S, lifetime_s / 5)
-        expired_since_warning = self._warned_at_s < expires_at_s <= now_s
-        warned_recently = now_s - self._warned_at_s < _WARNING_INTERVAL_S
+        expired_since_warning = self._expiry_warned_at_s < expires_at_s <= now_s
+        warned_recently = now_s - self._expiry_warned_at_s < _WARNING_INTERVAL_S
         if not expires_soon or (warned_recently and not expired_since_warning):
             return
-        self._warned_at_s = now_s
+        self._expiry_warned_at_s = now_s
         if expires_at_s > now_s:
             logger.warning(
                 "The TLS certificate expires soon: replace its files",

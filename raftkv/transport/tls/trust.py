@@ -37,15 +37,15 @@ class CaBundle(NamedTuple):
 class NodeSslContext(ssl.SSLContext):
     """An SSL context whose connections stay open only while ``trust_tracker`` trusts them."""
 
-    authorities: CaBundle
-    connections: ConnectionTrustTracker
+    ca_bundle: CaBundle
+    trust_tracker: ConnectionTrustTracker
 
 
 class _VerificationResult(NamedTuple):
     """The CAs that may have verified a connection, and how long that verification is valid."""
 
-    authorities: CaBundle
-    expires_s: float  # the Unix time at which the certificate or one of the CAs next expires
+    ca_bundle: CaBundle
+    expires_at_s: float  # the Unix time at which the certificate or one of the CAs next expires
 
 
 class ConnectionTrustTracker:
@@ -57,11 +57,11 @@ class ConnectionTrustTracker:
         self._next_expiry_s = inf
         # The Unix time of the last call to ``close_expired``. ``check_still_trusted`` runs on every read and
         # write, and uses this instead of the clock.
-        self._now_s = -inf
+        self._last_expiry_check_s = -inf
         # None until the first certificate reload, before which no CA can have been removed.
         self._trusted_cas: CaBundle | None = None
 
-    def add(self, connection: asyncio.BaseTransport, ca_bundle: CaBundle) -> None:
+    def verify_and_track(self, connection: asyncio.BaseTransport, ca_bundle: CaBundle) -> None:
         """Track an incoming connection after its handshake, if the client presented a certificate.
 
         Raises ``ssl.SSLError`` if ``verify_certificate`` rejects the certificate.
@@ -69,7 +69,7 @@ class ConnectionTrustTracker:
         if certificate := connection.get_extra_info("peercert"):
             verification = self.verify_certificate(certificate, ca_bundle)
             self._connections[connection] = verification
-            self._next_expiry_s = min(self._next_expiry_s, verification.expires_s)
+            self._next_expiry_s = min(self._next_expiry_s, verification.expires_at_s)
 
     def verify_certificate(self, certificate: Certificate, ca_bundle: CaBundle) -> _VerificationResult:
         """Recheck a certificate that passed the handshake. Raises ``ssl.SSLError`` if it is invalid."""
@@ -78,19 +78,19 @@ class ConnectionTrustTracker:
         # An expired certificate can pass the handshake through TLS 1.2 session resumption.
         if certificate_expiry_s <= now_s:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "certificate has expired")
-        if not self._is_trusted(ca_bundle):
+        if not self._trusts_all_cas(ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed during the handshake")
         ca_expiries_s = (expiry_s for expiry_s in ca_bundle.expiries_s if expiry_s > now_s)
         return _VerificationResult(ca_bundle, min([certificate_expiry_s, *ca_expiries_s]))
 
     def check_still_trusted(self, verification: _VerificationResult) -> None:
         """Raise ``ssl.SSLError`` if the connection with this ``verification`` must be verified again."""
-        if not self._is_trusted(verification.authorities):
+        if not self._trusts_all_cas(verification.ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed")
-        if verification.expires_s <= self._now_s:
+        if verification.expires_at_s <= self._last_expiry_check_s:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "its certificate or a CA has expired")
 
-    def discard(self, connection: asyncio.BaseTransport) -> None:
+    def untrack(self, connection: asyncio.BaseTransport) -> None:
         self._connections.pop(connection, None)
 
     def set_trusted_cas(self, ca_bundle: CaBundle) -> None:
@@ -99,31 +99,31 @@ class ConnectionTrustTracker:
         untrusted = [
             connection
             for connection, verification in self._connections.items()
-            if not self._is_trusted(verification.authorities)
+            if not self._trusts_all_cas(verification.ca_bundle)
         ]
         self._close_connections(untrusted, "a CA was removed")
 
     def close_expired(self, now_s: float) -> None:
         """Close the connections whose certificate or CA has expired by ``now_s``. Call this periodically."""
-        self._now_s = now_s
+        self._last_expiry_check_s = now_s
         if now_s < self._next_expiry_s:
             return
         expired = [
             connection
             for connection, verification in self._connections.items()
-            if verification.expires_s <= now_s
+            if verification.expires_at_s <= now_s
         ]
         self._close_connections(expired, "their certificate or a CA has expired")
         self._next_expiry_s = min(
-            (verification.expires_s for verification in self._connections.values()), default=inf
+            (verification.expires_at_s for verification in self._connections.values()), default=inf
         )
 
-    def _is_trusted(self, ca_bundle: CaBundle) -> bool:
+    def _trusts_all_cas(self, ca_bundle: CaBundle) -> bool:
         return self._trusted_cas is None or ca_bundle.certificates <= self._trusted_cas.certificates
 
     def _close_connections(self, connections: list[asyncio.BaseTransport], reason: str) -> None:
         for connection in connections:
-            self.discard(connection)
+            self.untrack(connection)
             connection.close()
         if connections:
             logger.info("Closed connections to verify them again", closed=len(connections), reason=reason)
@@ -147,7 +147,7 @@ class OutgoingSslObject(ssl.SSLObject):
                 _SSL_ERRNO, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
             )
         context = cast(NodeSslContext, self.context)
-        self._verification = context.connections.verify_certificate(certificate, context.authorities)
+        self._verification = context.trust_tracker.verify_certificate(certificate, context.ca_bundle)
 
     def read(self, len: int = 1024, buffer: Any = None) -> bytes:
         self._check_still_trusted()
@@ -159,4 +159,4 @@ class OutgoingSslObject(ssl.SSLObject):
 
     def _check_still_trusted(self) -> None:
         if self._verification is not None:
-            cast(NodeSslContext, self.context).connections.check_still_trusted(self._verification)
+            cast(NodeSslContext, self.context).trust_tracker.check_still_trusted(self._verification)

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Raw
 from msgspec.msgpack import Decoder
 
-from raftkv.consensus.membership import check_name, decode_membership
+from raftkv.consensus.membership import check_id, decode_membership
 from raftkv.consensus.messages import (
     MAX_ARRAY_ITEMS,
     AppendEntries,
@@ -66,9 +66,9 @@ def encode_envelope(envelope: Envelope) -> bytes:
         # Snapshots are streamed in separate HTTP requests (``snapshot_stream.py``).
         raise WireError("a snapshot can't be sent over a link")
     if isinstance(message, _MESSAGES_WITH_ENTRIES):
-        _check_count(len(message.entries), "entries")
+        _check_count_limit(len(message.entries), "entries")
     elif isinstance(message, Propose):
-        _check_count(len(message.batches), "batches")
+        _check_count_limit(len(message.batches), "batches")
     wire_envelope = _WireEnvelope(envelope.sender, envelope.receiver, envelope.term, message)
     return encode(wire_envelope, "message", MAX_FRAME_BYTES)
 
@@ -76,7 +76,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
 def join_envelopes(encoded: Iterable[bytes]) -> bytes:
     """Join results of ``encode_envelope`` into one frame. Raises ``WireError`` if it exceeds a limit."""
     frame = _RawEnvelopeFrame(list(map(Raw, encoded)))
-    _check_count(len(frame.envelopes), "envelopes")
+    _check_count_limit(len(frame.envelopes), "envelopes")
     return encode(frame, "frame", MAX_FRAME_BYTES)
 
 
@@ -91,20 +91,20 @@ def decode_frame(data: bytes) -> list[Envelope] | dict[str, Any]:
     This handles every frame of a link except the first, the hello (see ``control_frames.py``).
     """
     frame = decode(_LINK_FRAME_DECODER, data, "frame", MAX_FRAME_BYTES)
-    return frame.decode_status() if isinstance(frame, StatusFrame) else _validate_envelopes(frame)
+    return frame.decode_status() if isinstance(frame, StatusFrame) else _validate_and_unpack_envelopes(frame)
 
 
 def decode_envelopes(data: bytes) -> list[Envelope]:
     """Decode a frame that must contain envelopes. Raises ``WireError``."""
-    return _validate_envelopes(decode(_ENVELOPE_FRAME_DECODER, data, "frame", MAX_FRAME_BYTES))
+    return _validate_and_unpack_envelopes(decode(_ENVELOPE_FRAME_DECODER, data, "frame", MAX_FRAME_BYTES))
 
 
-def _check_count(count: int, label: str, limit: int = MAX_ARRAY_ITEMS) -> None:
+def _check_count_limit(count: int, label: str, limit: int = MAX_ARRAY_ITEMS) -> None:
     if count > limit:
         raise WireError(f"{count} {label} exceed the limit of {limit}")
 
 
-def _validate_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
+def _validate_and_unpack_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
     """Validate the frame's contents, and convert them to ``Envelope`` objects. Raises ``WireError``."""
     envelopes = []
     entry_count = 0
@@ -113,12 +113,12 @@ def _validate_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
             message = envelope.message
             if isinstance(message, _MESSAGES_WITH_ENTRIES):
                 entry_count += len(message.entries)
-                _check_count(entry_count, "entries in a frame", MAX_FRAME_ENTRIES)
+                _check_count_limit(entry_count, "entries in a frame", MAX_FRAME_ENTRIES)
                 _check_entries(message, envelope.term)
             elif isinstance(message, ChangeMembers) and isinstance(message.change, RegisterIncarnation):
                 # This change records a node's startup. Check the format of the two random ids in it.
-                check_name(message.change.incarnation.directory)
-                check_name(message.change.incarnation.id)
+                check_id(message.change.incarnation.directory)
+                check_id(message.change.incarnation.id)
             envelopes.append(Envelope(envelope.sender, envelope.receiver, envelope.term, message))
     except ValueError as error:
         raise WireError(str(error)) from None

@@ -79,7 +79,7 @@ class StatusFrame(WireStruct, frozen=True, tag=2):
     def decode_status(self) -> dict[str, Any]:
         """Decode the report, which has only JSON types and can be displayed as is. Raises ``WireError``."""
         status = decode(_STATUS_DECODER, bytes(self.report), "status", MAX_STATUS_BYTES)
-        _check_json(status, MAX_STATUS_DEPTH)
+        _check_json_compatible(status, MAX_STATUS_DEPTH)
         return status
 
 
@@ -105,7 +105,7 @@ def decode_hello(data: bytes) -> Hello:
 def encode_status(status: Mapping[str, Any]) -> bytes:
     """Encode a status as a frame. Raises ``WireError`` if it has non-JSON types, or exceeds a limit."""
     status_dict = dict(status)
-    _check_json(status_dict, MAX_STATUS_DEPTH)
+    _check_json_compatible(status_dict, MAX_STATUS_DEPTH)
     report = Raw(encode(status_dict, "status", MAX_STATUS_BYTES))
     return encode(StatusFrame(report), "frame", MAX_FRAME_BYTES)
 
@@ -113,7 +113,7 @@ def encode_status(status: Mapping[str, Any]) -> bytes:
 _SCALARS = (int, str, bool, float, type(None))
 
 
-def _check_json(value: Any, remaining_depth: int) -> None:
+def _check_json_compatible(value: Any, remaining_depth: int) -> None:
     """Raise ``WireError`` unless ``value`` has only JSON types, nested at most ``remaining_depth`` deep."""
     if remaining_depth < 0:
         raise WireError(f"a status is nested more than {MAX_STATUS_DEPTH} deep")
@@ -123,9 +123,9 @@ def _check_json(value: Any, remaining_depth: int) -> None:
                 raise WireError(f"a status has a key of type {type(key).__name__}, which is not text")
             # As an optimization, skip the call for a scalar, unless it exceeds the depth limit.
             if remaining_depth == 0 or type(child) not in _SCALARS:
-                _check_json(child, remaining_depth - 1)
+                _check_json_compatible(child, remaining_depth - 1)
     elif isinstance(value, list | tuple):
         for child in value:
-            _check_json(child, remaining_depth - 1)
+            _check_json_compatible(child, remaining_depth - 1)
     elif not isinstance(value, _SCALARS):
         raise WireError(f"a status has a value of type {type(value).__name__}, which is not a JSON value")

@@ -44,7 +44,7 @@ class _RecordType(IntEnum):
     END = 4
 
 
-_MAX_BYTES = {
+_MAX_PAYLOAD_BYTES = {
     _RecordType.HELLO: MAX_HELLO_BYTES,
     _RecordType.OFFER: MAX_OFFER_BYTES,
     _RecordType.CHUNK: MAX_CHUNK_BYTES,
@@ -88,9 +88,9 @@ class SnapshotStreamEncoder:
         return self._encode_record(_RecordType.END, _END_PAYLOAD.pack(self._chunk_count))
 
     def _encode_record(self, record_type: _RecordType, payload: bytes) -> bytes:
-        if len(payload) > _MAX_BYTES[record_type]:
+        if len(payload) > _MAX_PAYLOAD_BYTES[record_type]:
             raise WireError(
-                f"a record of {len(payload)} bytes exceeds the limit of {_MAX_BYTES[record_type]}"
+                f"a record of {len(payload)} bytes exceeds the limit of {_MAX_PAYLOAD_BYTES[record_type]}"
             )
         header = _HEADER.pack(len(payload), record_type)
         self._crc = _extend_crc(_extend_crc(self._crc, header), payload)
@@ -142,7 +142,7 @@ class SnapshotStreamDecoder:
             return None
         length, type_code, reserved, checksum = _HEADER_WITH_CRC.unpack_from(buffer)
         record_type = self._parse_record_type(type_code)
-        if any(reserved) or length > _MAX_BYTES[record_type]:
+        if any(reserved) or length > _MAX_PAYLOAD_BYTES[record_type]:
             raise WireError(f"a record of {length} bytes is too large, or has a nonzero reserved byte")
         end = _HEADER_WITH_CRC.size + length
         if len(buffer) < end:

@@ -11,7 +11,7 @@ from typing import NoReturn
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap import joining, startup
-from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.discovery import open_http_discovery
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.snapshot import SnapshotEncoder
@@ -53,7 +53,7 @@ def started(directory: Path, node: str = "n1") -> startup.StartupState:
     config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
     loop = MemoryLoop()
     try:
-        identity = loop.run(joining.join_or_bootstrap(config, files, http_discovery(config)))
+        identity = loop.run(joining.join_or_bootstrap(config, files, open_http_discovery(config)))
     finally:
         loop.finish()
     begin = startup.load_startup_state(config, files, identity)

@@ -68,7 +68,7 @@ class Cluster(KvMachine):
 
     @contextmanager
     def open_snapshot(self) -> Iterator[io.BytesIO]:
-        meta = self.log.meta_at(self.log.last_index)
+        meta = self.log.snapshot_meta_at(self.log.last_index)
         yield io.BytesIO(b"".join(StateMachineBackup(FileOwner(self.id, NodeId("n1")), meta, self.export())))
 
 

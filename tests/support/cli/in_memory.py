@@ -32,7 +32,7 @@ from tests.support.virtual_time import MemoryLoop, advance
 class _Runtime(EventLoopRuntime):
     is_closed = False
 
-    def start_task(self, task: object) -> None:
+    def ensure_task_started(self, task: object) -> None:
         """A task of an event loop has started already."""
 
 

@@ -14,8 +14,8 @@ class CarriedCalls:
 
     def __init__(self, client: BaseClient) -> None:
         self.count = 0
-        self._send = client._executor.sockets.send
-        vars(client._executor.sockets)["send"] = self._observe
+        self._send = client._executor.websockets.try_send
+        vars(client._executor.websockets)["try_send"] = self._observe
 
     def _observe(self, *arguments: Any) -> _CountedCall | None:
         call = self._send(*arguments)

@@ -54,7 +54,7 @@ def skip_minutes(switch: Path) -> None:
 
 if __name__ == "__main__":
     switches = Path(sys.argv.pop(1))
-    plant(Driver, "barrier", switches / "reads-fail", fail)
+    plant(Driver, "read_barrier", switches / "reads-fail", fail)
     plant(ShardAdmin, "report_to_home_cluster", switches / "task-fails", fail)
     plant(disk, "_fdatasync", switches / "disk-hangs", hang)
     plant(SnapshotWriter, "append", switches / "snapshots-hang", hang)

@@ -33,14 +33,14 @@ class Network:
     def half_open(self, node: Node) -> None:
         """Reset the others' connections with ``node``, which notices nothing."""
         for relay in self._relays_of(node):
-            relay.reset(relay.target if relay.source == node else relay.source)
+            relay.abort_and_reject_connections(relay.target if relay.source == node else relay.source)
 
     def disconnect(self, one: Node, other: Node) -> None:
         """Reset the connections between two nodes, and refuse new ones."""
         for relay in self._relays:
             if {relay.source.name, relay.target.name} == {one.name, other.name}:
-                relay.reset(one)
-                relay.reset(other)
+                relay.abort_and_reject_connections(one)
+                relay.abort_and_reject_connections(other)
 
     def heal(self) -> None:
         for relay in self._relays:

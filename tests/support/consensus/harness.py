@@ -103,7 +103,7 @@ class Cluster:
     def due_ms(self, name: str) -> float:
         """When ``name`` is due, in the cluster's time."""
         rate = self.rates.get(name, 1.0)
-        due_ms = self.node(name).due_ms
+        due_ms = self.node(name).next_tick_due_ms
         return due_ms if rate == 1.0 else due_ms / rate + 1e-6  # NB: not a rounding error too early
 
     @property
@@ -158,7 +158,7 @@ class Cluster:
             self._check(server)
             if disk.queue and not disk.slow:
                 self._complete(server)
-            elif not node.has_more_committed:
+            elif not node.has_more_entries_to_apply:
                 return
 
     def _check(self, server: Server) -> None:

@@ -261,7 +261,7 @@ class Player:
             self._lines.append(f"rejected: {reason}")
 
     def _do_avoid(self, name: str, *reason: str) -> None:
-        self.cluster.node(name).avoid_leadership("holder", " ".join(reason))
+        self.cluster.node(name).set_unhealthy_reason("holder", " ".join(reason))
 
     def _do_join(self, name: str) -> None:
         self.cluster.join(name)

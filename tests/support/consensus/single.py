@@ -99,7 +99,7 @@ class Single:
 
     def time_out(self) -> list[Envelope]:
         """The election timeout passes."""
-        self.now_ms = max(self.now_ms, self.node.due_ms)
+        self.now_ms = max(self.now_ms, self.node.next_tick_due_ms)
         return self.wait(0)
 
     def stand(self) -> list[Envelope]:

@@ -132,19 +132,23 @@ class ShardedStore:
         for _ in range(_MAX_ROUNDS):
             if not await mover.run_round():
                 return
-        raise AssertionError(f"shards still move: {[each for each in self.table.owners if each.target]}")
+        raise AssertionError(
+            f"shards still move: {[each for each in self.table.owners if each.target_group]}"
+        )
 
     def owners(self, shard: int) -> list[str]:
         """The groups that serve ``shard``: never more than one."""
         return [
             name
             for name, service in self.services.items()
-            if service.machine.shards is not None and service.machine.shards.serving[shard]
+            if service.machine.shards is not None and service.machine.shards.serves_shard[shard]
         ]
 
     def check(self) -> None:
         serving = [
-            service.machine.shards.serving for service in self.services.values() if service.machine.shards
+            service.machine.shards.serves_shard
+            for service in self.services.values()
+            if service.machine.shards
         ]
         assert not any(sum(each) > 1 for each in zip(*serving, strict=True))
 

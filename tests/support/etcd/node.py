@@ -26,6 +26,8 @@ def etcd_node(loop: MemoryLoop | LoopThread, **limits: Any) -> Iterator[RestNode
     )
     with capture_logs() as lines:
         yield node
-        node.wait(lambda: not (node.budget.used_bytes or node.budget.paused_bytes or len(node.service.hub)))
+        node.wait(
+            lambda: not (node.budget.used_bytes or node.budget.paused_stream_bytes or len(node.service.hub))
+        )
         node.close()
     assert not [line for line in lines if line["log_level"] == "error"]

@@ -106,7 +106,7 @@ class Server:
             if ready.write is not None:
                 self.replica.node.on_persisted(ready.mark)
             elif not self.replica.needs_another_turn or (
-                self.stops_after_a_slice and self.replica.is_mid_entry
+                self.stops_after_a_slice and self.replica.has_partly_applied_entry
             ):
                 return
 

@@ -83,7 +83,7 @@ class MemoryDisk:
         self._is_closed = False
 
     def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
-        self._put(partial(self._wal.commit, [write]), on_durable)
+        self._put(partial(self._wal.append_and_sync, [write]), on_durable)
 
     def finalize_and_remove_through(self, index: Index, on_done: Callable[[], None]) -> None:
         self._put(partial(self._wal.finalize_and_remove_through, index), on_done)
@@ -95,7 +95,7 @@ class MemoryDisk:
         """This disk is never full."""
 
     def statistics(self) -> DiskStatistics:
-        return DiskStatistics(waiting=len(self._queue))
+        return DiskStatistics(queued_operations=len(self._queue))
 
     def close(self) -> None:
         self._is_closed = True

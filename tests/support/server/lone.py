@@ -87,10 +87,12 @@ class Lone:
             now_ms=loop.time() * 1000,
             hard_state=begin.hard_state,
             log=begin.log,
-            applied=begin.applied.index,
+            applied=begin.last_applied.index,
             timing=config.timing,
         )
-        self.replica = Replica(node, self.machine, incarnation=begin.incarnation, applied=begin.applied.index)
+        self.replica = Replica(
+            node, self.machine, incarnation=begin.incarnation, applied=begin.last_applied.index
+        )
         self.disk = MemoryDisk(begin.wal)
         self.driver = Driver(self.replica, self.disk, self, on_fatal=self.fatal.append, on_turn=self._on_turn)
         self.worker = MemoryWorker()
@@ -100,7 +102,7 @@ class Lone:
             replica=self.replica,
             machine=self.machine,
             driver=self.driver,
-            disk=self.disk,
+            log_writer=self.disk,
             network=cast(Any, self),
             clock=loop.time,
             metrics=NodeMetrics(),

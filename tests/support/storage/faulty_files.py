@@ -25,10 +25,10 @@ class FaultyFiles(SimFileSystem):
 
     @property
     def paths(self) -> Iterable[Path]:
-        return self._names
+        return self._directory
 
-    def kill(self) -> None:
-        super().kill()
+    def on_process_death(self) -> None:
+        super().on_process_death()
         self.writes = self.syncs = 0
         self.fail_write_at = self.fail_sync_at = -1
 

@@ -16,9 +16,9 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.storage.files import FileSystem
-from raftkv.storage.record import find_commits
+from raftkv.storage.record import find_commit_records
 from raftkv.storage.recovery import RecoveredLog, WalRecovery
-from raftkv.storage.segment import HEADER_BYTES, FileOwner, decode_header, segment_paths
+from raftkv.storage.segment import HEADER_BYTES, FileOwner, checked_segment_paths, decode_segment_header
 from raftkv.storage.startup import recover_complete_log
 from raftkv.storage.wal import Wal
 
@@ -62,13 +62,13 @@ def open_wal(
 
 def segments_in(files: FileSystem, directory: Path = DIRECTORY) -> list[Path]:
     """The oldest first."""
-    return segment_paths(directory, files.list_directory(directory))
+    return checked_segment_paths(directory, files.list_directory(directory))
 
 
 def written(files: FileSystem, path: Path) -> bytes:
     """The content of an intact segment, without the unused space at its end."""
     data = files.read(path)
-    *_, (last, _) = find_commits(data, HEADER_BYTES, decode_header(data, path).salt)
+    *_, (last, _) = find_commit_records(data, HEADER_BYTES, decode_segment_header(data, path).salt)
     return data[: last.end]
 
 

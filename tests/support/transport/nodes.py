@@ -84,8 +84,8 @@ class Node:
                 on_peer_lost=self.lost.append,
                 on_bulk_link_up=self.bulk_up.append,
                 on_link_change=lambda node, direction, up: self.changes.append((node, direction, up)),
-                acknowledged_index=lambda node: self.acknowledged,
-                last_index=self.last_index,
+                get_acknowledged_index=lambda node: self.acknowledged,
+                get_last_index=self.last_index,
             ),
             listen=("127.0.0.1", port),
             hints={NodeId(peer): address for peer, address in (hints or {}).items()},
@@ -148,8 +148,8 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
         # NB: asyncio (3.11) leaks a connection that is accepted in the very turn in which its server closes.
         # Between processes nobody sees that, here it is a warning: so all stop calling each other first.
         for node in nodes:
-            node.network._registry.stop_reporting()
-            for link in list(node.network._links.values()):
+            node.network._registry.stop_reporting_lost_links()
+            for link in list(node.network._outgoing_links.values()):
                 await link.close()
         for _ in range(8):
             await asyncio.sleep(0)

@@ -166,7 +166,7 @@ def test_the_first_process_of_a_container_reaps_orphans(node: RestNode) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
 def test_a_zombie_is_not_waited_for() -> None:
     with child.supervise_command(("sleep", "3600"), {}, grace_s=3600) as running:
-        group = running._group._process.pid
+        group = running._group._group_leader.pid
         with subprocess.Popen(["true"], process_group=group):
             running.stop()
             assert running.wait(DEADLINE_S) == 128 + signal.SIGTERM

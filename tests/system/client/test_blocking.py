@@ -141,7 +141,7 @@ async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytes
 
         async with await asyncio.start_server(answer_last, "127.0.0.1", 0) as first:
             endpoints = [f"127.0.0.1:{first.sockets[0].getsockname()[1]}", second.url]
-            request = requests.build_txn_or_batch("/v1/batch", b"{}", idempotency_key="mine")
+            request = requests.build_txn_or_batch_request("/v1/batch", b"{}", idempotency_key="mine")
             with Client(endpoints, timeout=DEADLINE_S, learn=False) as client:
                 reply = await asyncio.to_thread(client._runner.run, client._executor.call(request))
             assert reply.json() == {"results": []}

@@ -109,7 +109,7 @@ async def test_a_renewal_does_not_wait_for_the_handshakes_of_others(send: Exchan
     ]
     waiting = asyncio.gather(*polls)
     await until(lambda: len(slow.accepted) == MAX_ATTEMPTS)
-    renewal = asyncio.ensure_future(send(GET._replace(is_urgent=True), slow.url, DEADLINE_S))
+    renewal = asyncio.ensure_future(send(GET._replace(is_lease_renewal=True), slow.url, DEADLINE_S))
     await until(lambda: len(slow.accepted) == MAX_ATTEMPTS + 1)
     slow.may_shake_hands.set()
     await asyncio.gather(waiting, renewal)

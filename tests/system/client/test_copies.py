@@ -172,7 +172,7 @@ def test_threads_of_a_child_may_all_be_the_first_to_use_a_client(url: str) -> No
 
         client, resets = raftkv.Client(URL, timeout=600, learn=False), []
         client.increment("orders")
-        forks.call_after_fork(lambda: (time.sleep(0.01), resets.append(None)))
+        forks.register_fork_callback(lambda: (time.sleep(0.01), resets.append(None)))
 
         def count():
             client.increment("orders")

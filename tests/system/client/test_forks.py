@@ -375,7 +375,7 @@ def test_a_running_callback_finishes_before_python_shuts_down(url: str) -> None:
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("ending/")
         calls, began, ending = [], threading.Event(), threading.Event()
-        raftkv.client.sync.view.join_tasks = lambda tasks: (ending.set(), threads.join_tasks(tasks))
+        raftkv.client.sync.view.join_tasks_briefly = lambda tasks: (ending.set(), threads.join_tasks_briefly(tasks))
 
         @view.on_change
         def outlast_the_program(items):
@@ -688,7 +688,7 @@ def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None
             raise error
 
         def wait_and_signal(*arguments):
-            if threading.current_thread() is main and waiter._inner._kept_lease._lease:
+            if threading.current_thread() is main and waiter._inner._kept_lease._lease_id:
                 urllib3_transport.wait_for_read = wait
                 signal.raise_signal(signal.SIGALRM)
             return wait(*arguments)
@@ -716,7 +716,7 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
         from raftkv.client.runtime import threads
 
         attempts._FIRST_HEDGE_AFTER_S, limits.MAX_HEDGED_CALLS, limits.MAX_REQUESTS["ordinary"] = 0.5, 2, 4
-        CALLS, start, tasks, done = 60, threads.ThreadRuntime.start_task, [], []
+        CALLS, start, tasks, done = 60, threads.ThreadRuntime.ensure_task_started, [], []
 
         def count_tasks(runtime, task):
             start(runtime, task)
@@ -728,7 +728,7 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
         def read():
             done.append(client.page(prefix="none"))
 
-        threads.ThreadRuntime.start_task = count_tasks
+        threads.ThreadRuntime.ensure_task_started = count_tasks
         hanging = socket.create_server(("127.0.0.1", 0))
         port = hanging.getsockname()[1]
         time.sleep(0.001)

@@ -45,7 +45,7 @@ def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> 
 
     other, former = threading.Thread(target=call), sys.gettrace()
     other.start()
-    block_until(lambda: bool(lane._waiting))
+    block_until(lambda: bool(lane._waiting_tickets))
     sys.settrace(trace)
     try:
         lane.release(0)

@@ -31,7 +31,7 @@ async def test_websocket_tries_all_addresses_of_shared_resolver(monkeypatch: pyt
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         websockets = AsyncWebSocketPool(HandshakeParams(f"http://node.invalid:{port}", {}, None))
-        await websockets._open(asyncio.get_running_loop())
+        await websockets._open_replacement_socket(asyncio.get_running_loop())
         await websockets.close()
     assert len(requests) == 1
     assert b"node.invalid" in requests[0]

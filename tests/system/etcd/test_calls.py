@@ -229,7 +229,7 @@ def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> 
 @pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
 def test_an_unread_watch_ends_alone(node: RestNode, rpc: Grpc) -> None:
     """... if there is no memory to pause it."""
-    node.budget.max_paused_bytes = 0
+    node.budget.max_paused_stream_bytes = 0
     other, unread = (rpc.stream("Watch", {"create_request": keys}) for keys in ({"key": b"k"}, ALL))
     assert next(other).created == next(unread).created
     for number in range(40):

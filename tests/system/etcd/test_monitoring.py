@@ -51,7 +51,7 @@ def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
 def test_the_metrics_of_etcds_alert_rules(node: RestNode, rpc: Grpc) -> None:
     service = node.service
     service.database.quota.limit_bytes, service.metrics.leader_changes = 5000, 3
-    service.metrics.fsync.observe(0.7)
+    service.metrics.fsync_duration.observe(0.7)
     rpc("Put", key=b"k")
     rpc("LeaseKeepAlive", ID=1)
     service.propose_error = service.barrier_error = NoQuorum("there is none")

@@ -165,7 +165,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
             await client.put("k", "v")
             certificates = secrets_of(node).certificates
             assert certificates is not None
-            newest = list(certificates.current.clients.connections._connections)[-1:]
+            newest = list(certificates.current.clients.trust_tracker._connections)[-1:]
             return [get_common_name(each.get_extra_info("peercert")) for each in newest]
 
         assert await names() == ["old"]

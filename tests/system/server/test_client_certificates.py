@@ -19,7 +19,7 @@ from raftkv.api.app import ROUTES
 from raftkv.errors import FatalNodeError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
 from raftkv.etcd.api.server import SERVICES
-from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.discovery import open_http_discovery
 from tests.support.certificates import node_files, user_files
 from tests.support.server.embedded import (
     ADVICE,
@@ -180,7 +180,7 @@ async def test_a_certificate_names_the_user(tmp_path: Path) -> None:
         async with AsyncClient(node.url, ca=files.ca, cert="", learn=False, timeout=DEADLINE_S) as stranger:
             with pytest.raises(Unauthenticated, match="this cluster requires credentials"):
                 await stranger.get("app/k")
-        async with http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
+        async with open_http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
             for url in (node.url, node.url.replace("https", "http")):
                 with pytest.raises((OSError, ValueError), match="If the cluster uses TLS, set --tls-cert"):
                     await others.fetch_cluster(url)

@@ -19,11 +19,11 @@ async def test_a_signal_that_comes_twice_at_once_counts_once(monkeypatch: pytest
     monkeypatch.setattr("raftkv.server.process._SIGNAL_DEBOUNCE_S", DEADLINE_S)
     received: asyncio.Queue[str] = asyncio.Queue()
     signals = StopSignalHandler(received.put_nowait)
-    assert not signals.received
+    assert not signals.has_received_signal
     for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
         os.kill(os.getpid(), number)
     assert await received.get() == "SIGTERM"
-    assert signals.received
+    assert signals.has_received_signal
     await asyncio.sleep(0)
     assert received.empty()
     monkeypatch.setattr("raftkv.server.process._SIGNAL_DEBOUNCE_S", 0.0)

@@ -248,7 +248,7 @@ async def test_an_audit_log_waits_for_the_reader_of_its_pipe(tmp_path: Path) -> 
     log = AuditLog(path, "n1")
     log.check_writable()
     write_records(log, 50)
-    await until(lambda: not log._lines, "the first attempt")
+    await until(lambda: not log._buffered_lines, "the first attempt")
 
     # A reader that may also write sees no end of the file between two attempts.
     reader = os.open(path, os.O_RDWR)

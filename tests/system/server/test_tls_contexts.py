@@ -14,7 +14,7 @@ from raftkv import Node
 from raftkv.cli import main
 from raftkv.client.http.tls import TlsSettings
 from raftkv.etcd.importing.source import EtcdSource
-from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.discovery import open_http_discovery
 from tests.support.certificates import Minimal, install
 from tests.support.server.embedded import configs
 from tests.support.waiting import DEADLINE_S
@@ -50,5 +50,5 @@ async def test_a_node_without_certificates_joins_by_the_same_rules(
     (config,) = configs(tmp_path, 1, tls_cert=own.certificate, tls_key=own.key, tls_ca=own.ca)
     async with Node(config) as node, node.client() as client:
         await client.ready(timeout=DEADLINE_S)
-        async with http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
+        async with open_http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
             assert b'"members"' in await others.fetch_cluster(node.url)

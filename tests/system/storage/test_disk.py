@@ -110,7 +110,7 @@ def test_what_waits_is_one_batch_one_sync_and_one_call() -> None:
     files.reached.get(timeout=DEADLINE_S)
     for index in range(2, 101):
         owner.write(index)
-    assert owner.disk.statistics().waiting == 99
+    assert owner.disk.statistics().queued_operations == 99
     assert owner.disk.statistics().running_fsync_s > 0
     files.shut = False
     files.go.put(None)
@@ -121,11 +121,16 @@ def test_what_waits_is_one_batch_one_sync_and_one_call() -> None:
     assert (files.writes - before[0], files.syncs - before[1]) == (2, 2)
     owner.disk.close()
     statistics = owner.disk.statistics()
-    assert (statistics.writes, statistics.fsyncs, statistics.waiting, statistics.failed) == (100, 2, 0, False)
+    assert (
+        statistics.completed_writes,
+        statistics.fsyncs,
+        statistics.queued_operations,
+        statistics.failed,
+    ) == (100, 2, 0, False)
     assert statistics.running_fsync_s == 0
     assert owner.fsyncs[-1] == statistics.last_fsync_s <= statistics.slowest_fsync_s == max(owner.fsyncs)
     assert statistics.total_fsync_s == pytest.approx(sum(owner.fsyncs))
-    assert statistics.bytes > 100 * 64
+    assert statistics.appended_bytes > 100 * 64
 
 
 def test_a_group_is_bounded() -> None:
@@ -166,7 +171,7 @@ def test_close_finishes_what_is_queued_and_takes_nothing_more() -> None:
     owner.write(50)
     owner.run_rest()
     assert owner.done == list(range(1, 50))
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == list(range(1, 50))
 
 
@@ -204,7 +209,7 @@ def test_after_the_first_failure_nothing_is_acknowledged(
     assert message in str(failure)
     assert files.syncs == syncs, "a failed fsync is not tried again"
     assert owner.disk.statistics().failed
-    files.crash(tear)
+    files.lose_power(tear)
     _, recovered = open_wal(files)
     model = apply(RecoveredLog(), [write(entry(index)) for index in range(1, nth)])
     assert replace(recovered.log, entries=recovered.log.entries[: nth - 1]) == model
@@ -229,7 +234,7 @@ def test_segments_go_in_their_turn() -> None:
     owner.disk.close()
     owner.run_rest()
     assert owner.done == [1, 2, 3, 4, 5, -5, 6]
-    assert owner.disk.statistics().writes == 6
+    assert owner.disk.statistics().completed_writes == 6
     recovered = open_wal(files, segment_bytes=600)[1]
     assert (recovered.log.boundary.index, indexes(recovered)) == (4, [5, 6])
 
@@ -291,7 +296,7 @@ def test_a_closed_loop_is_no_failure() -> None:
     disk = WalWriterThread(wal, closed, failures.append)
     disk.write(write(entry(1)), lambda: None)
     disk.close()
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == [1]
     assert failures == []
 
@@ -355,7 +360,7 @@ def test_a_node_that_stops_does_not_wait_for_room() -> None:
     owner.run_rest()
     assert owner.done == [1]
     files.clear_faults()
-    files.kill()
+    files.on_process_death()
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1]
 
@@ -393,7 +398,7 @@ def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> Non
     block_until(lambda: segments() == 1)
     owner.write(7 if is_waiting else 6)
     block_until(lambda: owner.disk.statistics().is_full)
-    assert owner.disk.statistics().writes == 5
+    assert owner.disk.statistics().completed_writes == 5
     owner.disk.close()
 
 

@@ -84,9 +84,9 @@ async def test_sockets_send_at_once_and_give_up_on_a_peer_that_acknowledges_noth
     one, two = pair(limits=replace(QUICK, ping_interval_ms=1_234_000))
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
-        session = one.network._links[N2]._session
+        session = one.network._outgoing_links[N2]._session
         assert session is not None
-        response = session._response
+        response = session._upgrade_response
         assert response is not None
         assert response.connection is not None
         assert response.connection.transport is not None

@@ -61,7 +61,7 @@ async def test_messages_arrive_in_order() -> None:
         await until(lambda: one.connected() and two.connected() and one.bulk_up and two.bulk_up)
         one.network.send([envelope("n1", "n2", number) for number in range(3000)])
         # The link was idle, so nothing waits for a later pass of the event loop.
-        assert one.network._links[two.name].main.queue.pop_frame() is None
+        assert one.network._outgoing_links[two.name].main_sender.queue.pop_frame() is None
         await until(lambda: len(two.rounds) == 3000)
         assert two.rounds == list(range(3000))
 
@@ -217,8 +217,8 @@ def test_an_outgoing_link_ends_with_the_certificate_of_its_peer(run: Any, reason
         two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
         async with running(one, two):
             await until(lambda: one.bulk_up and one.connected())
-            trust = own.current.outgoing.connections
-            trust.discard(one.network._listener._main_links[two.name].request.transport)  # type: ignore[arg-type]
+            trust = own.current.outgoing.trust_tracker
+            trust.untrack(one.network._listener._main_links[two.name].request.transport)  # type: ignore[arg-type]
             if reason == "it expires":
                 trust.close_expired(inf)
             else:
@@ -263,6 +263,6 @@ async def test_a_certificate_is_loaded_once_it_is_valid(
     install(tmp_path, [new], [authority])
     with capture_logs() as lines:
         following = asyncio.create_task(found.watch_files())
-        await until(lambda: found.current.expires_s == new.expires_s)
+        await until(lambda: found.current.expires_at_s == new.expires_at_s)
         following.cancel()
     assert sum("not yet valid" in line.get("reason", "") for line in lines) <= 1

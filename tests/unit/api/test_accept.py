@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.api.http.accept import MediaRange, negotiate_media_type, parse_media_ranges, preferred_types
+from raftkv.api.http.accept import (
+    MediaRange,
+    get_preferred_media_types,
+    negotiate_media_type,
+    parse_media_ranges,
+)
 from tests.support.api.client import Connection, Headers
 
 RAW = {
@@ -161,6 +166,6 @@ def test_the_parts_of_a_header() -> None:
         MediaRange("*/*", 1.0),
         MediaRange("c/*", 1.0),
     )
-    assert preferred_types("a/b;q=0.2, c/d;q=0.2, e/f;q=0.1") == ("a/b", "c/d")
+    assert get_preferred_media_types("a/b;q=0.2, c/d;q=0.2, e/f;q=0.1") == ("a/b", "c/d")
     assert negotiate_media_type(("a/b", "c/d"), "c/*, */*") == "c/d"
     assert negotiate_media_type(("a/b", "c/d"), "c/d;q=0.1, */*;q=0.2") == "a/b"

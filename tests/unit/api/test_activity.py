@@ -189,7 +189,7 @@ async def test_a_flood_stays_visible_in_noise_and_memory_is_bounded(monkeypatch:
     for kind, name in (("prefixes", "flood/"), ("clients", "10.0.0.7")):
         assert next(iter(kept.most_common(kind).items())) == (name, pytest.approx(20_000, rel=0.25))
     for kind in DIMENSIONS:
-        assert all(len(slot.counts[kind]) <= 200 for slot in kept._buckets)
+        assert all(len(slot.counts_by_dimension[kind]) <= 200 for slot in kept._buckets)
         assert max(map(len, kept.most_common(kind))) <= 128
     await asyncio.sleep(50)
     assert kept.count_recent_requests()
@@ -220,5 +220,5 @@ async def test_the_time_is_split_into_phases(monkeypatch: pytest.MonkeyPatch) ->
     histograms = NodeMetrics()
     histograms.loop_stalls += [(1.0, 2.0), (10.2, 10.4)]
     kept = RequestStats("n1", histograms, ())
-    end(kept, b"k", record=AuditRecord("", "", "", started_s=10.0, phases=(("login", 10.25),)))
+    end(kept, b"k", record=AuditRecord("", "", "", started_s=10.0, phase_end_times=(("login", 10.25),)))
     assert kept.slow_requests[0].phases_ms == {"commit": 600, "busy": 200, "login": 200}

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.api.http.authenticator import HttpCredentials
 from raftkv.errors import NoQuorum, Unauthenticated
-from raftkv.replica.pending import replica_lag_error
+from raftkv.replica.pending import make_replica_lag_error
 from tests.support.api.accounts import ROOT_TOKEN, Accounts, bearer, create_accounts
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
@@ -56,7 +56,7 @@ def test_all_apis_use_up_the_same_rate(node: RestNode, accounts: Accounts, sent:
 @pytest.mark.parametrize("sent", [PUT, ETCD_PUT, ("GET", "/metrics", b"")])
 def test_a_node_that_is_behind_can_check_no_new_token(node: RestNode, sent: Sent) -> None:
     method, path, body = sent
-    node.service.staleness, node.service.barrier_error = 60_000.0, replica_lag_error(None)
+    node.service.staleness, node.service.barrier_error = 60_000.0, make_replica_lag_error(None)
     with Connection(node) as client:
         reply = client.request(method, path, bearer("unknown here"), body)
 

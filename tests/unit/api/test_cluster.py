@@ -7,7 +7,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.replica.interfaces import PeerView
-from raftkv.replica.pending import replica_lag_error
+from raftkv.replica.pending import make_replica_lag_error
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -96,7 +96,7 @@ def test_a_node_whose_log_is_stuck_is_not_ready(node: RestNode, client: Connecti
 
 
 def test_a_node_that_is_behind_does_not_blame_the_quorum(node: RestNode, client: Connection) -> None:
-    node.service.barrier_error = replica_lag_error(None)
+    node.service.barrier_error = make_replica_lag_error(None)
     reply = client.request("GET", "/readyz?verbose")
     assert (reply.status, reply.json["status"], reply.json["checks"]["quorum"]) == (503, "behind", True)
     assert client.request("GET", "/health").json["reason"] == "RAFT MEMBER BEHIND"

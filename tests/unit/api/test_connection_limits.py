@@ -204,7 +204,7 @@ def test_without_memory_requests_are_refused_but_the_node_can_be_asked_how_it_is
     node: RestNode, client: Connection
 ) -> None:
     assert client.request("PUT", "/v1/kv/a", body=b"v").status == 201
-    node.budget.add_usage(LIMITS.max_buffer_bytes)
+    node.budget.adjust_used_bytes(LIMITS.max_buffer_bytes)
     for method, target, body in (
         ("GET", "/v1/kv/a", None),
         ("PUT", "/v1/kv/a", b"v"),
@@ -215,7 +215,7 @@ def test_without_memory_requests_are_refused_but_the_node_can_be_asked_how_it_is
         assert (reply.status, reply.json["code"], reply.headers["retry-after"]) == (503, "overloaded", "1")
     for target in ("/livez", "/v1/status"):
         assert client.request("GET", target).status == 200
-    node.budget.add_usage(-LIMITS.max_buffer_bytes)
+    node.budget.adjust_used_bytes(-LIMITS.max_buffer_bytes)
     assert client.request("GET", "/v1/kv/a").status == 200
 
 
@@ -246,7 +246,7 @@ def test_large_responses_need_memory_when_they_are_ready(
     step = getattr(node.service, name := "propose" if body else "read_barrier")
 
     async def wait(*arguments: object, **options: object) -> object:
-        node.budget.add_usage(LIMITS.max_buffer_bytes)
+        node.budget.adjust_used_bytes(LIMITS.max_buffer_bytes)
         return await step(*arguments, **options)
 
     monkeypatch.setattr(node.service, name, wait)

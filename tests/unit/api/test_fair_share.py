@@ -114,7 +114,7 @@ def test_watches(start: Start, path: str) -> None:
     assert secured.ask("watcher", "GET", "/v1/kv/k?wait=1ms").json["code"] == "user_limit"
     assert secured.ask("root", "GET", "/v1/kv/k?wait=1ms").status != 429
     clients[0].close()
-    secured.node.wait(lambda: shares.total == 1)
+    secured.node.wait(lambda: shares.total_usage == 1)
     assert secured.ask("watcher", "GET", "/v1/kv/k?wait=1ms").status != 429
 
 

@@ -209,7 +209,7 @@ def test_a_reader_too_slow_for_what_is_written_is_cut_off(
     limited: Callable[..., RestNode], log_lines: Lines
 ) -> None:
     """Old rows are kept for it up to a bound, however long it takes."""
-    node = limited(max_backup_kept_bytes=100_000)
+    node = limited(max_backup_retained_bytes=100_000)
     fill(node, LARGE)
     with asked(node) as answer, Connection(node) as client:
         for number in range(LARGE - 200, LARGE):

@@ -78,7 +78,7 @@ def test_connections_count_while_they_last(node: RestNode, accounts: Accounts) -
                 assert first.request("GET", "/v1/kv/k", reader).status == 200
                 assert second.request("GET", "/v1/kv/k", reader).status == 200
                 assert third.request("GET", "/v1/kv/k", reader).status == 429
-        usage = node.service.database.accounts.get_usage("reader")
+        usage = node.service.database.accounts.refresh_usage_limiter("reader")
         assert usage is not None
         node.wait(lambda: len(usage._connections) == 1)
         assert third.request("GET", "/v1/kv/k", reader).status == 200
@@ -97,7 +97,7 @@ def test_watches_count_while_they_last(node: RestNode, accounts: Accounts) -> No
         for path in ("/v1/watch?key=k", "/v1/kv/k?wait=1ms", "/v1/services/k?watch=true"):
             assert client.request("GET", path, watcher).json["code"] == "user_limit"
         stream.close()
-        usage = node.service.database.accounts.get_usage("watcher")
+        usage = node.service.database.accounts.refresh_usage_limiter("watcher")
         assert usage is not None
         node.wait(lambda: not usage._watch_count)
         for _ in range(2):

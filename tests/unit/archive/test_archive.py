@@ -132,7 +132,7 @@ async def test_changes_expire_by_cluster_time_and_not_by_the_clock(node: Archive
     await node.archive.prune()
     assert await node.values(2) == {b"k": b"2"}
     with pytest.raises(RevisionCompacted, match=r"the oldest is 2\..* after 7d.* 1\.0 GiB.* --archive-bytes"):
-        await node.archive.require_revision(1, NEVER)
+        await node.archive.wait_for_changes_after(1, NEVER)
     with pytest.raises(RevisionCompacted):
         await node.values(1)
     with pytest.raises(RevisionCompacted, match="it begins at 2027-01-15T08:00:02"):
@@ -284,7 +284,7 @@ async def test_a_bulk_load_does_not_wait_for_a_stalled_archive(
     flushing = asyncio.create_task(node.archive.flush())
     await advance(1_000)
     node.run(*[Put(b"k", bytes(1000))] * 20)
-    node.archive.accepted_bytes = 20_000
+    node.archive.local_write_bytes = 20_000
     held_back = [node.archive.needs_backpressure]
     await advance(2_000)
     assert [*held_back, node.archive.needs_backpressure] == [True, False]
@@ -447,7 +447,7 @@ async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archi
         late = Archived(tmp_path / name, restored(node.machine))
         await late.archive.flush()
         task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], ask))
-        await late.archive.require_revision(0, NEVER)
+        await late.archive.wait_for_changes_after(0, NEVER)
         task.cancel()
         assert await late.watched(0) == await node.watched(0)
         donors.append(late)
@@ -468,22 +468,22 @@ async def test_all_of_a_large_revision_is_scrubbed(node: Archived, monkeypatch: 
 async def test_a_large_revision_expires_in_steps_and_no_part_of_it_is_served(node: Archived) -> None:
     before = with_large_revision(node)
     await node.archive.flush()
-    assert all(node.file.expire_changes(NEVER) for _ in range(6))
+    assert all(node.file.delete_oldest_changes(NEVER) for _ in range(6))
     with pytest.raises(RevisionCompacted):
         await node.values(before)
     assert not (await node.archive.read_deletions(b"k", None, 99, NEVER)).records
-    assert [node.file.expire_changes(NEVER) for _ in range(4)] == [True, True, True, False]
+    assert [node.file.delete_oldest_changes(NEVER) for _ in range(4)] == [True, True, True, False]
 
 
 async def test_a_watch_does_not_load_all_values_of_a_large_deletion(
     node: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(file, "_MAX_WATCHED_BYTES", 2000)
+    monkeypatch.setattr(file, "_MAX_PREVIOUS_VALUES_BYTES", 2000)
     before = with_large_revision(node)
     assert len(await node.watched(before, b"k0", b"k1")) == 10
     with pytest.raises(CompactedError) as error:
         await node.watched(0)
-    assert error.value.oldest == before + 1
+    assert error.value.oldest_revision == before + 1
     with Watch(node.hub, b"k", None, before, node.archive) as watch:
         await watch.prefetch_from_archive(with_previous=False)
         assert [old for _, _, old, _ in watch.pull_changes().changes] == [None] * 30

@@ -11,7 +11,7 @@ import pytest
 
 import raftkv
 from raftkv.archive import backfill, file, range_gaps
-from raftkv.archive.range_gaps import RECIPE_PREFIXES, key_range, merge_gaps, prefix_range
+from raftkv.archive.range_gaps import RECIPE_PREFIXES, gap_bounds_for_key, merge_gaps, prefix_range
 from raftkv.archive.records import RangeGap
 from raftkv.consensus.types import NodeId
 from raftkv.database.watching import CompactedError
@@ -138,7 +138,7 @@ async def test_a_new_member_gets_the_settings_and_the_gaps(
 
     await late.archive.flush()
     while not late.archive.state.span.is_final:
-        await backfill._fetch_page(late.archive, [NodeId("donor")], ask)
+        await backfill._backfill_one_page(late.archive, [NodeId("donor")], ask)
     assert await late.values(good, b"config/", b"config0") == {b"config/db": b"good"}
     with pytest.raises(RevisionCompacted, match="busy/"):
         await late.values(good + 9)
@@ -151,7 +151,7 @@ async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> 
     good = node.run(Put(b"s/5", b"good"), Put(b"s/6", b"same"))
     node.run(Put(b"s/5", b"bad"))
     await node.archive.flush()
-    node.file.state = node.file.state.with_gaps([RangeGap(b"s/", b"s0", good + 1, 0, is_leased=True)])
+    node.file.state = node.file.state.with_added_gaps([RangeGap(b"s/", b"s0", good + 1, 0, is_leased=True)])
     node.trim()
     assert await node.values(good, b"s/5", b"s/5\0") == {b"s/5": b"good"}
     assert await node.values(good, b"s/6", b"s/6\0") == {b"s/6": b"same"}
@@ -166,7 +166,9 @@ def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
     keys = [*locks, *(b"s/%x" % rng.getrandbits(60) for _ in range(2000)), b"\xff" * 200, b"long" * 99]
     gaps: tuple[RangeGap, ...] = ()
     for at in range(0, len(keys), 300):
-        gaps = merge_gaps(gaps, [RangeGap(*key_range(key), at, at, True) for key in keys[at : at + 300]])
+        gaps = merge_gaps(
+            gaps, [RangeGap(*gap_bounds_for_key(key), at, at, True) for key in keys[at : at + 300]]
+        )
         assert len(gaps) <= range_gaps._MAX_LEASED_GAPS
     for at, key in list(enumerate(keys))[::-7]:
         assert any(gap.contains_key(key) and gap.revision >= at // 300 * 300 for gap in gaps)

@@ -62,9 +62,9 @@ def warnings(node: Archived) -> dict[str, str]:
 def contents(node: Archived) -> list[Any]:
     changes = node.file._fetch_all(f"SELECT {file._COLUMNS} FROM changes ORDER BY revision, position")
     return [
-        node.file.state.span.after,
+        node.file.state.span.after_revision,
         node.file.state.range_gaps,
-        node.file._query_gaps("revision > ?", 0),
+        node.file._query_key_gaps("revision > ?", 0),
         changes,
     ]
 
@@ -118,7 +118,7 @@ async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, 
             await node.archive.flush()
         node.trim()
         assert cause in warnings(node)["n1/archive_blocked"]
-        assert node.archive.state.span.until == 2
+        assert node.archive.state.span.until_revision == 2
         with pytest.raises(TimedOut, match=cause):
             await node.values(1)
     await node.archive.flush()
@@ -242,7 +242,7 @@ async def test_changes_do_not_take_the_space_of_the_log(node: Archived, is_freed
     for _ in range(2):
         await node.archive.flush()
     assert list(warnings(node)) == ([] if is_freed else ["n1/history_missing"])
-    assert node.archive.state.span.after == (0 if is_freed else 2)
+    assert node.archive.state.span.after_revision == (0 if is_freed else 2)
 
 
 @pytest.mark.parametrize("is_log_waiting", [False, True])
@@ -252,7 +252,7 @@ async def test_a_file_that_cannot_shrink_only_goes_if_the_log_waits(
     node.run(*[Put(b"k", bytes(1000))] * 5)
     await node.archive.flush()
     before = contents(node)
-    monkeypatch.setattr(node.archive, "_is_log_waiting", lambda: is_log_waiting)
+    monkeypatch.setattr(node.archive, "_is_log_waiting_for_space", lambda: is_log_waiting)
     node.archive.free_disk_bytes = 0
     with failing_commits(node, apsw.FullError()):
         task = asyncio.create_task(node.archive.run_prune_loop())
@@ -597,7 +597,7 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     purged = purge_and_overwrite(node)
     whole, thinned = member(), member()
     await shortage(thinned, 0.6)
-    ((_, end, _),) = thinned.file._query_gaps("revision > ?", 0)
+    ((_, end, _),) = thinned.file._query_key_gaps("revision > ?", 0)
     # In release 0.1.0, a gap stays purged when it gets longer.
     thinned.file._fetch_all("UPDATE gaps SET is_purged = 1")
     await node.archive.flush()
@@ -640,7 +640,7 @@ async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> N
     assert len(thread.waiting) == calls
     thread.resume()
     await advance(1)
-    assert node.archive.state.span.until == node.store.revision
+    assert node.archive.state.span.until_revision == node.store.revision
     assert (await node.values(1), warnings(node)) == ({b"k": b"1"}, {})
     writing.cancel()
     node.file.close()

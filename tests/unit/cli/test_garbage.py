@@ -6,7 +6,7 @@ import gc
 import signal
 
 from raftkv.base.gc_threshold import raise_gc_threshold
-from raftkv.cli.signals import exit_on_sigterm, run_until_interrupted
+from raftkv.cli.signals import exit_on_sigterm, stop_quietly_on_interrupt
 
 
 def test_a_command_that_follows_changes_ends_the_rare_collections() -> None:
@@ -14,7 +14,7 @@ def test_a_command_that_follows_changes_ends_the_rare_collections() -> None:
     try:
         raise_gc_threshold()
         rare = gc.get_threshold()
-        with run_until_interrupted():
+        with stop_quietly_on_interrupt():
             assert gc.get_threshold() != rare
     finally:
         gc.set_threshold(*former)

@@ -74,7 +74,7 @@ class World:
 
 def test_an_installation_creates_the_secrets_that_are_missing() -> None:
     world = World(None, secrets={"kv-root-token": {"root.token": "mine"}})
-    world.prepare(ReleaseChange(3, hosts=["kv", "*.kv-peers"]))
+    world.prepare(ReleaseChange(3, certificate_hosts=["kv", "*.kv-peers"]))
     assert world.secrets["kv-root-token"] == {"root.token": "mine"}
     assert world.secrets["kv-tls"].keys() == {"ca.crt", "tls.crt", "tls.key"}
     certificate = x509.load_pem_x509_certificate(world.secrets["kv-tls"]["tls.crt"].encode())

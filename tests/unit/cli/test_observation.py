@@ -77,16 +77,16 @@ def test_a_failover_from_loss_to_return(steady: Scene) -> None:
 def test_a_deposed_leader_that_has_not_noticed_is_not_the_leader(steady: Scene) -> None:
     steady.see("n2", "leader", 4, "n2")
     steady.see("n1", "leader", 3, "n1")
-    leader = find_leader(steady.observer.views)
+    leader = find_leader(steady.observer.nodes)
     assert leader is not None
-    assert leader.node == "n2"
-    assert "old leader" in format_plain_table(steady.observer.views, steady.now_s)
+    assert leader.node_id == "n2"
+    assert "old leader" in format_plain_table(steady.observer.nodes, steady.now_s)
     assert steady.events[1:] == ["n2 is the leader, term 4 (n1 was last seen as leader 0.0 s ago)"]
 
 
 def test_a_leader_whose_term_is_over_does_not_lead(steady: Scene) -> None:
     steady.see("n2", "candidate", 4)
-    assert find_leader(steady.observer.views) is None
+    assert find_leader(steady.observer.nodes) is None
     assert steady.events[1:] == ["n2 started an election, term 4", "no leader responds"]
 
 
@@ -126,7 +126,7 @@ def test_events_are_bounded(steady: Scene) -> None:
 @pytest.mark.parametrize(("applied", "expected"), [(10, 0), (4, 6), (12, 0)])
 def test_lag(steady: Scene, applied: int, expected: int) -> None:
     steady.see("n2", "follower", 3, "n1", last_applied=applied)
-    views = steady.observer.views
+    views = steady.observer.nodes
     assert compute_apply_lag(views[1], find_leader(views)) == expected
 
 
@@ -136,7 +136,7 @@ def test_the_plain_table(steady: Scene) -> None:
     steady.see("n1", "leader", 3, "n1", links=links, consensus="paxos", archive={"reach_ms": 650_000_000})
     steady.see("n2", "follower", 3, "n1", consensus="raft", version="0.1.0")
     steady.now_s += 7
-    assert format_plain_table(steady.observer.views, steady.now_s).splitlines() == [
+    assert format_plain_table(steady.observer.nodes, steady.now_s).splitlines() == [
         "NODE  ROLE         TERM  LEADER  COMMIT  APPLIED  LAST  LAG  REVISION  CONSENSUS  UNDO  "
         "VERSION  LINKS",
         "n1    leader       3     n1      10      10       10    0    9         paxos      7d    "
@@ -154,7 +154,7 @@ def test_the_live_view_fits_80_columns_and_shows_the_newest_events(steady: Scene
         steady.see("n2", "follower", 3, "n1")
     steady.lose("n3")
     console = Console(width=80, record=True, file=io.StringIO())
-    console.print(render_live_view(steady.observer.views, steady.observer.events, steady.now_s, 80, 10))
+    console.print(render_live_view(steady.observer.nodes, steady.observer.events, steady.now_s, 80, 10))
     lines = console.export_text().splitlines()
     assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "LAG", "UNDO", "VERSION", "LINKS"]
     assert lines[1].split()[-4:] == ["n2", "up,", "n3", "up"]
@@ -195,4 +195,4 @@ def test_only_voters_count_for_the_quorum(voters: str, outgoing: str, down: str,
 def test_strange_reports_are_shown_not_believed() -> None:
     observer = ClusterObserver(["e"], 0.0)
     observer.record_response("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
-    assert format_plain_table(observer.views, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]
+    assert format_plain_table(observer.nodes, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]

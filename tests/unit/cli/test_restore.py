@@ -34,11 +34,11 @@ def test_every_initial_member_starts_with_the_backup(file: Path, tmp_path: Path)
         assert result.exit_code == 0, result.output
         checksums.add(json.loads(result.output)["checksum"])
         begin = started(tmp_path / node, node)
-        assert begin.applied == BACKED_UP
+        assert begin.last_applied == BACKED_UP
         revision, items = seen(begin.machine)
         assert items == seen(sample())[1]
         assert revision >= json.loads(result.output)["revision"] >= KEYS + 1_000_000_000
-        entry = begin.log.slice(Index(begin.applied.index + 1), 1 << 20)[0]
+        entry = begin.log.slice(Index(begin.last_applied.index + 1), 1 << 20)[0]
         cluster_ids = decode_membership(entry.data).cluster_ids
         assert cluster_ids == (begin.identity.cluster_id, OWNER.cluster_id)
     assert len(checksums) == 1

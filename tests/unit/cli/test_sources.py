@@ -13,7 +13,7 @@ from pydantic_settings import BaseSettings
 
 from raftkv import Item
 from raftkv.base.setting_types import LITERAL_TYPE, StoredSetting
-from raftkv.cli.data.sync_sources import read_source, to_yaml
+from raftkv.cli.data.sync_sources import read_sync_source, to_yaml
 from raftkv.cli.output import CliError
 from raftkv.settings import RaftkvSettingsSource
 
@@ -26,7 +26,7 @@ def create(folder: Path, files: dict[str, bytes]) -> Path:
 
 
 def read(folder: Path, name: str, text: str) -> dict[bytes, bytes]:
-    source = read_source(create(folder, {name: text.encode()}) / name)
+    source = read_sync_source(create(folder, {name: text.encode()}) / name)
     return {key: each.value for key, each in source.items()}
 
 
@@ -71,7 +71,7 @@ def test_each_kind_of_source_suits_the_settings(tmp_path: Path, name: str) -> No
     )
     keys = {
         f"c/{key.decode()}": Item("", value, 1, 1, 1, content_type=kind)
-        for key, (value, kind) in read_source(source).items()
+        for key, (value, kind) in read_sync_source(source).items()
     }
     keys["c/"] = keys["c/db/"] = Item("", b"a message", 1, 1, 1)
     given: dict[str, Any] = RaftkvSettingsSource(Settings, keys, "c/")()
@@ -135,7 +135,7 @@ def test_an_unclear_file_is_refused(tmp_path: Path, name: str, text: str, reason
 
 def test_only_a_single_line_of_text_loses_its_newline(tmp_path: Path) -> None:
     exact = {"a.pem": b"x\ny\n", "b": b"\xff\n", "c": b"\0\n", "d": b"", "e": b" x ", "f": b"x\n\n"}
-    assert read_source(create(tmp_path, exact)) == {
+    assert read_sync_source(create(tmp_path, exact)) == {
         name.encode(): StoredSetting(data) for name, data in exact.items()
     }
 
@@ -143,11 +143,11 @@ def test_only_a_single_line_of_text_loses_its_newline(tmp_path: Path) -> None:
 def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Path) -> None:
     folder = create(tmp_path / ".source", {".git/config": b"x", "a/.b": b"x", "..data/c": b"1"})
     with pytest.raises(CliError, match="has no keys"):
-        read_source(folder)
+        read_sync_source(folder)
     (folder / "c").symlink_to("..data/c")
     (folder / ".out").symlink_to(tmp_path)
     (tmp_path / "link").symlink_to(folder)
-    assert read_source(tmp_path / "link") == {b"c": StoredSetting(b"1")}
+    assert read_sync_source(tmp_path / "link") == {b"c": StoredSetting(b"1")}
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_an_unclear_folder_is_refused(tmp_path: Path, target: str, reason: str) 
     os.mkfifo(tmp_path / "source/.pipe")
     (tmp_path / "source/link").symlink_to(target)
     with pytest.raises(CliError, match=reason):
-        read_source(tmp_path / "source")
+        read_sync_source(tmp_path / "source")
 
 
 def test_an_unknown_version_of_yaml_is_an_ordinary_error(tmp_path: Path) -> None:
@@ -201,7 +201,7 @@ def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
     # An edit in the dashboard keeps the type, whatever the new value is.
     edits = [*texts, "", " 1", "1\n", "[1, 2]", '{"a":1}', '"a"', "Infinity", "[NaN]"]
     edited = {b"%d" % number: StoredSetting(each.encode(), LITERAL_TYPE) for number, each in enumerate(edits)}
-    assert read_source(create(tmp_path, {"s.yaml": to_yaml(edited).encode()}) / "s.yaml") == edited
+    assert read_sync_source(create(tmp_path, {"s.yaml": to_yaml(edited).encode()}) / "s.yaml") == edited
 
 
 @pytest.mark.parametrize("name", [b".a", b"a/.b", b"a//b", b"/a", b"a/", b"\xff"])

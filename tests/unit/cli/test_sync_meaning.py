@@ -19,7 +19,7 @@ from ruamel.yaml import YAML
 from raftkv import Item
 from raftkv.base.setting_types import StoredSetting
 from raftkv.cli.data.sync import _plan_writes
-from raftkv.cli.data.sync_sources import read_source, to_yaml
+from raftkv.cli.data.sync_sources import read_sync_source, to_yaml
 from raftkv.cli.output import CliError
 from raftkv.settings import RaftkvSettingsSource
 
@@ -50,13 +50,13 @@ def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") 
             yaml = YAML(typ="safe", pure=True)
             yaml.default_flow_style = False
             yaml.dump(file, path)
-        wanted = {b"c/" + name: each for name, each in read_source(path).items()}
+        wanted = {b"c/" + name: each for name, each in read_sync_source(path).items()}
     keys = dict(old)
     for each in _plan_writes(b"c/", wanted, old, prune=prunes):
-        if each.value is None:
+        if each.new_value is None:
             del keys[each.key]
         else:
-            keys[each.key] = Item(each.key.decode(), each.value, 1, 1, 1, content_type=each.content_type)
+            keys[each.key] = Item(each.key.decode(), each.new_value, 1, 1, 1, content_type=each.content_type)
     return keys
 
 

@@ -85,7 +85,7 @@ def directory(tmp_path: Path) -> Path:
     wal = open_storage(OsFileSystem(), path, "0123456789abcdef", NodeId("n1"), segment_bytes=1 << 20).wal
     hard_state = HardState(Term(2), NodeId("n2"))
     entries = (entry(1, b"", EntryKind.NOOP), entry(2, batch), entry(3, b"?"))
-    wal.commit([StorageWrite(hard_state, entries)])
+    wal.append_and_sync([StorageWrite(hard_state, entries)])
     wal.close_cleanly()
     return path
 
@@ -97,7 +97,7 @@ def test_dump_of_memberships(tmp_path: Path) -> None:
         entry(1, encode_membership(joint), EntryKind.CONFIG),
         entry(2, b"membership 7", EntryKind.CONFIG),
     )
-    wal.commit([StorageWrite(None, entries)])
+    wal.append_and_sync([StorageWrite(None, entries)])
     wal.close()
     lines = [" ".join(line.split()[4:]) for line in run("dump", tmp_path).stdout.splitlines()]
     assert lines[3:5] == [
@@ -181,7 +181,9 @@ def test_every_command_is_shown() -> None:
         ): "etcd txn if 0 comparisons then [etcd put a lease=7]",
         msgpack.packb([99, b"a"]): "unknown 9263c40161",
     }
-    name, shown = wal_formatting.describe_batch(encode_batch(BatchId("n1", 1, 2, 1), list(commands)))
+    name, shown = wal_formatting.decode_batch_for_display(
+        encode_batch(BatchId("n1", 1, 2, 1), list(commands))
+    )
     assert name == "n1.1.2"
     assert shown is not None
     assert [wal_formatting.format_commands([command]) for command in shown] == list(commands.values())
@@ -239,7 +241,9 @@ def test_verify_names_a_missing_manifest(directory: Path) -> None:
 def test_a_torn_tail_is_no_damage(directory: Path) -> None:
     (segment,) = directory.glob("wal-*.log")
     opened = open_storage(OsFileSystem(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
-    opened.wal.commit([StorageWrite(None, (Entry(Index(4), Term(2), EntryKind.NOOP, 40, b"x" * 900),))])
+    opened.wal.append_and_sync(
+        [StorageWrite(None, (Entry(Index(4), Term(2), EntryKind.NOOP, 40, b"x" * 900),))]
+    )
     opened.wal.close()
     segment.write_bytes(segment.read_bytes()[:1536] + bytes(1024))
     result = run("verify", directory)
@@ -257,7 +261,7 @@ def shortened(directory: Path) -> Path:
         writer.append(b"machine")
         writer.finish()
     boundary = SnapshotMeta(Index(5), Term(2), 50)
-    opened.wal.commit([StorageWrite(None, (entry(6, b""),), boundary)])
+    opened.wal.append_and_sync([StorageWrite(None, (entry(6, b""),), boundary)])
     opened.wal.close()
     return directory
 

@@ -360,9 +360,11 @@ async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch
     """Its response would come too late, and the outcome would be unknown."""
 
     async def reject(self: RequestSender, attempt: RequestAttempt) -> RaftkvError:
-        await advance(1000 * min(attempt.limit_s, 0.02))
+        await advance(1000 * min(attempt.timeout_s, 0.02))
         return (
-            NoQuorum("no leader") if attempt.limit_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
+            NoQuorum("no leader")
+            if attempt.timeout_s > 0.02
+            else Unreachable("late", outcome=Outcome.UNKNOWN)
         )
 
     monkeypatch.setattr(RequestSender, "send_attempt", reject)

@@ -379,9 +379,9 @@ async def test_a_time_limit_cancels_the_function(
 
 
 async def outage(loop: MemoryLoop, node: RestNode, duration_s: float) -> None:
-    loop.sockets.cuts[str(node.port)] += 1
+    loop.sockets.partition_counts[str(node.port)] += 1
     await asyncio.sleep(duration_s)
-    loop.sockets.reconnect(str(node.port))
+    loop.sockets.heal_partition(str(node.port))
 
 
 @for_parts()
@@ -406,11 +406,11 @@ async def test_a_stop_ends_in_time_during_an_outage(
     with suppress(RaftkvError):
         async with running(kind, node, behave, **options) as process:
             await asyncio.sleep(0.3)
-            loop.sockets.cuts[str(node.port)] += 1
+            loop.sockets.partition_counts[str(node.port)] += 1
             stopped = now()
             process.client.stop()
             await asyncio.wait([process.task])
-    loop.sockets.reconnect(str(node.port))
+    loop.sockets.heal_partition(str(node.port))
     assert now() - stopped < (grace_s if work_s else 0) + RELEASE_TIMEOUT_S + 0.1
 
     # Only a loop's own "async with job" reports that its acknowledgement has failed.
@@ -422,10 +422,10 @@ async def test_a_stop_limits_an_acknowledgement_that_has_begun(loop: MemoryLoop,
         await own.queue("part", ttl=60).work(lambda _: work(), grace=5)
 
     async with running(Kind(patient_worker, put_job), node, takes(0.5)) as process:
-        loop.sockets.cuts[str(node.port)] += 1
+        loop.sockets.partition_counts[str(node.port)] += 1
         await asyncio.sleep(1)
         stopped = now()
-    loop.sockets.reconnect(str(node.port))
+    loop.sockets.heal_partition(str(node.port))
     assert (process.finished, round(now() - stopped)) == (1, 5)
 
 

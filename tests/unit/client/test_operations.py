@@ -174,8 +174,8 @@ def test_what_is_no_operation_is_named() -> None:
 def test_a_mistaken_condition_does_not_make_a_write_unconditional() -> None:
     """As in ``if_revision=exists and revision``. The node rejects it."""
     for request in (
-        requests.build_put("k", b"", if_revision=False),
-        requests.build_delete("k", if_revision=False),
+        requests.build_put_request("k", b"", if_revision=False),
+        requests.build_delete_request("k", if_revision=False),
     ):
         assert request.query == (("if_revision", "False"),)
 

@@ -335,7 +335,7 @@ async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClien
     queue = client.queue(NAME, ttl=600)
     waiting = asyncio.create_task(queue.get())
     await asyncio.sleep(0.1)
-    queue._source.leases._latest_lease.kept_lease._mark_lost("no renewal was answered")
+    queue._source.lease_pool._latest_lease.kept_lease._mark_lost("no renewal was answered")
     await queue.put("a")
     assert ((await waiting).lost, (await waiting).attempt) == (False, 1)
     await (await waiting).ack()

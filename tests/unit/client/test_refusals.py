@@ -55,11 +55,11 @@ async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
 ) -> None:
     known = account.node.service.cluster_id
     async with account.client() as client, client.view("k") as view:
-        client._executor.cluster.id = "another"
+        client._executor.cluster_tracker.id = "another"
         loop.sockets.reset_connections(loop)
         with pytest.raises(WrongCluster):
             await view.changed(60)
-        client._executor.cluster.id = known
+        client._executor.cluster_tracker.id = known
         await until(lambda: view.is_current)
 
 

@@ -140,7 +140,7 @@ async def test_a_call_ends_at_its_timeout(loop: MemoryLoop, name: str) -> None:
         if name == "Partitions.changed":
             await objects[kind].round()
         if name not in WAIT_FOR_OTHERS:
-            loop.sockets.slow_ms[str(node.port)] = 3_600_000
+            loop.sockets.host_delays_ms[str(node.port)] = 3_600_000
         began_s = loop.time()
         with suppress(RaftkvError, TimeoutError):
             result = call(getattr(objects[kind], method), timeout=TIMEOUT_S, **more)

@@ -58,7 +58,7 @@ async def test_catching_up_has_no_timeout(
     notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     barrier = AsyncMock(side_effect=TimedOut("behind"))
-    monkeypatch.setattr(Driver, "barrier", barrier)
+    monkeypatch.setattr(Driver, "read_barrier", barrier)
     async with running(tmp_path, 1, start=False) as cluster:
         cluster.nodes[0].start()
         await asyncio.sleep(60)

@@ -132,7 +132,7 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(SEEDS):
         report = play(seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
-        assert report.size == scenario.servers
+        assert report.node_count == scenario.servers
         probes.update(report.probes)
         outcomes.update(report.outcomes)
     assert outcomes["ok"] > 20 * SEEDS, outcomes  # else it would show nothing

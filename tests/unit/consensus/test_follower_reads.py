@@ -125,10 +125,10 @@ def test_request_does_not_confirm_other_reads() -> None:
 def test_request_does_not_extend_lease_or_freshness() -> None:
     leader = established_leader(timing=RaftTiming(lease_ms=100))
     node = leader.node
-    before = (node.lease_until_ms, node.leadership_confirmed_ms, node.up_to_date_ms)
+    before = (node.lease_until_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms)
     leader.wait(node.timing.heartbeat_ms)
     assert is_granted_immediately(leader, N2)
-    assert (node.lease_until_ms, node.leadership_confirmed_ms, node.up_to_date_ms) == before
+    assert (node.lease_until_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms) == before
 
 
 def test_reconnected_follower_must_answer_new_round_first() -> None:

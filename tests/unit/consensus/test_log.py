@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus import InvariantViolation, Log
-from raftkv.consensus.quorum import VoteResult, count_votes, majority, majority_value
+from raftkv.consensus.quorum import VoteResult, count_votes, majority_size, majority_value
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
 from tests.support.consensus.harness import entry
 
@@ -56,7 +56,7 @@ def test_splice_is_cut_at_the_first_conflict_then_append(
 @given(logs(), st.integers(0, 14), st.integers(0, 8))
 def test_last_at_or_below_is_the_highest_that_could_match(mine: list[Entry], index: int, term: int) -> None:
     below = [each.index for each in mine if each.index <= index and each.term <= term]
-    assert Log(mine).find_conflict_by_term(Index(index), Term(term)) == max(below, default=0)
+    assert Log(mine).find_last_possible_match(Index(index), Term(term)) == max(below, default=0)
 
 
 @given(logs(), st.integers(1, 14), st.integers(0, 9), st.none() | st.integers(0, 14))
@@ -89,7 +89,7 @@ def test_up_to_date_is_a_total_order(one: list[int], other: list[int]) -> None:
     mine = Log(entry(i, term) for i, term in enumerate(one, 1))
     theirs = Log(entry(i, term) for i, term in enumerate(other, 1))
     key = [(each.last_term, each.last_index) for each in (mine, theirs)]
-    assert mine.is_up_to_date(theirs.last_index, theirs.last_term) == (key[1] >= key[0])
+    assert mine.is_candidate_up_to_date(theirs.last_index, theirs.last_term) == (key[1] >= key[0])
 
 
 @given(logs_of_terms, logs_of_terms, st.integers(0, 12))
@@ -107,10 +107,10 @@ def test_hints_never_skip_the_last_shared_entry(leader: list[int], follower: lis
     assert term is not None
     if theirs.matches(index, term):
         return
-    hint = theirs.find_conflict_by_term(index, term)
+    hint = theirs.find_last_possible_match(index, term)
     hint_term = theirs.term_at(hint)
     assert hint_term is not None
-    assert shared <= ours.find_conflict_by_term(hint, hint_term) < index
+    assert shared <= ours.find_last_possible_match(hint, hint_term) < index
 
 
 def test_what_a_log_refuses() -> None:
@@ -130,17 +130,17 @@ def test_a_log_after_a_boundary() -> None:
     assert (log.last_index, log.last_term) == (6, 2)
     assert log.matches(Index(5), Term(2))
     assert log.term_at(Index(4)) is None
-    assert log.find_conflict_by_term(Index(3), Term(9)) == 5
+    assert log.find_last_possible_match(Index(3), Term(9)) == 5
     assert Log([], log.boundary).last_time_ms == 50
 
 
 @pytest.mark.parametrize("voters", range(1, 8))
 def test_two_majorities_share_a_voter(voters: int) -> None:
     everyone = range(voters)
-    majorities = list(combinations(everyone, majority(voters)))
+    majorities = list(combinations(everyone, majority_size(voters)))
     assert all(set(one) & set(other) for one in majorities for other in majorities)
     if voters > 1:
-        smaller = list(combinations(everyone, majority(voters) - 1))
+        smaller = list(combinations(everyone, majority_size(voters) - 1))
         assert any(not set(one) & set(other) for one in smaller for other in smaller)
 
 
@@ -189,7 +189,7 @@ def test_a_reset_log_begins_after_the_snapshot() -> None:
     log = Log([entry(1, 1), entry(2, 1)])
     log.reset(SnapshotMeta(Index(7), Term(3), 70))
     assert (log.last_index, log.last_term, log.last_time_ms) == (7, 3, 70)
-    assert not log.is_up_to_date(Index(9), Term(2))
+    assert not log.is_candidate_up_to_date(Index(9), Term(2))
     log.append(entry(8, 3))
-    assert log.find_conflict_by_term(Index(20), Term(9)) == 8
-    assert log.find_conflict_by_term(Index(3), Term(1)) == 7
+    assert log.find_last_possible_match(Index(20), Term(9)) == 8
+    assert log.find_last_possible_match(Index(3), Term(1)) == 7

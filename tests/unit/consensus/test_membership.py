@@ -18,7 +18,13 @@ from raftkv.consensus.membership import (
     enter_joint,
     leave_joint,
 )
-from raftkv.consensus.quorum import VoteResult, count_votes, joint_majority_value, joint_vote_result, majority
+from raftkv.consensus.quorum import (
+    VoteResult,
+    count_votes,
+    joint_majority_value,
+    joint_vote_result,
+    majority_size,
+)
 from raftkv.consensus.types import (
     NO_MEMBERS,
     AddLearner,
@@ -126,10 +132,10 @@ def test_which_is_in_force_where() -> None:
     assert [known.membership_at(Index(i)).voters for i in (3, 4, 5, 6, 7, 8)] == [
         THREE.voters, THREE.voters, (N1, N2), (N1, N2), (N1,), (N1,),
     ]  # fmt: skip
-    assert (known.current_index, known.current.voters) == (7, (N1,))
+    assert (known.current_start_index, known.current.voters) == (7, (N1,))
     assert [each.voters for each in known.memberships_from(Index(6))] == [(N1, N2), (N1,)]
     known.truncate(Index(7))
-    assert (known.current_index, known.current.voters) == (5, (N1, N2))
+    assert (known.current_start_index, known.current.voters) == (5, (N1, N2))
     known.add_entries([config(7, "n2")])
     known.compact(Index(4))
     assert known.membership_at(Index(4)) == THREE
@@ -262,7 +268,7 @@ def test_joint_votes_against_brute_force(halves: tuple[tuple[NodeId, ...], ...])
         result = joint_vote_result(count_votes(half, votes) for half in halves)
         granted = [sum(votes.get(voter) is True for voter in half) for half in halves]
         possible = [sum(votes.get(voter) is not False for voter in half) for half in halves]
-        needed = [majority(len(half)) for half in halves]
+        needed = [majority_size(len(half)) for half in halves]
         won = all(has >= need for has, need in zip(granted, needed, strict=True))
         lost = any(has < need for has, need in zip(possible, needed, strict=True))
         assert result is (VoteResult.WON if won else VoteResult.LOST if lost else VoteResult.PENDING)
@@ -274,6 +280,6 @@ def test_joint_values_against_brute_force(halves: tuple[tuple[NodeId, ...], ...]
     values = dict(zip((N1, N2, N3, N4, N5), numbers, strict=True))
 
     def reached(value: int) -> bool:
-        return all(sum(values[each] >= value for each in half) >= majority(len(half)) for half in halves)
+        return all(sum(values[each] >= value for each in half) >= majority_size(len(half)) for half in halves)
 
     assert joint_majority_value(halves, values) == max(value for value in range(5) if reached(value))

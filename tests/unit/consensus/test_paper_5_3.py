@@ -335,7 +335,7 @@ def test_committed_entries_are_handed_out_once_and_in_bounded_turns() -> None:
     five = [entry(i, 1, b"x") for i in range(1, 6)]
     single.receive("n2", append(0, 0, five, commit=5), term=1)
     sizes = [len(single.applied)]
-    while single.node.has_more_committed:
+    while single.node.has_more_entries_to_apply:
         single.end_turn()
         sizes.append(len(single.applied))
     assert [each.index for each in single.applied] == [1, 2, 3, 4, 5]

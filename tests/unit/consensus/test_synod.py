@@ -32,7 +32,7 @@ class State:
 
     def with_acceptor(self, number: int, acceptor: Acceptor[str]) -> State:
         changed = list(self.acceptors)
-        changed[number] = acceptor.promised, acceptor.accepted
+        changed[number] = acceptor.promised_ballot, acceptor.accepted
         return replace(self, acceptors=tuple(changed))
 
 
@@ -47,7 +47,7 @@ def following(state: State) -> Iterator[State]:
                 yield replace(state.with_acceptor(number, acceptor), promises=tuple(promises))
         if not any(proposal.ballot == ballot for proposal in state.proposals):
             for two in combinations(state.promises[proposer], 2):
-                value = synod.choose_value([accepted for _, accepted in two], VALUES[ballot])
+                value = synod.select_value_to_propose([accepted for _, accepted in two], VALUES[ballot])
                 yield replace(state, proposals=state.proposals | {AcceptedProposal(ballot, value)})
     for proposal in state.proposals:
         for number, name in enumerate(ACCEPTORS):
@@ -68,7 +68,7 @@ def outcomes() -> set[frozenset[str]]:
             learner = PaxosLearner[str]()
             for name, accepted in state.accepts:
                 if accepted == proposal:
-                    learner.learn(name, accepted)
+                    learner.record_acceptance(name, accepted)
             values.add(learner.chosen_value([ACCEPTORS]))
         found.add(frozenset(value for value in values if value is not None))
         for after in following(state):
@@ -83,7 +83,7 @@ def test_one_value_is_chosen_in_every_order() -> None:
 
 
 def _always_promises(acceptor: Acceptor[str], ballot: int) -> bool:
-    acceptor.promised = ballot
+    acceptor.promised_ballot = ballot
     return True
 
 
@@ -96,7 +96,7 @@ def _always_accepts(acceptor: Acceptor[str], ballot: int, value: str) -> bool:
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [
-        (synod, "choose_value", lambda promises, value: value),
+        (synod, "select_value_to_propose", lambda promises, value: value),
         (Acceptor, "prepare", _always_promises),
         (Acceptor, "accept", _always_accepts),
     ],
@@ -112,10 +112,10 @@ def test_two_values_are_chosen_without(
 def test_a_value_needs_a_majority_of_each_group() -> None:
     learner, accepted = PaxosLearner[str](), AcceptedProposal(3, "x")
     for name in ("a", "b"):
-        learner.learn(name, accepted)
+        learner.record_acceptance(name, accepted)
     assert learner.chosen_value([("a", "b", "c")]) == "x"
     assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
-    learner.learn("d", AcceptedProposal(4, "x"))  # in another ballot, it doesn't count
+    learner.record_acceptance("d", AcceptedProposal(4, "x"))  # in another ballot, it doesn't count
     assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
-    learner.learn("c", accepted)
+    learner.record_acceptance("c", accepted)
     assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) == "x"

@@ -229,7 +229,7 @@ async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]
     await move(store, HOME_GROUP_NAME)
     await pass_time(store, HOME_GROUP_NAME, 4_999)
     machine = store.services[HOME_GROUP_NAME].machine
-    assert list(restored(machine).leases.rows()) == list(machine.leases.rows())
+    assert list(restored(machine).leases.iter_snapshot()) == list(machine.leases.iter_snapshot())
     assert [remaining_ms(store, HOME_GROUP_NAME, lease) for lease in leases] == [1, 1, 4_001]
     await pass_time(store, HOME_GROUP_NAME, 1)
     assert [remaining_ms(store, HOME_GROUP_NAME, lease) for lease in leases] == [None, None, 4_000]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.database.database import find_deleted_ranges
+from raftkv.database.database import find_unconditional_range_deletes
 from raftkv.state_machine.commands.commands import Batch, UserCommand
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, DeleteRange, Txn
 
@@ -25,4 +25,4 @@ EXISTS = Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
     ids=["range", "limited", "nested", "never run", "conditional", "its operations fail one by one"],
 )
 def test_only_ranges_that_are_deleted_in_any_case_count(command: UserCommand, is_counted: bool) -> None:
-    assert find_deleted_ranges(command) == ([(b"a", b"b")] if is_counted else [])
+    assert find_unconditional_range_deletes(command) == ([(b"a", b"b")] if is_counted else [])

@@ -15,9 +15,9 @@ from raftkv.database.auth.permissions import (
     Permission,
     PermissionSet,
     RequiredPermission,
-    effective_key_range,
     format_permission,
     iter_required_permissions,
+    to_ordinary_key_range,
 )
 from raftkv.state_machine.commands.commands import decode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
@@ -69,7 +69,7 @@ def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: 
 def test_reserved_keys_are_governed_by_names(
     start: bytes, end: bytes | None, governing: Range | None
 ) -> None:
-    assert effective_key_range(start, end) == governing
+    assert to_ordinary_key_range(start, end) == governing
 
 
 def test_what_is_not_granted_is_denied() -> None:

@@ -101,10 +101,10 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
     assert_whole(store, *GROUPS)
     assert_whole(store, COPY, "copy of g2", "copy of g3")
     live, copy = (store.services[address].database.sharding for address in ("g2", "copy of g3"))
-    live.check_sender(store.table.group_identity("g3"))
+    live.require_sender_in_store(store.table.group_identity("g3"))
     for receiver, sender in ((live, copy), (copy, live)):
         with pytest.raises(GroupNotInStore):
-            receiver.check_sender(sender.identity)
+            receiver.require_sender_in_store(sender.identity)
 
 
 async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> None:
@@ -187,7 +187,9 @@ async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) ->
     await store.admins[home].confirm_restore(store.deadline, replace=True, addresses=addresses)
     assert status(store, name) is (GroupStatus.REPLACED if is_reached else GroupStatus.MEMBER)
     with pytest.raises(GroupNotInStore):
-        store.services["g3"].database.sharding.check_sender(store.services[name].database.sharding.identity)
+        store.services["g3"].database.sharding.require_sender_in_store(
+            store.services[name].database.sharding.identity
+        )
 
     store.cut_off = set()
     await (store.settle() if name == HOME_GROUP_NAME else store.admins[name].report_to_home_cluster())
@@ -503,10 +505,10 @@ async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> N
 async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
     store = await started()
     await put_user(store, "shop")
-    assert await store.admins[HOME_GROUP_NAME].copy_accounts(store.deadline) == []
+    assert await store.admins[HOME_GROUP_NAME].copy_accounts_to_groups(store.deadline) == []
     store.cut_off = {"g3"}
     await store.services[HOME_GROUP_NAME].database.accounts.delete_user("shop", deadline=store.deadline)
-    assert await store.admins[HOME_GROUP_NAME].copy_accounts(store.deadline) == ["g3"]
+    assert await store.admins[HOME_GROUP_NAME].copy_accounts_to_groups(store.deadline) == ["g3"]
     assert (users(store, "g2"), users(store, "g3")) == ([], ["shop"])
     store.cut_off = set()
     await store.settle()
@@ -551,14 +553,14 @@ async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reach
     assert status(store, "g2") is (GroupStatus.REMOVED if is_reached else GroupStatus.MEMBER)
     await store.admins["g2"].report_to_home_cluster()
     sharding = store.services["g2"].database.sharding
-    assert not sharding.has_store_accounts
+    assert not sharding.has_store_wide_accounts
     with pytest.raises(GroupNotInStore, match="was removed from the store"):
-        sharding.require_member()
+        sharding.require_store_membership()
 
     store.cut_off = set()
     await put_user(store, "meanwhile")
     await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
-    sharding.require_member()
+    sharding.require_store_membership()
     assert users(store, "g2") == ["meanwhile"]
 
 

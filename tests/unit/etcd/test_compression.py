@@ -40,6 +40,6 @@ def test_decompression_is_bounded(node: RestNode) -> None:
         assert tracemalloc.get_traced_memory()[1] < 16 << 20
     finally:
         tracemalloc.stop()
-    node.budget.add_usage(1 << 40)
+    node.budget.adjust_used_bytes(1 << 40)
     assert [code_of(node, "Put", each) for each in (PUT, gzip.compress(bytes(1 << 20)))] == [0, 14]
-    node.budget.add_usage(-1 << 40)
+    node.budget.adjust_used_bytes(-1 << 40)

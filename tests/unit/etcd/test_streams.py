@@ -188,9 +188,9 @@ def test_a_paused_watcher_neither_delays_others_nor_ends_for_them(
         revision = put(node, MIB)
         node.wait(lambda: pool.reserved_bytes)
         node.run((large_read := MemoryReservation(node.budget)).wait_and_reserve(pool.limit_bytes))
-        loop.call(node.budget.add_usage, 1 << 30)
+        loop.call(node.budget.adjust_used_bytes, 1 << 30)
         loop.skip(5)
-        loop.call(node.budget.add_usage, -1 << 30)
+        loop.call(node.budget.adjust_used_bytes, -1 << 30)
         loop.call(large_read.release)
         assert revisions() == [revision]
 
@@ -231,7 +231,7 @@ def test_the_requests_of_a_paused_stream_count_towards_the_share(
     for _ in range(120):
         stream.send({"create_request": {"key": bytes(4_000)}})
     loop.skip(20)
-    assert (len(node.service.hub), node.budget.paused_bytes) == (0, 0)
+    assert (len(node.service.hub), node.budget.paused_stream_bytes) == (0, 0)
 
 
 def test_the_value_of_a_paused_observer_counts_towards_the_share(
@@ -240,7 +240,7 @@ def test_the_value_of_a_paused_observer_counts_towards_the_share(
     gateway.call("kv/put", key=b"job/1", value=bytes(500_000))
     call("Observe", {"name": b"job"})
     loop.skip(20)
-    assert node.budget.paused_bytes > 500_000
+    assert node.budget.paused_stream_bytes > 500_000
 
 
 @pytest.fixture
@@ -421,9 +421,9 @@ def test_a_stop_ends_a_paused_watcher(
 ) -> None:
     with watching(node, gateway, over_grpc):
         put(node, MIB)
-        node.wait(lambda: node.budget.paused_bytes)
+        node.wait(lambda: node.budget.paused_stream_bytes)
         node.drain(5).result()
-        assert (len(node.service.hub), node.budget.paused_bytes) == (0, 0)
+        assert (len(node.service.hub), node.budget.paused_stream_bytes) == (0, 0)
 
 
 # -- logins ------------------------------------------------------------------------------------------------
@@ -455,10 +455,10 @@ def test_a_paused_watcher_ends_with_its_credentials(
     gateway.token = log_in(password="right")["token"]
     with watching(node, gateway, over_grpc):
         put(node, MIB)
-        node.wait(lambda: node.budget.paused_bytes)
+        node.wait(lambda: node.budget.paused_stream_bytes)
         gateway.call("auth/user/changepw", name="root", password="other")
         loop.skip(40)
-        assert (len(node.service.hub), node.budget.paused_bytes, node.budget.used_bytes) == (0, 0, 0)
+        assert (len(node.service.hub), node.budget.paused_stream_bytes, node.budget.used_bytes) == (0, 0, 0)
 
 
 @pytest.mark.parametrize("name", ["Lock", "Campaign"])

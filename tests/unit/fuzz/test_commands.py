@@ -68,7 +68,7 @@ def test_names_of_batches(name: Any) -> None:
     """Whatever stands where a batch's name does, the machine is as it was, or has one row more."""
     machine = KvMachine()
     machine.apply(0, msgpack.packb([BATCH_VERSION, name, 1, 1, 1, MAX_WORK, []]))
-    assert len(machine.sessions._sessions) == int(isinstance(name, str))
+    assert len(machine.applied_batches._sessions) == int(isinstance(name, str))
 
 
 # -- raftkv wal --------------------------------------------------------------------------------------------
@@ -84,7 +84,7 @@ def a_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
     entries = tuple(
         Entry(Index(index), Term(1), EntryKind.BATCH, 0, data) for index, data in enumerate(datas, 1)
     )
-    wal.commit([StorageWrite(HardState(Term(1), NodeId("n1")), entries)])
+    wal.append_and_sync([StorageWrite(HardState(Term(1), NodeId("n1")), entries)])
     wal.close()
     return path
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.consensus.types import NodeId
-from raftkv.transport.hello import check_hello
+from raftkv.transport.hello import find_hello_rejection
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelopes
 from raftkv.transport.wire.control_frames import decode_hello, encode_hello, encode_status
 from raftkv.transport.wire.frames import WireError
@@ -57,8 +57,8 @@ def test_mutated_frames(frame: bytes) -> None:
     hello = read(decode_hello, frame)
     if hello is not None:
         assert decode_hello(encode_hello(hello)) == hello
-        no = check_hello(hello, identity("n1"), (NodeId("n2"),))
-        assert no is None or len(no.message) <= 123
+        no = find_hello_rejection(hello, identity("n1"), (NodeId("n2"),))
+        assert no is None or len(no.encoded_reason) <= 123
     status = read(decode_frame, frame)
     if isinstance(status, dict):
         # NB: not the values: a NaN differs from itself.

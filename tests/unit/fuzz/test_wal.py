@@ -27,7 +27,7 @@ from raftkv.storage.record import (
     encode_record,
 )
 from raftkv.storage.recovery import recover
-from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, decode_header, encode_header
+from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, decode_segment_header, encode_segment_header
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
 from tests.support.storage.faulty_files import FaultyFiles
@@ -42,8 +42,8 @@ def first_header(**fields: Any) -> SegmentHeader:
     files = FaultyFiles()
     open_wal(files)
     (path,) = segments_in(files)
-    header = decode_header(files.read(path), path)
-    sound = {"owner": header.owner, "number": 1, "first_index": 1, "first_batch": 1, "salt": SALT}
+    header = decode_segment_header(files.read(path), path)
+    sound = {"owner": header.owner, "number": 1, "first_index": 1, "first_batch_number": 1, "salt": SALT}
     return SegmentHeader(**{**sound, **fields})
 
 
@@ -85,7 +85,7 @@ def check(files: FaultyFiles) -> bool:
 def segment(content: bytes, header: bytes | None = None) -> FaultyFiles:
     files = FaultyFiles()
     files.put_durable_file(
-        DIRECTORY / HEADER.name, (encode_header(HEADER) if header is None else header) + content
+        DIRECTORY / HEADER.file_name, (encode_segment_header(HEADER) if header is None else header) + content
     )
     return files
 
@@ -156,7 +156,7 @@ def test_records_with_broken_bytes(content: bytes) -> None:
 @examples(50)
 def test_arbitrary_files(content: bytes) -> None:
     files = FaultyFiles()
-    files.put_durable_file(DIRECTORY / HEADER.name, content)
+    files.put_durable_file(DIRECTORY / HEADER.file_name, content)
     assert not check(files)
     check(segment(content))
 
@@ -170,11 +170,11 @@ def encoded(head: bytes) -> bytes:
     return head + struct.pack("<I", google_crc32c.value(head))
 
 
-@given(mutated(st.just(encode_header(HEADER)[:120]), most=2))
-@example(encode_header(HEADER)[:48] + b"\0" + bytes(64))
-@example(encode_header(HEADER)[:48] + b"\2" + b"\xff\xfe")
-@example(encode_header(HEADER)[:48] + b"\x40" + b"x" * 64)
-@example(encode_header(HEADER)[:48] + b"\xff" + b"x" * 64)
+@given(mutated(st.just(encode_segment_header(HEADER)[:120]), most=2))
+@example(encode_segment_header(HEADER)[:48] + b"\0" + bytes(64))
+@example(encode_segment_header(HEADER)[:48] + b"\2" + b"\xff\xfe")
+@example(encode_segment_header(HEADER)[:48] + b"\x40" + b"x" * 64)
+@example(encode_segment_header(HEADER)[:48] + b"\xff" + b"x" * 64)
 @examples(150)
 def test_headers_of_any_content(head: bytes) -> None:
     check(segment(encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0)), encoded(head)))
@@ -185,15 +185,15 @@ NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) |
 )
 
 
-@given(st.dictionaries(NAMES, mutated(st.just(encode_header(HEADER))) | st.just(b""), max_size=3))
+@given(st.dictionaries(NAMES, mutated(st.just(encode_segment_header(HEADER))) | st.just(b""), max_size=3))
 @examples(60)
 def test_names_of_any_number(contents: dict[str, bytes]) -> None:
     files = segment(encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0)))
     for name, content in contents.items():
-        if name != HEADER.name:
+        if name != HEADER.file_name:
             files.put_durable_file(DIRECTORY / name, content)
     opened = check(files)
-    assert opened == all(name.endswith(".tmp") or name == HEADER.name for name in contents)
+    assert opened == all(name.endswith(".tmp") or name == HEADER.file_name for name in contents)
 
 
 # -- what was found ----------------------------------------------------------------------------------------
@@ -203,10 +203,10 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
     """A log of one entry of term 3, its bytes, and its salt."""
     files = FaultyFiles()
     wal, _ = open_wal(files)
-    wal.commit([write(entry(1, term=3), term=3)])
+    wal.append_and_sync([write(entry(1, term=3), term=3)])
     (path,) = segments_in(files)
     data = written(files, path)
-    return files.copy_durable_files(), data, decode_header(data, path).salt
+    return files.copy_durable_files(), data, decode_segment_header(data, path).salt
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,7 @@ def test_records_that_no_node_wrote(record: Any, words: str) -> None:
     ("length", "name"), [(0, b""), (2, b"\xff\xfe"), (65, b"x" * 64), (200, b"x" * 64)], ids=str
 )
 def test_a_header_whose_owner_has_no_name(length: int, name: bytes) -> None:
-    files = segment(b"", encoded(encode_header(HEADER)[:48] + bytes([length]) + name))
+    files = segment(b"", encoded(encode_segment_header(HEADER)[:48] + bytes([length]) + name))
     with pytest.raises(FatalNodeError, match="damaged at byte 48: the node id is invalid") as refused:
         open_wal(files)
     assert refused.value.exit_code == 65

@@ -286,7 +286,7 @@ def test_seeds_have_proxies_that_end_idle_connections() -> None:
                 assert b"<html>" not in await reader.read(1000)
 
         sim.process("a", idle)
-        await asyncio.sleep(0 if sim._run.faults._scheduled.get(("start", 1)) is None else 61)
+        await asyncio.sleep(0 if sim._run.faults._faults_by_occurrence.get(("start", 1)) is None else 61)
 
     with pytest.raises(SimulationFailed, match=r"(?s)with 1 fault.*A proxy answers 504 on connections"):
         test()

@@ -41,9 +41,9 @@ def played() -> SimWorld:
 def test_a_proxy_in_the_environment_changes_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("http_proxy", raising=False)
     monkeypatch.delenv("HTTP_PROXY", raising=False)
-    digest = played().digest
+    digest = played().trace_digest
     monkeypatch.setenv("HTTP_PROXY", "http://proxy.invalid:3128")
-    assert played().digest == digest
+    assert played().trace_digest == digest
 
 
 def test_an_open_socket_does_not_keep_its_run_in_memory() -> None:

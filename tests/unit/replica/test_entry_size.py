@@ -44,7 +44,7 @@ def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
 def test_an_entry_of_any_kind_that_is_too_large_is_a_broken_invariant() -> None:
     node = Cluster().elect().replica.node
     with pytest.raises(InvariantViolation, match="couldn't be replicated"):
-        node._replication.append(node._core.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
+        node._replication.append(node._state.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
 
 
 def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:

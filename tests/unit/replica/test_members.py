@@ -114,18 +114,18 @@ def test_who_asks_for_its_own_removal_hears_of_it(self_asked: bool) -> None:
 def test_a_removal_that_a_peer_reports_outlasts_the_memberships_before_it() -> None:
     cluster = elected()
     behind = cluster.followers[0].replica
-    assert behind.up_to_date_ms > -inf
+    assert behind.up_to_date_at_ms > -inf
     behind.on_removal_reported(Index(behind.last_applied + 10))
     request(cluster, cluster.leader, RemoveMember(cluster.followers[1].name))
     cluster.advance(100)
     assert behind.last_applied == cluster.leader.replica.node.membership_index
-    assert (behind.up_to_date_ms, behind.read_confirmed_ms) == (-inf, -inf)
+    assert (behind.up_to_date_at_ms, behind.read_confirmed_ms) == (-inf, -inf)
 
 
 def test_a_reported_removal_is_ignored_if_that_entry_is_already_applied() -> None:
     member = elected().followers[0].replica
     member.on_removal_reported(member.last_applied)
-    assert member.up_to_date_ms > -inf
+    assert member.up_to_date_at_ms > -inf
 
 
 def test_a_cluster_grows_and_shrinks_while_clients_write() -> None:
@@ -175,7 +175,7 @@ def test_a_new_member_votes_once_its_data_directory_is_registered() -> None:
     """
     cluster = elected()
     leader = cluster.leader
-    leader.replica.node._core.directory_id = "own"  # as all nodes have but those of tests
+    leader.replica.node._state.directory_id = "own"  # as all nodes have but those of tests
     cluster.join("n4")
     request(cluster, leader, AddLearner(N4, "n4:1"))
     cluster.advance(1000)

@@ -24,10 +24,10 @@ def deleting() -> Cluster:
     ask(cluster.leader, "grant", encode_grant(TTL_MS, 7))
     cluster.advance(50)
     for server in cluster.living:
-        server.machine.store.slice_rows, server.stops_after_a_slice = 1, True
+        server.machine.store.rows_per_slice, server.stops_after_a_slice = 1, True
     ask(cluster.leader, "delete", encode_delete_range(b"k", b"l"), 60_000)
     cluster.advance(100, SLICE_MS)
-    assert all(server.replica.is_mid_entry for server in cluster.living)
+    assert all(server.replica.has_partly_applied_entry for server in cluster.living)
     return cluster
 
 
@@ -54,7 +54,7 @@ def test_a_snapshot_from_the_leader_ends_it() -> None:
     leader.put(b"k1")
     cluster.advance(100, SLICE_MS)
     leader.take_snapshot()
-    assert slow.replica.is_mid_entry
+    assert slow.replica.has_partly_applied_entry
     slow.receive_snapshot(leader)
     cluster.cut.clear()
     leader.put(b"k2")

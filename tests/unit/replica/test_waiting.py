@@ -53,9 +53,9 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
     follower = cluster.followers[0]
     cluster.node_limits = RaftLimits(max_apply_bytes=1)
     follower.start()
-    assert follower.replica.up_to_date_ms == float("-inf")
+    assert follower.replica.up_to_date_at_ms == float("-inf")
     began_ms = cluster.now_ms
-    while follower.replica.node.up_to_date_ms < began_ms:
+    while follower.replica.node.up_to_date_at_ms < began_ms:
         cluster.now_ms += 1
         for server in cluster.living:
             if server is not follower:
@@ -68,10 +68,10 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
         replica.apply(replica.take_ready())
         if not replica.needs_another_turn:
             break
-        assert replica.up_to_date_ms == float("-inf"), (
+        assert replica.up_to_date_at_ms == float("-inf"), (
             f"{replica.last_applied} of {replica.node.commit_index}"
         )
-    assert replica.up_to_date_ms == replica.node.up_to_date_ms >= began_ms
+    assert replica.up_to_date_at_ms == replica.node.up_to_date_at_ms >= began_ms
     assert follower.machine.store.revision == 5
 
 

@@ -27,14 +27,14 @@ from raftkv import (
     absent,
 )
 from raftkv.api.http.cursors import PageCursor
-from raftkv.backup.parts import read_keys
+from raftkv.backup.parts import verify_and_visit_keys
 from raftkv.client.encoding import encode_key
 from raftkv.client.requests import Request, encode_json
 from raftkv.database.history.reading import KeyQuery, PageQuery
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportChanges
 from raftkv.state_machine.engine.shards import shard_of_range
-from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, to_stored_key
 from raftkv.state_machine.store.store import prefix_end
@@ -53,7 +53,7 @@ def test_the_translation_preserves_order_prefixes_and_shards() -> None:
     assert list(map(to_client_key, stored)) == KEYS
     for key, its in zip(KEYS, stored, strict=True):
         assert prefix_end(its) == ((end := prefix_end(key)) and to_stored_key(end))
-        assert shard_of_row(its) == shard_of_range(its, its + b"\0") == shard_of_key(key)
+        assert shard_of_stored_key(its) == shard_of_range(its, its + b"\0") == shard_of_key(key)
     with pytest.raises(ValueError, match="reserved"):
         to_client_key(b"\0auth/user/ada")
 
@@ -234,7 +234,7 @@ async def test_watches_and_exports_show_only_clients_keys(
         (path := tmp_path / "backup").write_bytes(b"".join(backup))
     exported = []
     with path.open("rb") as file:
-        read_keys(path, file, lambda key, _: exported.append(key), None)
+        verify_and_visit_keys(path, file, lambda key, _: exported.append(key), None)
     assert exported == KEYS
 
 

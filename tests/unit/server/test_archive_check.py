@@ -14,7 +14,7 @@ from tests.support.server.embedded import configs, running
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_only_a_damaged_file_is_erased(tmp_path: Path, is_damaged: bool) -> None:
     async with running(configs(tmp_path, 1)[0]) as node, node.client(learn=False) as client:
-        archive = node._started_runtime._history.archive
+        archive = node._started_runtime._history_monitor.archive
         assert archive is not None
         await client.put("k", "v")
         await archive.flush()

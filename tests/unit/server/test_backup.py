@@ -44,7 +44,7 @@ async def test_it_says_which_entry_it_covers_last(tmp_path: Path) -> None:
         summary, machine = read_back(taken)
         log = node.replica.node.log
         assert summary.source == OWNER
-        assert summary.meta == log.meta_at(applied)
+        assert summary.meta == log.snapshot_meta_at(applied)
         assert machine.store.revision == taken.revision == taken.keys == 20
         for entry in log.slice(Index(summary.meta.index + 1), 1 << 30):
             if entry.kind is EntryKind.BATCH:
@@ -113,13 +113,13 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
         )
         assert part.entries + rest.entries == log.slice(Index(last - 4), 1 << 30)
         assert [(each.has_more, each.until_ms) for each in (part, rest)] == [(True, 499), (False, 900)]
-        assert (none.entries, none.previous, rest.previous) == ((), rest.last, part.last)
+        assert (none.entries, none.previous, rest.previous) == ((), rest.last_position, part.last_position)
         with pytest.raises(BadRequest, match="doesn't exist"):
             read_log_excerpt(node.replica, node.machine, Index(last + 1), 900)
 
-        node.snapshots.retention.record_backup_progress(part.last.index)
+        node.snapshots.retention.record_backup_progress(part.last_position.index)
         await node.snapshots.take_snapshot()
-        assert read_log_excerpt(node.replica, node.machine, part.last.index, 900) == rest
+        assert read_log_excerpt(node.replica, node.machine, part.last_position.index, 900) == rest
         with pytest.raises(RevisionCompacted):
             read_log_excerpt(node.replica, node.machine, part.previous.index, 900)
 

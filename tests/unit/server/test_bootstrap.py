@@ -171,7 +171,12 @@ async def test_restored_initial_members_must_have_the_same_data() -> None:
     def restore(each: Machine, keys: int) -> None:
         chunks = machine(keys).export()
         write_seed_data(
-            each.files, DIRECTORY, each.name, last=META, cluster_ids=("0123456789abcdef",), chunks=chunks
+            each.files,
+            DIRECTORY,
+            each.name,
+            last_entry=META,
+            cluster_ids=("0123456789abcdef",),
+            chunks=chunks,
         )
 
     restore(n1, 30)

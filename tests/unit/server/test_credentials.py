@@ -12,7 +12,7 @@ import pytest
 
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.errors import FatalNodeError
-from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.discovery import open_http_discovery
 from tests.support.server.embedded import configs, create_token, put, role
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
@@ -75,10 +75,10 @@ async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
 async def joins(url: str, token_file: Path, directory: Path) -> None:
     """A node that is to join asks for the members: with the root token only."""
     (config,) = configs(directory / "new", 1)
-    async with http_discovery(config) as others:
+    async with open_http_discovery(config) as others:
         with pytest.raises(ValueError, match="requires credentials"):
             await others.fetch_cluster(url)
-    async with http_discovery(replace(config, root_token_file=token_file)) as others:
+    async with open_http_discovery(replace(config, root_token_file=token_file)) as others:
         assert b'"members"' in await others.fetch_cluster(url)
 
 

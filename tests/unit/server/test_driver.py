@@ -174,7 +174,7 @@ async def test_a_candidate_that_has_counted_itself_knows_when_to_ask_again() -> 
 async def test_a_barrier_waits_for_a_majority() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
-    ticket = rig.driver.barrier(after(5000))
+    ticket = rig.driver.read_barrier(after(5000))
     await settle()
     assert not ticket.done()
     (heartbeat, _) = rig.sent(Heartbeat)
@@ -188,7 +188,7 @@ async def test_requests_end_at_their_deadline() -> None:
     rig = Rig("n1", "n2", "n3")
     loop = asyncio.get_running_loop()
     start = loop.time()
-    tickets = [rig.put(timeout_ms=50), rig.driver.barrier(after(120))]
+    tickets = [rig.put(timeout_ms=50), rig.driver.read_barrier(after(120))]
     for ticket, deadline_ms in zip(tickets, (50, 120), strict=True):
         error = (await asyncio.gather(ticket, return_exceptions=True))[0]
         assert isinstance(error, NoQuorum)
@@ -201,7 +201,7 @@ async def test_a_client_that_is_gone_does_no_harm() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     tickets = [rig.put(b"%d" % i) for i in range(4)]
-    barriers = [rig.driver.barrier(after(5000)) for _ in range(2)]
+    barriers = [rig.driver.read_barrier(after(5000)) for _ in range(2)]
     tickets[0].cancel()
     barriers[0].cancel()
     await settle()

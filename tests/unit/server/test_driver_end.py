@@ -20,7 +20,7 @@ async def with_waiters() -> tuple[Rig, dict[str, asyncio.Future[Any]]]:
     await rig.lead()
     waiters: dict[str, asyncio.Future[Any]] = {
         "under way": rig.put(b"a"),
-        "read": rig.driver.barrier(after(5000)),
+        "read": rig.driver.read_barrier(after(5000)),
     }
     await settle()
     waiters["pending"] = rig.put(b"b")  # and no turn since
@@ -59,7 +59,7 @@ async def check_silent(rig: Rig) -> None:
     assert rig.events == []
     assert rig.replica.turns == turns
     assert rig.machine.store.revision == 0
-    for ask in (rig.put, lambda: rig.driver.barrier(after(100))):
+    for ask in (rig.put, lambda: rig.driver.read_barrier(after(100))):
         with pytest.raises(ShuttingDown) as refused:
             ask()
         assert refused.value.outcome is Outcome.NOT_APPLIED
@@ -142,7 +142,7 @@ async def test_a_read_that_is_granted_but_not_applied_still_waits() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1), Heartbeat(Index(0), Index(0), 1))
     await rig.complete()
-    read = rig.driver.barrier(after(5000))
+    read = rig.driver.read_barrier(after(5000))
     await settle()
     (asked,) = rig.sent(ReadIndex)
     assert isinstance(asked, ReadIndex)

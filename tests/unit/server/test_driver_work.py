@@ -35,9 +35,9 @@ async def following() -> Rig:
 @pytest.mark.parametrize("by_lease", [False, True])
 async def test_a_read_is_sent_when_the_one_before_it_is_granted(by_lease: bool) -> None:
     rig = await following()
-    first = rig.driver.barrier(after(5000), by_lease=by_lease)
+    first = rig.driver.read_barrier(after(5000), by_lease=by_lease)
     await settle()
-    rig.driver.barrier(after(5000), by_lease=by_lease)
+    rig.driver.read_barrier(after(5000), by_lease=by_lease)
     await settle()
     (asked,) = rig.sent(ReadIndex, LeaseRead)
     assert isinstance(asked, (ReadIndex, LeaseRead))
@@ -103,7 +103,7 @@ async def test_a_read_is_confirmed_when_the_member_that_it_waits_for_is_removed(
     rig.driver.change_members(RemoveMember(NodeId("n2")), force=False, deadline=after(5000))
     await settle()
     await rig.complete()
-    read = rig.driver.barrier(after(5000))
+    read = rig.driver.read_barrier(after(5000))
     await settle()
     assert rig.sent(Heartbeat)
     assert not read.done()
@@ -146,7 +146,7 @@ async def test_a_message_joins_the_turn_that_requests_have_scheduled() -> None:
 
 async def test_a_turn_visits_only_the_parts_that_have_requests() -> None:
     rig = await following()
-    read = rig.driver.barrier(after(5000))
+    read = rig.driver.read_barrier(after(5000))
     with mock.patch.object(PendingWrites, "end_turn") as writes_visited:
         await settle()
         (asked,) = rig.sent(ReadIndex)

@@ -18,7 +18,7 @@ from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, S
 from raftkv.errors import FatalNodeError
 from raftkv.launcher import reserve_ports
 from raftkv.server.bootstrap import joining
-from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.discovery import open_http_discovery
 from raftkv.server.bootstrap.joining import parse_cluster_response
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity
@@ -47,7 +47,7 @@ def config(directory: Path, **fields: Any) -> Config:
 
 
 async def enter(config: Config) -> NodeIdentity:
-    return await joining.join_or_bootstrap(config, OsFileSystem(), http_discovery(config))
+    return await joining.join_or_bootstrap(config, OsFileSystem(), open_http_discovery(config))
 
 
 def joiner(directory: Path, *urls: str) -> Config:
@@ -110,7 +110,7 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
             peer_listen=cluster[NodeId(node)],
         )
         return asyncio.create_task(
-            joining.join_or_bootstrap(own, files, http_discovery(own), lambda _: waiting.set())
+            joining.join_or_bootstrap(own, files, open_http_discovery(own), lambda _: waiting.set())
         )
 
     first = initial_member("n1", 0)
@@ -156,7 +156,7 @@ async def test_a_node_that_adds_itself_follows_until_it_has_had_an_entry(
         first = await enter(adding)
         wal, _ = open_wal(OsFileSystem(), tmp_path, cluster_id=first.cluster_id, node_id=first.node_id)
         entry = Entry(Index(1), Term(1), EntryKind.BATCH, 0, b"")
-        wal.commit([StorageWrite(HardState(Term(1), None), (entry,) * entries)])
+        wal.append_and_sync([StorageWrite(HardState(Term(1), None), (entry,) * entries)])
         wal.close()
         assert (await enter(adding) != first) == follows
 
@@ -175,7 +175,7 @@ async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Pa
         assert (other.cluster_id, other.contacts) == ("f" * 16, {"n1": "a:1"})
         assert other.directory != first.directory
         wal, _ = open_wal(files, tmp_path, cluster_id=other.cluster_id, node_id=other.node_id)
-        wal.commit([StorageWrite(HardState(Term(1), None), ())])
+        wal.append_and_sync([StorageWrite(HardState(Term(1), None), ())])
         wal.close()
     async with member(ANSWER) as (url, asked):
         assert await enter(joiner(tmp_path, url)) == other

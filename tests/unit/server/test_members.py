@@ -103,7 +103,7 @@ class Process:
     def get_rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
         return self.rejecting
 
-    def reject_new_requests(self, detail: str | None) -> None:
+    def set_rejection_message(self, detail: str | None) -> None:
         self.refusing = detail
 
     async def change_members(self, change: MembershipChange, *, force: bool, deadline: float) -> Index:
@@ -124,7 +124,7 @@ class Process:
 
     async def look_for(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.25)):
-            self.members.check()
+            self.members.reconcile()
             await advance(250)
 
 
@@ -144,10 +144,10 @@ async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() ->
     for index, directories in ((0, {N3: "new"}), (7, {N2: "disk2", N3: 7}), (7, {N2: "disk2", N3: "new"})):
         assert process.runs == dict(runs)
         process.statuses[N2] = {"members_index": index, "members": [], "directories": directories}
-        process.members.check()
+        process.members.reconcile()
     assert process.runs == {N2: runs[0][1], N3: Incarnation("new", 0, "")}
     process.turn(THREE, 7)
-    process.members.check()
+    process.members.reconcile()
     assert process.runs == {}
 
 
@@ -185,7 +185,7 @@ async def test_a_removed_node_ends_once_that_is_applied_and_nothing_follows() ->
     await process.look_for(3)  # in force, but not applied: it may be cut again
     assert (process.refusing, process.ended) == (None, 0)
     process.replica.last_applied = Index(7)
-    process.members.check()
+    process.members.reconcile()
     assert process.refusing is not None
     assert process.ended == 0
     await process.look_for(0.75)
@@ -242,7 +242,7 @@ async def test_each_start_is_registered_with_where_it_is() -> None:
     assert 3 <= len(process.asked) <= 4
     assert len(lines) == 1, "said once"
     process.move_error = None
-    process.members.check()
+    process.members.reconcile()
     await settle()
     process.node.membership = Membership(
         (N1, N2), addresses=((N1, "new:1"), (N2, "b:2")), incarnations=((N1, RUN),)
@@ -256,7 +256,7 @@ async def test_each_start_is_registered_with_where_it_is() -> None:
 async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> None:
     process = Process(THREE, at="")
     process.members.start()
-    process.members.check()
+    process.members.reconcile()
     await settle()
     assert process.asked == [RegisterIncarnation(N1, "a:1", RUN)]
     await process.members.stop()

@@ -120,7 +120,7 @@ def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor
     network: Any = SimpleNamespace(get_peer_views=lambda: peers)
     core = replace(node.core, network=network, memory_bytes=memory_bytes)
     monitor = MemoryMonitor(core, node.snapshots, LeaderHousekeeper(core))
-    monitor.check()
+    monitor.update_limits()
     return monitor
 
 
@@ -139,9 +139,9 @@ async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
         housekeeping, history = LeaderHousekeeper(node.core), node.machine.store.history
         MemoryMonitor(
             replace(node.core, memory_bytes=96 * MIB, network=NO_PEERS), node.snapshots, housekeeping
-        ).check()
+        ).update_limits()
         running = asyncio.create_task(housekeeping.run(0.01))
-        await until(lambda: history.compacted)
+        await until(lambda: history.compacted_revision)
         running.cancel()
         assert len(history) == 3  # a MiB
 
@@ -156,13 +156,13 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
         await node.fill(5, 14, 100_000)
         monitor.after_turn()
         assert monitor.status_fields() == {"log_at_limit": True, "log_full": True}
-        assert monitor.quota.full_log_members == "n1 (the leader)"
-        assert not node.replica.node.is_paused
+        assert monitor.quota.blocking_members_text == "n1 (the leader)"
+        assert not node.replica.node.is_replication_paused
         assert not node.replica.node.unhealthy_reason, "under heavy load, leadership would move all the time"
         node.worker.resume()
         await until(lambda: not node.snapshots.is_taking_snapshot)
-        monitor.check()
-        assert (monitor.status_fields(), monitor.quota.full_log_members) == ({}, "")
+        monitor.update_limits()
+        assert (monitor.status_fields(), monitor.quota.blocking_members_text) == ({}, "")
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
 async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: float, waits: bool) -> None:
     async with lone(tmp_path, cluster=parse_cluster("n1=127.0.0.1:2,n2=127.0.0.1:3")) as node:
         peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_at_limit": True}, age_ms)
-        assert bool(monitor_of(node, 0, peer).quota.full_log_members) == waits
+        assert bool(monitor_of(node, 0, peer).quota.blocking_members_text) == waits
 
 
 # "asks" is a member that believes that the majority needs it.
@@ -217,14 +217,14 @@ def test_which_members_the_writes_wait_for(
 
 async def test_writes_wait_while_a_log_is_full() -> None:
     database = FakeService(quota_bytes=1000).database
-    database.quota.full_log_members = "n1 (the leader)"
+    database.quota.blocking_members_text = "n1 (the leader)"
     with pytest.raises(Overloaded, match=r"faster than n1 \(the leader\) can take snapshots"):
         await database.execute(Put(b"k", b"v"), deadline=after(1000))
     await database.execute(Delete(b"k"), deadline=after(1000))
     waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(1000)))
     await advance(300)
     assert not waiting.done()
-    database.quota.full_log_members = ""
+    database.quota.blocking_members_text = ""
     assert (await waiting).version == 1
     database.quota.overhead_bytes = 990
     with pytest.raises(QuotaExceeded):

@@ -17,10 +17,10 @@ from raftkv import Node, backup
 from raftkv.config import Config
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap import restoring
-from raftkv.storage.cluster_conflict import record_conflict
+from raftkv.storage.cluster_conflict import write_conflict_marker
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install_staged
+from raftkv.storage.staging import STAGING_NAME, discard_staged_data, maybe_install_staged_data
 from tests.support.backup.files import OWNER, content, sample
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
@@ -211,7 +211,7 @@ async def test_restored_data_is_not_given_up_to_join_a_cluster(members: Members)
 async def test_restore_moves_conflict_marker_aside(members: Members) -> None:
     (config,) = members.configs = configs(members.configs[0].data_dir.parent, 1)
     await members.restart(0)
-    record_conflict(OsFileSystem(), config.data_dir, "cluster c2")
+    write_conflict_marker(OsFileSystem(), config.data_dir, "cluster c2")
     await members.restart(0, restore_from="backup")
     await members.until_ready(0)
     await members.restart(0)
@@ -226,7 +226,7 @@ async def test_partly_removed_data_is_restored_anew(members: Members) -> None:
     remove = shutil.rmtree
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shutil, "rmtree", lambda path: remove(path / "restored"))
-        discard_staged(directory)
+        discard_staged_data(directory)
     await members.restart(2, restore_from="backup")
     await members.until_ready(2)
     assert members.backup.reads == 2
@@ -294,8 +294,8 @@ def test_an_interrupted_installation_continues(tmp_path: Path, renames: int) -> 
     (tmp_path / "archive.sqlite").touch()
     (tmp_path / "tls.key").touch()
     with pytest.raises(KeyboardInterrupt):
-        maybe_install_staged(Crashing(), tmp_path)
-    assert maybe_install_staged(OsFileSystem(), tmp_path)
+        maybe_install_staged_data(Crashing(), tmp_path)
+    assert maybe_install_staged_data(OsFileSystem(), tmp_path)
     replaced = tmp_path / f"replaced-by-{'b' * 16}"
     assert OsFileSystem().list_directory(tmp_path) == ["IDENTITY", "MANIFEST", replaced.name, "tls.key"]
     assert [(each / "MANIFEST").read_text() for each in (replaced, tmp_path)] == list(ids.values())

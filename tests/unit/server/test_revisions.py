@@ -72,7 +72,7 @@ async def test_those_that_are_gone_take_no_room() -> None:
         await settle()
         gone.cancel()
         await settle()
-        assert len(machine.waiters._waiting) <= 3
+        assert len(machine.waiters._waiter_heap) <= 3
     assert len(machine.waiters) == 1
     await machine.turn(9)
     assert stays.done()

@@ -29,7 +29,7 @@ async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None
         await database.execute(Delete(b"k"), deadline=deadline())
         parts: list[ImportPart] = [BeginImport(), FollowImport()]
         for number, part in enumerate(parts[: 1 + (state == "following")], 1):
-            await database.etcd.import_part(EtcdImport(7, number, part), 0, deadline())
+            await database.etcd.apply_import_part(EtcdImport(7, number, part), 0, deadline())
     elif state == "quota":
         monkeypatch.setattr(database.quota, "limit_bytes", 1)
     elif state == "disk":

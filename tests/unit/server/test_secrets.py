@@ -65,7 +65,7 @@ async def test_the_root_token_may_come_from_a_pipe(tmp_path: Path) -> None:
         secrets = NodeSecrets(configs(tmp_path, 1, root_token_file=pipe)[0])
         with capture_logs() as lines:
             for _ in range(3):
-                await secrets.files[0].reload_if_changed()
+                await secrets.reloaders[0].reload_if_changed()
     assert (secrets.root_tokens(), lines) == ((OLD,), [])
 
 
@@ -77,7 +77,9 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
         first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())
-        await until(lambda: len(places()) == 2 and node._started_runtime.database._hub.lock_watcher_count > 0)
+        await until(
+            lambda: len(places()) == 2 and node._started_runtime.database._hub.limit_exempt_watcher_count > 0
+        )
         _, place = places()
         await rotate(node, file, NEW)
         await first.release()
@@ -89,7 +91,7 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
 async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> None:
     config, file = with_token(tmp_path)
     secrets, before = NodeSecrets(config), file.stat()
-    (tokens,) = secrets.files
+    (tokens,) = secrets.reloaders
     with capture_logs() as lines:
         for content, looks in (("", 3), (NEW[:30], 1), (NEW[:40], 1), (f"{NEW}\nshort", 3)):
             file.write_text(content)

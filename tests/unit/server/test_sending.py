@@ -157,7 +157,7 @@ async def test_who_leads_no_more_sends_no_further(tmp_path: Path) -> None:
         wire.open.clear()
         sender.after_turn(asks(N2))
         await until(lambda: wire.under_way)
-        node.replica.node._core.current_term = Term(99)
+        node.replica.node._state.current_term = Term(99)
         wire.open.set()
         await until(lambda: ended)
         assert wire.arrived == []

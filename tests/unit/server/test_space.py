@@ -18,7 +18,7 @@ from raftkv.server.monitors.disk_space import (
     LocalDiskSpace,
     assess_cluster_space,
     describe_full_disks,
-    describe_minority_shortage,
+    describe_low_and_unreachable_voters,
     majority_free_bytes,
 )
 from raftkv.storage.files import DiskUsage
@@ -67,7 +67,7 @@ def test_a_full_member_that_reaches_only_the_leader_does_not_reject_writes() -> 
 
 def test_one_full_disk_is_not_called_a_majority() -> None:
     def shortage(n2: str, n3: str) -> str:
-        return describe_minority_shortage(
+        return describe_low_and_unreachable_voters(
             VOTERS, NodeId("n1"), LocalDiskSpace(100), [view("n2", n2), view("n3", n3)]
         )
 
@@ -89,7 +89,7 @@ def test_a_full_disk_is_named_if_it_holds_up_requests(n1: str, n2: str, n3: str,
     spaces = {
         "fine": LocalDiskSpace(100),
         "away": LocalDiskSpace(100),
-        "waits": LocalDiskSpace(0, snapshot_room_bytes=10),
+        "waits": LocalDiskSpace(0, snapshot_capacity_bytes=10),
     }
     views = [
         PeerView(name, "", state != "away", None, spaces[state].status_fields(), None)
@@ -107,7 +107,7 @@ JOINT = Membership((NodeId("n1"), NodeId("n4"), NodeId("n5")), outgoing=tuple(VO
 def joint_views(**states: str) -> list[PeerView]:
     """Return views of the other members of ``JOINT``. They have space unless they are named."""
     reports = {
-        "waits": LocalDiskSpace(0, snapshot_room_bytes=10).status_fields(),
+        "waits": LocalDiskSpace(0, snapshot_capacity_bytes=10).status_fields(),
         "fine": LocalDiskSpace(100).status_fields(),
     }
     return [
@@ -175,7 +175,7 @@ async def test_the_log_takes_the_room_of_a_snapshot_while_the_membership_is_join
         await DiskSpaceMonitor(
             replace(node.core, replica=replica), node.snapshots, node.worker, lambda _: None
         ).measure()
-        assert (limits[0] > node.disk.statistics().bytes) == is_joint
+        assert (limits[0] > node.disk.statistics().appended_bytes) == is_joint
 
 
 async def look(space: DiskSpaceMonitor) -> None:

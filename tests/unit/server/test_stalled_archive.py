@@ -17,13 +17,13 @@ from tests.support.server.in_memory import MemoryDisk, MemoryWorker
 
 
 def archive_of(node: Node) -> Archive:
-    archive = node._started_runtime._history.archive
+    archive = node._started_runtime._history_monitor.archive
     assert archive is not None
     return archive
 
 
 def thread_of(node: Node) -> MemoryWorker:
-    thread = node._started_runtime._history._worker
+    thread = node._started_runtime._history_monitor._io_thread
     assert isinstance(thread, MemoryWorker)
     return thread
 
@@ -34,7 +34,7 @@ async def put(node: Node) -> int:
 
 
 async def take_snapshot(node: Node) -> None:
-    await node._started_runtime._snapshots.local.take_snapshot()
+    await node._started_runtime._snapshots.coordinator.take_snapshot()
 
 
 async def virtual_s(work: Awaitable[object]) -> float:
@@ -84,7 +84,7 @@ async def test_a_long_write_is_waited_for_up_to_a_limit(
         revision = await put(node)
         writing = asyncio.create_task(write())
         assert await virtual_s(action(node)) < 10.5
-        assert (archive.state.span.until == revision) == (write_s < 10)
+        assert (archive.state.span.until_revision == revision) == (write_s < 10)
         await writing
 
 

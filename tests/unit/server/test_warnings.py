@@ -55,7 +55,7 @@ def test_each_condition_has_one_warning(name: str) -> None:
 def test_raftkv_status_has_no_warnings_of_its_own() -> None:
     files = ("status.py", "status_table.py", "cluster_observer.py")
     code = "".join((PACKAGE / "cli/admin" / name).read_text() for name in files)
-    read = set(re.findall(r'(?:report\.get\(|report\[|\.get_int\()"(\w+)"', code))
+    read = set(re.findall(r'(?:report\.get\(|report\[|\.get_reported_int\()"(\w+)"', code))
     assert READ_BY_BOTH <= read <= READ_BY_BOTH | READ_BY_STATUS
 
 

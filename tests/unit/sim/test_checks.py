@@ -50,8 +50,8 @@ def test_room_may_be_made_before_an_installed_snapshot_is_in_the_log() -> None:
     installed = SnapshotMeta(Index(40), Term(1), 0)
     begins_after = [StorageWrite(None, (), installed)]
     with pytest.raises(InvariantViolation, match="but needed from 24"):  # it isn't durable
-        node.drop_log_through(installed.index, waiting=begins_after)
+        node.record_log_compaction(installed.index, queued_writes=begins_after)
     node.add_snapshot(installed)
     with pytest.raises(InvariantViolation, match="but needed from 24"):  # it wasn't installed
-        node.drop_log_through(installed.index)
-    node.drop_log_through(installed.index, waiting=begins_after)
+        node.record_log_compaction(installed.index)
+    node.record_log_compaction(installed.index, queued_writes=begins_after)

@@ -13,8 +13,8 @@ from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
     DISK_REPLACEMENTS,
     draw_base_plan,
-    with_bootstrap,
-    with_disk_replacements,
+    maybe_add_bootstrap_faults,
+    maybe_add_disk_replacements,
 )
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.durable import DurableState
@@ -24,7 +24,7 @@ NAME = Path("/data/wal-1.log")
 
 
 def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
-    plans = [with_disk_replacements(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
+    plans = [maybe_add_disk_replacements(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
     swapping = [plan for plan in plans if {kind for kind, _ in plan.faults} & set(DISK_REPLACEMENTS)]
     assert 30 < len(swapping) < 100
     assert min(plan.size for plan in swapping) == 3
@@ -32,8 +32,10 @@ def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
 
 def test_the_others_are_as_they_were_drawn() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(50)]
-    assert sum(with_disk_replacements(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
-    assert sum(with_bootstrap(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
+    assert (
+        sum(maybe_add_disk_replacements(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
+    )
+    assert sum(maybe_add_bootstrap_faults(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
 
 @pytest.mark.deep
@@ -54,19 +56,19 @@ def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
     file.append(b" and two")
     backup = files.copy_durable_files()
     file.sync()
-    files.kill()
+    files.on_process_death()
     files.replace_all_files(backup)
-    files.crash(TornWriteMode.KEPT)
+    files.lose_power(TornWriteMode.KEPT)
     assert files.read(NAME) == b"one"
     files.replace_all_files({})
-    files.crash(TornWriteMode.KEPT)
+    files.lose_power(TornWriteMode.KEPT)
     assert files.list_directory(NAME.parent) == []
 
 
 def test_what_was_lost_counts_only_while_its_node_must_not_act() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.NOOP, 0, b"")
     disk = DurableState([], entries=[entry])
-    disk.replace_with(DurableState([]), lost=disk.entries)
-    assert disk.get_durable_entries(entry) == [entry]
-    disk.replace_with(DurableState([]))
-    assert disk.get_durable_entries(entry) == []
+    disk.record_disk_replacement(DurableState([]), lost=disk.entries)
+    assert disk.get_log_for_majority_check(entry) == [entry]
+    disk.record_disk_replacement(DurableState([]))
+    assert disk.get_log_for_majority_check(entry) == []

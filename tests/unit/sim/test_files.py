@@ -29,7 +29,7 @@ def test_what_was_synced_stays(tear: TornWriteMode, seed: int) -> None:
     files = SimFileSystem(Random(seed))
     file = written(files)
     file.append(b"x" * 2000)
-    files.crash(tear)
+    files.lose_power(tear)
     assert files.read(NAME).startswith(b"durable")
 
 
@@ -39,7 +39,7 @@ def test_unsynced_bytes_are_lost_kept_or_torn() -> None:
         for tear in TornWriteMode:
             files = SimFileSystem(Random(seed))
             written(files).append(b"x" * 2000)
-            files.crash(tear)
+            files.lose_power(tear)
             left.add(files.read(NAME)[7:])
     assert {b"", b"x" * 2000} < left
     assert any(b"\0" in tail and b"x" in tail for tail in left)
@@ -50,7 +50,7 @@ def test_an_unsynced_name_may_be_lost() -> None:
     for seed in range(20):
         files = SimFileSystem(Random(seed))
         files.create(NAME).sync()
-        files.crash(TornWriteMode.KEPT)
+        files.lose_power(TornWriteMode.KEPT)
         found.add(bool(files.list_directory(DIRECTORY)))
     assert found == {False, True}
 
@@ -59,7 +59,7 @@ def test_a_killed_process_loses_nothing_and_its_handles() -> None:
     files = SimFileSystem(Random(0))
     file = written(files)
     file.append(b"!")
-    files.kill()
+    files.on_process_death()
     assert files.read(NAME) == b"durable!"
     with pytest.raises(AssertionError):
         file.append(b"?")
@@ -69,12 +69,12 @@ def test_after_a_failed_sync_the_page_cache_lies() -> None:
     files = SimFileSystem(Random(0))
     file = written(files)
     file.append(b"!")
-    files.fail_syncs = 1
+    files.syncs_to_fail = 1
     with pytest.raises(OSError, match="Input/output"):
         file.sync()
     file.sync()  # says nothing, writes nothing
     assert files.read(NAME) == b"durable!"
-    files.crash(TornWriteMode.KEPT)
+    files.lose_power(TornWriteMode.KEPT)
     assert files.read(NAME) == b"durable"
 
 
@@ -90,7 +90,7 @@ def test_a_full_disk_takes_a_part() -> None:
 def test_a_failed_read_fails_once() -> None:
     files = SimFileSystem(Random(1))
     written(files)
-    files.fail_reads = 1
+    files.reads_to_fail = 1
     with pytest.raises(OSError, match="Input/output"):
         files.read(NAME)
     assert files.read(NAME) == b"durable"
@@ -113,7 +113,7 @@ def test_a_lock_is_held_until_it_is_released_or_its_process_ends() -> None:
         files.lock(NAME)
     lock.release()
     files.lock(NAME)
-    files.kill()
+    files.on_process_death()
     files.lock(NAME)
 
 
@@ -121,7 +121,7 @@ def test_what_is_put_there_stays_as_it_is_read() -> None:
     files = SimFileSystem(Random(0))
     written(files).append(b"not synced")
     files.put_durable_file(NAME, b"another")
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     assert files.read(NAME) == b"another"
     file = files.open(NAME)
     assert (file.read(3), file.read(9), file.read(1)) == (b"ano", b"ther", b"")
@@ -132,7 +132,7 @@ def test_what_is_put_there_stays_as_it_is_read() -> None:
 def test_one_bit_flips_in_what_was_synced() -> None:
     files = SimFileSystem(Random(0))
     written(files).append(b"not synced")
-    files.flip_bit()
+    files.flip_random_bit()
     data = files.read(NAME)
     differing = [a ^ b for a, b in zip(data, b"durablenot synced", strict=True) if a != b]
     assert len(differing) == 1

@@ -11,7 +11,7 @@ import pytest
 from raftkv.consensus.messages import AppendEntries, Envelope, Heartbeat
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.sim import play
-from raftkv.sim.faults.swarm import GRAY_FAULTS, TRIALS, draw_base_plan, with_gray_failures
+from raftkv.sim.faults.swarm import GRAY_FAULTS, TRIALS, draw_base_plan, maybe_add_gray_failures
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.network import SimNetwork
@@ -24,7 +24,7 @@ DIRECTORY = Path("/data")
 
 def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(200)]
-    gray = [with_gray_failures(plan, Random(seed)) for seed, plan in enumerate(plans)]
+    gray = [maybe_add_gray_failures(plan, Random(seed)) for seed, plan in enumerate(plans)]
     changed = [one for one, plan in zip(gray, plans, strict=True) if one is not plan]
     assert 30 < len(changed) < 90
     assert {plan.trial for plan in changed} == set(TRIALS)

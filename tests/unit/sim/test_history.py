@@ -78,58 +78,58 @@ def test_the_command_gives_archives_to_every_eighth_seed() -> None:
 
 @pytest.mark.parametrize("shown", [None, BLUE, ObservedVersion(1, b"rod")])
 def test_a_wrong_version_is_noticed(model: HistoryModel, shown: ObservedVersion | None) -> None:
-    model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, RED, 30)
+    model.check_observed_version("n1", model.point_in_time_range("then", 15, 15), KEY, RED, 30)
     with pytest.raises(InvariantViolation, match="at then, not"):
-        model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, shown, 30)
+        model.check_observed_version("n1", model.point_in_time_range("then", 15, 15), KEY, shown, 30)
 
 
 def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) -> None:
-    moment = model.resolve_time_range("then", 15, 25)
-    model.check_key("n1", moment, KEY, BLUE, 30)
+    moment = model.point_in_time_range("then", 15, 25)
+    model.check_observed_version("n1", moment, KEY, BLUE, 30)
     with pytest.raises(InvariantViolation, match="others"):
-        model.check_key("n2", moment, KEY, RED, 30)
+        model.check_observed_version("n2", moment, KEY, RED, 30)
 
 
 def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -> None:
     model.record_purge(KEY, 25)
-    model.check_key(
-        "n1", model.resolve_time_range("then", 15, 15), KEY, RED, 29
+    model.check_observed_version(
+        "n1", model.point_in_time_range("then", 15, 15), KEY, RED, 29
     )  # asked before the purge had ended
-    model.check_erased("n1", b"..blue..")
+    model.check_purged_values_erased("n1", b"..blue..")
     with pytest.raises(InvariantViolation, match="purged"):
-        model.check_key("n1", model.resolve_time_range("then", 15, 15), KEY, RED, 31)
+        model.check_observed_version("n1", model.point_in_time_range("then", 15, 15), KEY, RED, 31)
     with pytest.raises(InvariantViolation, match="purged"):
-        model.check_erased("n1", b"..red..")
+        model.check_purged_values_erased("n1", b"..red..")
 
 
 def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
-    model.check_versions("n1", KEY, [ModelVersion(*BLUE)], 30, since_ms=15)
+    model.check_listed_versions("n1", KEY, [ModelVersion(*BLUE)], 30, complete_after_ms=15)
     with pytest.raises(InvariantViolation, match="lists"):
-        model.check_versions("n1", KEY, [ModelVersion(*BLUE)], 30, since_ms=5)
+        model.check_listed_versions("n1", KEY, [ModelVersion(*BLUE)], 30, complete_after_ms=5)
     with pytest.raises(InvariantViolation, match="no change"):
         model.check_unchanged(
-            "n1", (model.resolve_time_range("then", 15, 15), model.resolve_now("now", 30)), KEY
+            "n1", (model.point_in_time_range("then", 15, 15), model.point_during_request("now", 30)), KEY
         )
     with pytest.raises(InvariantViolation, match="a watch"):
         model.check_watch_events(
-            "n1", KEY, model.get_versions(KEY)[1], [ObservedWatchEvent(2, RED, BLUE)], 30
+            "n1", KEY, model.get_or_create_versions(KEY)[1], [ObservedWatchEvent(2, RED, BLUE)], 30
         )
     with pytest.raises(InvariantViolation, match="was deleted"):
-        model.check_deleted("n1", KEY, 2, 30)
+        model.check_listed_deletion("n1", KEY, 2, 30)
 
 
 def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryModel) -> None:
     rollback = PendingRollback(
-        KEY.__eq__, model.resolve_time_range("then", 15, 15), model.resolve_now("now", 30), 30
+        KEY.__eq__, model.point_in_time_range("then", 15, 15), model.point_during_request("now", 30), 30
     )
-    model.rollbacks += [rollback] * 3
-    model.check_rolled_back("n1", rollback, skipped=[KEY])
+    model.pending_rollbacks += [rollback] * 3
+    model.finish_and_check_rollback("n1", rollback, skipped=[KEY])
     with pytest.raises(InvariantViolation, match="reports a rollback"):
-        model.check_rolled_back("n1", rollback, skipped=[])
+        model.finish_and_check_rollback("n1", rollback, skipped=[])
     with pytest.raises(InvariantViolation, match="wrongly changes"):
         model.record_version(KEY, "cluster", ModelVersion(3, None))
     model.record_version(KEY, "cluster", ModelVersion(3, b"red", proposed_ms=30))
-    model.check_rolled_back("n1", rollback, skipped=[])
+    model.finish_and_check_rollback("n1", rollback, skipped=[])
 
 
 class GroupRemoved(HistorySimulation):
@@ -145,11 +145,11 @@ class GroupRemoved(HistorySimulation):
         await asyncio.sleep(0.5)
         before = (await self.clients.preview_diff(server, SETTINGS, RelativeTime(1))).until
         await operators.add_second_group()
-        await operators.move_settings()
+        await operators.move_setting_shards()
         if self._is_set_back_first:
             set_back()
         for key in SETTING_KEYS:
-            self.workload.write(key, Put(key, self.workload.next_unique_value()))
+            self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))
         await asyncio.sleep(1.0)
         await operators.remove_second_group()
         if not self._is_set_back_first:

@@ -74,7 +74,7 @@ def test_a_program_that_only_yields_gets_on_in_time() -> None:
 
     world, _ = start(program())
     world.run(20)
-    assert world.events < 2_000
+    assert world.executed_event_count < 2_000
 
 
 def test_while_it_is_paused_nothing_happens_and_nothing_is_lost() -> None:

@@ -11,26 +11,26 @@ from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, 
 from raftkv.sim import play
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.faults.operators import draw_membership_change
-from raftkv.sim.faults.swarm import MEMBER_CHANGE, draw_base_plan, with_spare_servers
+from raftkv.sim.faults.swarm import MEMBER_CHANGE, draw_base_plan, maybe_add_spare_servers
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.world import SimWorld
 
 
 def test_some_seeds_have_spares_and_damage_nothing() -> None:
-    plans = [with_spare_servers(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
+    plans = [maybe_add_spare_servers(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
     changing = [plan for plan in plans if plan.spares]
     assert 30 < len(changing) < 90
     for plan in plans:
         kinds = {kind for kind, _ in plan.faults}
         assert (MEMBER_CHANGE in kinds) == bool(plan.spares)
         assert not (plan.spares and "flipped_bit" in kinds)
-        assert len(plan.names) == plan.size + plan.spares
-        assert plan.names[: plan.size] == plan.membership.voters
+        assert len(plan.server_names) == plan.size + plan.spares
+        assert plan.server_names[: plan.size] == plan.membership.voters
 
 
 def test_a_seed_without_spares_is_as_it_was_drawn() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(50)]
-    assert sum(with_spare_servers(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
+    assert sum(maybe_add_spare_servers(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
 
 def test_what_is_committed_last_counts() -> None:

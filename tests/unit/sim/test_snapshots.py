@@ -122,9 +122,9 @@ def test_of_the_newest_two_snapshots_none_may_go() -> None:
     for index in (4, 8, 6):
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 6, 8)]
-    durable.check_snapshots_retained(set(names[1:]))
+    durable.record_remaining_snapshots(set(names[1:]))
     with pytest.raises(InvariantViolation, match="of the newest 2"):
-        durable.check_snapshots_retained(set(names[2:]))
+        durable.record_remaining_snapshots(set(names[2:]))
 
 
 def test_a_start_from_a_snapshot_that_the_log_does_not_reach() -> None:
@@ -140,8 +140,8 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
     with pytest.raises(InvariantViolation, match="at 8 was durable"):
-        durable.check_startup_snapshot(names, [], meta(4))
-    durable.check_startup_snapshot(names, names[1:], meta(4))
+        durable.record_successful_startup(names, [], meta(4))
+    durable.record_successful_startup(names, names[1:], meta(4))
 
 
 @pytest.mark.parametrize(
@@ -159,19 +159,19 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
 def test_when_a_start_must_succeed(
     floor: int, dropped: int, sound: list[int], damaged: list[int], must: bool
 ) -> None:
-    durable = DurableState(entries(*[1] * 9), installed_index=Index(floor), dropped_index=Index(dropped))
+    durable = DurableState(entries(*[1] * 9), log_restart_index=Index(floor), removed_index=Index(dropped))
     names = [snapshot_name(meta(index)) for index in sorted(sound + damaged)]
     bad = [snapshot_name(meta(index)) for index in damaged]
-    assert durable.can_start(names, bad) is must
-    assert not durable.can_start(names, [*bad, "wal-1.log"])
+    assert durable.must_startup_succeed(names, bad) is must
+    assert not durable.must_startup_succeed(names, [*bad, "wal-1.log"])
 
 
 def test_a_start_that_was_interrupted_may_have_given_up_the_older_one() -> None:
-    durable = DurableState(entries(*[1] * 9), dropped_index=Index(4))
+    durable = DurableState(entries(*[1] * 9), removed_index=Index(4))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
-    assert durable.can_start(names, names[1:])
+    assert durable.must_startup_succeed(names, names[1:])
     durable.record_interrupted_startup(names, [])
-    assert not durable.can_start(names, names[1:])
+    assert not durable.must_startup_succeed(names, names[1:])
 
 
 # -- its files ---------------------------------------------------------------------------------------------
@@ -186,7 +186,7 @@ def with_a_flipped_bit(seed: int) -> tuple[SimFileSystem, SnapshotStore]:
         writer = snapshots.create_writer(meta(index), b"")
         writer.append(b"chunk")
         writer.finish()
-    files.flip_bit()
+    files.flip_random_bit()
     return files, snapshots
 
 
@@ -212,11 +212,11 @@ def test_damage_that_was_removed_may_come_back() -> None:
         files = SimFileSystem(Random(seed))
         name = DIRECTORY / "wal-1.log"
         files.put_durable_file(name, b"durable")
-        files.flip_bit()
+        files.flip_random_bit()
         files.unlink(name)
         assert not files.list_corrupt_files()
         assert files.has_corruption
-        files.crash(TornWriteMode.LOST)
+        files.lose_power(TornWriteMode.LOST)
         came_back.add(bool(files.list_corrupt_files()))
         assert files.has_corruption == bool(files.list_corrupt_files())
     assert came_back == {False, True}

@@ -144,7 +144,7 @@ def test_the_history_begins_when_an_import_ends(monkeypatch: pytest.MonkeyPatch)
         driven.time_ms += 1000
         driven.do(encoded(part(driven, content)))
     timeline = restored(driven.machine).timeline
-    assert (timeline.begins_after, timeline.begins_ms) == (7, driven.time_ms)
+    assert (timeline.start_after_revision, timeline.start_ms) == (7, driven.time_ms)
 
 
 def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -116,8 +116,8 @@ def test_a_user_only_counts_for_its_own_command() -> None:
     driven = Driven()
     do(driven, "ada", encode_grant(1000))
     driven.do(encode_grant(1000))
-    shares = driven.machine.leases.shares
-    assert (shares["ada"], shares.total) == (1, 2)
+    shares = driven.machine.leases.count_by_user
+    assert (shares["ada"], shares.total_usage) == (1, 2)
 
 
 def test_a_lease_counts_for_its_user_until_it_ends() -> None:
@@ -130,12 +130,12 @@ def test_a_lease_counts_for_its_user_until_it_ends() -> None:
         encode_txn([], [encode_put(b"undone", b"", ttl_ms=1000), COUNT, encode_increment(b"k", 1)], []),
     )
     do(driven, "bob", encode_keep_alive(lease))
-    driven.machine.leases.pause_all()
-    shares = driven.machine.leases.shares
-    assert (shares["ada"], shares.total) == (2, 2)
+    driven.machine.leases.reset_and_pause_all()
+    shares = driven.machine.leases.count_by_user
+    assert (shares["ada"], shares.total_usage) == (2, 2)
     do(driven, "bob", encode_revoke(lease))
     driven.do(encode_delete(b"k"))
-    assert (shares.users(), shares.total) == ([], 0)
+    assert (shares.users(), shares.total_usage) == ([], 0)
 
 
 @pytest.mark.parametrize("key", ["payment", format_numbered_key("0" * 32, 1, 1)])

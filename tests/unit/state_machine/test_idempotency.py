@@ -198,7 +198,7 @@ def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], i
             assert found == [apart.do(each) for each in commands]
     one, other = together.machine, apart.machine
     assert one.numbered_keys.export_rows() == other.numbered_keys.export_rows()
-    assert one.numbered_keys._bytes_by_user.total == other.numbered_keys._bytes_by_user.total
+    assert one.numbered_keys._bytes_by_user.total_usage == other.numbered_keys._bytes_by_user.total_usage
     assert list(one.store.changes_since(0)) == list(other.store.changes_since(0))
 
 

@@ -68,22 +68,22 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             leases.remove_implicit([each for each in SHARD_OF if each >= lease])
             expected = {each: row for each, row in expected.items() if each < lease or not row.is_implicit}
         elif step == "hold" and shard != NO_SHARD:
-            leases.pause(shard, now_ms)
+            leases.pause_shard(shard, now_ms)
             if shard not in held:
                 expected |= {each: _later(row, PAUSED_MS - now_ms) for each, row in of_shard.items()}
             held.add(shard)
         elif step == "resume":
-            leases.resume(shard, now_ms)
+            leases.resume_shard(shard, now_ms)
             if shard in held:
                 expected |= {each: _later(row, now_ms - PAUSED_MS) for each, row in of_shard.items()}
             held.discard(shard)
         elif step == "restart":
-            leases = _restarted(dict(leases.rows()))
+            leases = _restarted(dict(leases.iter_snapshot()))
         elif step == "restore":
-            leases.pause_all()
+            leases.reset_and_pause_all()
             held |= {SHARD_OF[each] for each in expected}
             expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
-        assert list(leases.rows()) == sorted(expected.items())
+        assert list(leases.iter_snapshot()) == sorted(expected.items())
         assert leases.get(lease) == expected.get(lease)
         assert leases.list_without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
         assert leases.list_page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
@@ -96,10 +96,10 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
 def test_rows_are_those_of_the_moment() -> None:
     leases = LeaseTable()
     first, second = leases.grant(100, 0), leases.grant(100, 0)
-    rows = leases.rows()
+    rows = leases.iter_snapshot()
     leases.remove(first)
     leases.keep_alive(second, 50)
-    leases.pause_all()
+    leases.reset_and_pause_all()
     assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, is_implicit=False))
 
 

@@ -18,7 +18,7 @@ def _restarted(store: Store) -> Store:
     read, restarted = Store(), Store()
     read.revision = store.revision
     for key, row in store.rows(b"", None):
-        read.extend([key], [row])
+        read.load_sorted_rows([key], [row])
     restarted.replace_contents(read)
     return restarted
 

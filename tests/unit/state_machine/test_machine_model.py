@@ -119,9 +119,9 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
     store = machine.store
     assert store.revision == model.revision
     assert {key: _row(item) for key, item in store.read_page(b"", None, 100).items} == model.now
-    assert {lease: row[:3] for lease, row in machine.leases.rows()} == model.leases
+    assert {lease: row[:3] for lease, row in machine.leases.iter_snapshot()} == model.leases
     assert store.history is not None
-    oldest = store.history.compacted
+    oldest = store.history.compacted_revision
     after = random.randint(oldest, model.revision)
     found = [
         (revision, key, old and _row(unpack_item(old)), new and _row(unpack_item(new)))
@@ -152,9 +152,9 @@ def derived(machine: KvMachine) -> Any:
             store.size_bytes,
             store.emptied_leases,
             len(machine.idempotency_keys),
-            machine.idempotency_keys._bytes_by_user.total,
+            machine.idempotency_keys._bytes_by_user.total_usage,
         ),
-        {lease: store.list_leased_keys(lease) for lease in dict(machine.leases.rows())},
+        {lease: store.list_leased_keys(lease) for lease in dict(machine.leases.iter_snapshot())},
         (len(history), history.size_bytes, history.last_revision, history.checksum, history.time_ms),
         [
             history.compactable_revision(keep, before_ms)

@@ -53,7 +53,7 @@ class AgainstADict(RuleBasedStateMachine):
     @rule(start=KEYS, end=KEYS, others=st.lists(KEYS))
     def remove_all(self, start: bytes, end: bytes, others: list[bytes]) -> None:
         keys = [*others, *(key for key in self.known if start <= key < end)]
-        assert self.rows.remove_all(keys) == [self.known.pop(key, None) for key in keys]
+        assert self.rows.remove_many(keys) == [self.known.pop(key, None) for key in keys]
 
     @rule(start=KEYS, end=st.none() | KEYS, reverse=st.booleans())
     def read(self, start: bytes, end: bytes | None, reverse: bool) -> None:

@@ -99,7 +99,9 @@ def test_a_run_ends_where_the_user_changes(is_numbered: bool, monkeypatch: pytes
     driven.do(encode_as_user("ada", put_of(b"a", 1)))
     runs: list[tuple[str, int]] = []
     monkeypatch.setattr(
-        driven.machine.store, "on_changes", lambda changes: runs.append((driven.machine.user, len(changes)))
+        driven.machine.store,
+        "on_changes",
+        lambda changes: runs.append((driven.machine.current_user, len(changes))),
     )
     puts = [put_of(b"a", seq, is_numbered=is_numbered) for seq in (2, 3, 4, 5)]
     driven.do_all([*map(encode_as_user, ["ada", "ada", "bob"], puts), puts[3]])

@@ -27,7 +27,7 @@ def test_a_new_cluster_has_the_keys_and_none_of_the_sessions() -> None:
     founded = restored(convert_for_new_cluster(iter(chunks_of(machine)), machine.store.revision + 1_000))
     assert seen(founded)[1] == seen(machine)[1]
     assert founded.store.revision == machine.store.revision + 1_000
-    assert len(founded.sessions) == 0
+    assert len(founded.applied_batches) == 0
     first = BatchId("n1", 1, 1, 1)  # of the new n1's first life: the old one had nine
     applied = founded.apply(0, founded.encode_batch(first, [encode_put(b"k", b"v")]))
     assert applied is not None
@@ -47,9 +47,11 @@ def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_els
     assert founded.store.restored_revision == founded.store.revision == begins_at
     history = founded.store.history
     assert history is not None
-    assert (history.compacted, len(history)) == (begins_at, 0)
-    lease = next(iter(dict(old.leases.rows())))
-    assert dict(founded.leases.rows()) == dict(old.leases.rows()), "keys go on with their leases"
+    assert (history.compacted_revision, len(history)) == (begins_at, 0)
+    lease = next(iter(dict(old.leases.iter_snapshot())))
+    assert dict(founded.leases.iter_snapshot()) == dict(old.leases.iter_snapshot()), (
+        "keys go on with their leases"
+    )
     assert founded.store.list_leased_keys(lease) == [b"leased"]
     assert founded.leases.next_id == old.leases.next_id + 1_000
     assert founded.idempotency_keys.export_rows() == old.idempotency_keys.export_rows(), (

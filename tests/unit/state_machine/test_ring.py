@@ -9,7 +9,7 @@ from collections import Counter
 from itertools import product
 from pathlib import Path
 
-from raftkv.playground.stories import compare_ring_with_modulo
+from raftkv.playground.stories import describe_ring_vs_modulo_hashing
 from raftkv.state_machine.store.ring import SHARDS, balance_shards, extract_hash_tag, shard_of_key
 
 VECTORS = Path(__file__).resolve().parents[3] / "docs/reference/shard-vectors.json"
@@ -79,6 +79,6 @@ def test_without_groups_no_shard_has_an_owner() -> None:
 
 
 def test_story_compares_ring_with_modulo() -> None:
-    text = compare_ring_with_modulo()
+    text = describe_ring_vs_modulo_hashing()
     assert "With hash % n, 75% move" in text
     assert "With the ring, 25% move" in text

@@ -20,7 +20,7 @@ from raftkv.state_machine.engine.sharding.owners import (
     SendStepAction,
     ShardOwner,
     next_action,
-    plan_confirmation,
+    plan_shard_confirmation,
 )
 from raftkv.state_machine.engine.shards import LocalShard, ShardStage, apply_move_step
 
@@ -76,7 +76,7 @@ Advance = Callable[[LocalShard, ShardingStep, int], LocalShard | None]
 
 
 def begin(groups: int) -> World:
-    held = [(LocalShard(ShardStage.SERVING, 1, has_rows=True), 0), *[(LocalShard(), 0)] * (groups - 1)]
+    held = [(LocalShard(ShardStage.SERVING, 1, may_have_rows=True), 0), *[(LocalShard(), 0)] * (groups - 1)]
     return World(tuple(held), ShardOwner("a"))
 
 
@@ -87,16 +87,16 @@ def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str,
         if world.serves(name) and world.acknowledged < MAX_WRITES:
             written = world.with_group(name, held, writes + 1)
             yield f"write in {name}", written._replace(acknowledged=world.acknowledged + 1)
-        if not owner.target and not owner.former_group and name != owner.group and owner.epoch <= moves:
+        if not owner.target_group and not owner.former_group and name != owner.group and owner.epoch <= moves:
             yield f"move to {name}", world._replace(owner=ShardOwner(owner.group, owner.epoch + 1, name))
-    if owner.target and not owner.is_aborting:
+    if owner.target_group and not owner.is_aborting:
         yield "give up", world._replace(owner=owner._replace(is_aborting=True))
     action = next_action(owner, world.held)
     if isinstance(action, ShardOwner):
         yield f"{action}", world._replace(owner=action)
     elif isinstance(action, SendStepAction):
-        copied = world.writes(owner.group) if action.step is steps.Activate else 0
-        sent = Message(action.group, action.step, owner.epoch, copied)
+        copied = world.writes(owner.group) if action.step_type is steps.Activate else 0
+        sent = Message(action.group, action.step_type, owner.epoch, copied)
         yield f"send {sent}", world._replace(sent=world.sent | {sent})
     for message in world.sent:
         if (after := arrive(world, message, advance)) is not None:
@@ -120,7 +120,7 @@ def after_backups(world: World) -> Iterator[tuple[str, World]]:
             restored._replace(backup=backup._replace(is_restored=True), was_restored=True),
         )
     elif is_restored:
-        stage, owner = plan_confirmation(world.owner, name, held)
+        stage, owner = plan_shard_confirmation(world.owner, name, held)
         if owner != world.owner:
             yield f"{owner}", world._replace(owner=owner)
         else:
@@ -134,16 +134,18 @@ def arrive(world: World, message: Message, advance: Advance) -> World | None:
     if step is steps.Confirm:
         if world.is_confirmed(name):
             return None
-        return world.with_group(name, LocalShard(stage, epoch, has_rows=True), writes)._replace(backup=None)
+        return world.with_group(name, LocalShard(stage, epoch, may_have_rows=True), writes)._replace(
+            backup=None
+        )
     if not world.is_confirmed(name):
         return None
     if step is steps.Sweep:
         is_left = (
-            held.has_rows
+            held.may_have_rows
             and held.epoch == epoch
             and held.stage not in (ShardStage.SERVING, ShardStage.FROZEN)
         )
-        return world.with_group(name, held._replace(has_rows=False), 0) if is_left else None
+        return world.with_group(name, held._replace(may_have_rows=False), 0) if is_left else None
     after = advance(held, step, epoch)
     if after is None:
         return None

@@ -84,7 +84,7 @@ def filled(keys: int, slice_rows: int = SLICE_ROWS) -> Driven:
     Random(1).shuffle(puts)
     for some in batched([*puts, Put(QUEUE.entry_key(b"1"), b"", lease=LEASE)], 300):
         assert isinstance(driven.do(encode(Txn([], some, []))), TxnResult)
-    driven.machine.store.slice_rows = slice_rows
+    driven.machine.store.rows_per_slice = slice_rows
     return driven
 
 
@@ -120,7 +120,7 @@ def visible(machine: KvMachine) -> Any:
         [store.get_at(b"k%06d" % number, 2) for number in range(9)],
         {
             lease: store.list_leased_keys(lease)
-            for lease, row in machine.leases.rows()
+            for lease, row in machine.leases.iter_snapshot()
             if machine.is_lease_visible(lease, row)
         },
     )

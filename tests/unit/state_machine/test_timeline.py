@@ -31,7 +31,7 @@ class Clocks:
         for _ in range(seconds):
             self.true_ms += 1000
             self.timeline.advance(self.wall_ms, self.true_ms)
-        return self.timeline.now_ms
+        return self.timeline.last_entry_ms
 
     def age(self, age_ms: int) -> tuple[int, int]:
         return self.timeline.resolve_wall_time(self.wall_ms - age_ms, self.wall_ms, self.true_ms, is_age=True)
@@ -51,8 +51,8 @@ def test_a_late_batch_is_no_setback() -> None:
         (START - 60_000, 20_003, START + 20_001),
     ]:
         timeline.advance(stamp_ms, cluster_ms)
-        assert (timeline.now_ms, timeline.rewinds) == (expected_ms, ())
-    assert timeline.needs_timestamp(START + 20_001, 20_003)
+        assert (timeline.last_entry_ms, timeline.rewinds) == (expected_ms, ())
+    assert timeline.needs_timestamped_entry(START + 20_001, 20_003)
 
 
 @pytest.mark.parametrize("seconds_since", [1, 3, 4, 60])
@@ -97,7 +97,7 @@ def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
     clocks.error_ms = 0
     for _ in range(60):
         clocks.true_ms += 1000
-        if clocks.timeline.needs_timestamp(clocks.wall_ms, clocks.true_ms):
+        if clocks.timeline.needs_timestamped_entry(clocks.wall_ms, clocks.true_ms):
             clocks.timeline.advance(clocks.wall_ms, clocks.true_ms)
             stamped.append(clocks.true_ms)
     assert stamped == [2000, 5000]
@@ -116,7 +116,7 @@ def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
     for command in (Put(b"k", b"1"), Compact(1), Purge(b"k")):
         node.do(encode(command))
     assert restored(node.machine).timeline == clocks.timeline
-    assert (clocks.timeline.compacted, clocks.timeline.purged) == (1, 2)
+    assert (clocks.timeline.compacted_revision, clocks.timeline.purged_revision) == (1, 2)
 
 
 def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +128,11 @@ def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.Monk
         restore.feed(chunk)
     restore.finish()
     new.machine.wall_clock, timeline = lambda: START, new.machine.timeline
-    assert (timeline.begins_after, timeline.covers_time(START), timeline.needs_timestamp(START, 0)) == (
+    assert (
+        timeline.start_after_revision,
+        timeline.covers_time(START),
+        timeline.needs_timestamped_entry(START, 0),
+    ) == (
         1000,
         False,
         True,
@@ -137,7 +141,7 @@ def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.Monk
     assert (
         timeline.covers_time(START - 1),
         timeline.covers_time(START),
-        timeline.needs_timestamp(START, 0),
+        timeline.needs_timestamped_entry(START, 0),
     ) == (
         False,
         True,

@@ -36,11 +36,11 @@ from tests.support.state_machine.encoded import (
 def test_a_transaction_that_fails_leaves_nothing() -> None:
     driven = Driven()
     driven.do(encode_put(b"text", b"x"))
-    before = chunks_of(driven.machine)[-1], dict(driven.machine.leases.rows())
+    before = chunks_of(driven.machine)[-1], dict(driven.machine.leases.iter_snapshot())
     result = driven.do(encode_txn([], [encode_put(b"k", b"v", ttl_ms=500), encode_increment(b"text", 1)], []))
     assert isinstance(result, RejectedResult)
     assert result.reason is RejectionCode.NOT_A_NUMBER
-    assert (chunks_of(driven.machine)[-1], dict(driven.machine.leases.rows())) == before
+    assert (chunks_of(driven.machine)[-1], dict(driven.machine.leases.iter_snapshot())) == before
     assert driven.machine.store.revision == 1
 
 
@@ -118,11 +118,11 @@ def test_a_time_to_live_of_what_a_transaction_puts_again_or_deletes_leaves_no_le
     mortal = encode_put(b"k", b"v", ttl_ms=500)
     result = driven.do(encode_txn([], [mortal, mortal], []))
     leases = driven.machine.leases
-    assert list(dict(leases.rows())) == [result.results[1].lease]
+    assert list(dict(leases.iter_snapshot())) == [result.results[1].lease]
     driven.do(encode_txn([], [encode_put(b"new", b"v", ttl_ms=500), encode_delete(b"new")], []))
-    assert list(dict(leases.rows())) == [result.results[1].lease]
+    assert list(dict(leases.iter_snapshot())) == [result.results[1].lease]
     driven.do(encode_txn([], [mortal, encode_put(b"k", b"for ever")], []))
-    assert not dict(leases.rows())
+    assert not dict(leases.iter_snapshot())
 
 
 @pytest.mark.parametrize(

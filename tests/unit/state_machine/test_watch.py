@@ -150,7 +150,7 @@ class HubAgainstList(RuleBasedStateMachine):
         try:
             pulled = seer.watcher.pull()
         except CompactedError:
-            assert seer.watcher.position < self.store.history.compacted, "what it needs next is gone"
+            assert seer.watcher.position < self.store.history.compacted_revision, "what it needs next is gone"
             self._check(seer)
             self.hub.remove(seer.watcher)
             self.seers.remove(seer)
@@ -181,7 +181,9 @@ class HubAgainstList(RuleBasedStateMachine):
             assert seer.events == wanted, "it sleeps, and there is something for it"
         for seer in self.seers:
             self.hub.remove(seer.watcher)
-        assert not any((len(self.hub), self.hub._keys, self.hub._prefixes, self.hub._ranges))
+        assert not any(
+            (len(self.hub), self.hub._key_groups, self.hub._prefix_groups_by_length, self.hub._range_groups)
+        )
 
 
 @pytest.fixture(autouse=True)

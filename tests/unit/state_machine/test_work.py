@@ -63,7 +63,7 @@ class Costed(Driven):
         applied = self.machine.apply(self.time_ms, data)
         assert applied is not None
         assert applied.results is not None
-        self.work = applied.work
+        self.work = applied.total_steps
         return applied.results[0]
 
     def is_too_costly(self, command: bytes, limit: int = SHORT_WORK) -> bool:
@@ -246,7 +246,7 @@ def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[objec
     applied = machine.apply(0, machine.encode_batch(BatchId("n2", 1, seq, seq), commands))
     assert applied is not None
     assert applied.results is not None
-    assert applied.work < 2 * SHORT_WORK
+    assert applied.total_steps < 2 * SHORT_WORK
     return list(applied.results)
 
 

@@ -19,8 +19,8 @@ from raftkv.storage.bootstrap import (
     check_directory_empty,
     has_empty_log,
     initialize_log,
-    leave_cluster,
     load_or_create_identity,
+    reset_identity,
     write_seed_data,
 )
 from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
@@ -46,7 +46,7 @@ def new_files(seed: int = 1) -> SimFileSystem:
 
 def restored(files: SimFileSystem, keys: int = 300) -> NodeIdentity:
     return write_seed_data(
-        files, DIRECTORY, N1, last=META, cluster_ids=(OLD_ID,), chunks=machine(keys).export()
+        files, DIRECTORY, N1, last_entry=META, cluster_ids=(OLD_ID,), chunks=machine(keys).export()
     )
 
 
@@ -63,7 +63,7 @@ def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
     for seed in range(20):
         files = new_files(seed)
         identity = load_or_create_identity(files, DIRECTORY, N1)
-        files.crash(TornWriteMode.LOST)
+        files.lose_power(TornWriteMode.LOST)
         assert load_or_create_identity(files, DIRECTORY, N1) == identity
         ids.add(identity.directory)
         assert load_or_create_identity(files, DIRECTORY, N2).directory != identity.directory, (
@@ -75,7 +75,7 @@ def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
 def test_the_log_begins_alike_for_all_initial_members() -> None:
     files = new_files()
     initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     identity, opened = start(files)
     assert (identity.cluster_id, identity.contacts) == (CLUSTER_ID, {N1: "a:1", N2: "b:2"})
     log = opened.recovery.log
@@ -91,7 +91,7 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
     assert identity.starting_data is not None
     assert identity.starting_data.cluster_ids == (OLD_ID,)
     initialize_log(files, DIRECTORY, identity, BEGINNING)
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     _, opened = start(files)
     assert opened.snapshot == META
     log = opened.recovery.log
@@ -128,7 +128,7 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
         files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
             initialize_log(files, DIRECTORY, identity, BEGINNING)
-        files.crash(tear)
+        files.lose_power(tear)
         files.clear_faults()
         again = load_or_create_identity(files, DIRECTORY, N1)
         if again.cluster_id:
@@ -146,10 +146,10 @@ def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() ->
     files = new_files(0)
     identity = initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
     wal = open_storage(files, DIRECTORY, CLUSTER_ID, N1).wal
-    wal.retire_segment(wal.path)
-    wal.commit([])
+    wal.request_rotation(wal.path)
+    wal.append_and_sync([])
     assert wal.remove_segments_through(Index(2)) == 1
-    assert not has_empty_log(files, DIRECTORY, identity, any_term=True)
+    assert not has_empty_log(files, DIRECTORY, identity, allow_stored_term=True)
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
@@ -166,7 +166,7 @@ def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: TornWrit
         identity = load_or_create_identity(files, DIRECTORY, N1)
         if identity.cluster_id == OLD_ID:
             assert has_empty_log(files, DIRECTORY, identity)
-            identity = leave_cluster(files, DIRECTORY, identity)
+            identity = reset_identity(files, DIRECTORY, identity)
         if not identity.cluster_id:
             initialize_log(files, DIRECTORY, identity, InitialClusterState(CLUSTER_ID, {}))
 
@@ -178,7 +178,7 @@ def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: TornWrit
         files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
             change(files)
-        files.crash(tear)
+        files.lose_power(tear)
         files.clear_faults()
         change(files)
         assert start(files)[0].cluster_id == CLUSTER_ID
@@ -194,7 +194,7 @@ def test_no_node_starts_from_half_a_restore(tear: TornWriteMode) -> None:
         files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
             restored(files, 30)
-        files.crash(tear)
+        files.lose_power(tear)
         files.clear_faults()
         names = files.list_directory(DIRECTORY)
         if IDENTITY_NAME in names:

@@ -27,14 +27,14 @@ from raftkv.storage.record import (
     encode_boot_record,
     encode_boundary,
     encode_commit,
-    encode_entry,
+    encode_entry_parts,
     encode_position,
     encode_record,
-    find_commits,
+    find_commit_records,
 )
 from raftkv.storage.recovery import WalRecovery, recover
 from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import HEADER_BYTES, FileOwner, decode_header, encode_header
+from raftkv.storage.segment import HEADER_BYTES, FileOwner, decode_segment_header, encode_segment_header
 from tests.support.storage.faulty_files import FaultyFiles, split_into_sectors
 from tests.support.storage.samples import (
     CLUSTER,
@@ -64,10 +64,10 @@ def small_log(last: StorageWrite, segment_bytes: int = 64 << 10, before: int = 2
     """Some committed batches and then ``last``."""
     files = FaultyFiles(seed=3)
     wal, _ = open_wal(files, segment_bytes=segment_bytes)
-    wal.commit([write(term=1, vote="n1")])
+    wal.append_and_sync([write(term=1, vote="n1")])
     for index in range(1, before + 1):
-        wal.commit([write(entry(index, DENSE[:40] + bytes(60)))])
-    wal.commit([last])
+        wal.append_and_sync([write(entry(index, DENSE[:40] + bytes(60)))])
+    wal.append_and_sync([last])
     return files.copy_durable_files()
 
 
@@ -79,10 +79,10 @@ def last_segment(files: FaultyFiles) -> tuple[Path, bytes]:
 def last_batch(files: FaultyFiles) -> tuple[Path, bytes, int]:
     """The last segment, its bytes, and where its last batch starts."""
     path, data = last_segment(files)
-    scan = SegmentScan(path, data, decode_header(data, path), is_last=True)
+    scan = SegmentScan(path, data, decode_segment_header(data, path), is_last=True)
     start = HEADER_BYTES
-    for batch in scan.batches():
-        start = (batch.records or [batch.commit])[0].offset
+    for batch in scan.read_batches():
+        start = (batch.records or [batch.commit_record])[0].offset
     assert scan.valid_bytes == len(data)
     return path, data, start
 
@@ -208,7 +208,9 @@ def test_a_value_that_defeats_the_mask_is_still_safe() -> None:
     path, data, start = last_batch(files)
     sparse = [s for s in split_into_sectors(start, len(data)) if sum(map(bool, data[slice(*s)])) <= 1]
     assert len(sparse) == 2
-    assert [c.sparse_sectors for _, c in find_commits(data, start, decode_header(data, path).salt)] == [2]
+    assert [
+        c.sparse_sectors for _, c in find_commit_records(data, start, decode_segment_header(data, path).salt)
+    ] == [2]
     for at in range(*sparse[0]) if any(data[slice(*sparse[0])]) else range(*sparse[1]):
         for byte in flips(data[at]):
             files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
@@ -222,12 +224,15 @@ def test_a_value_that_imitates_the_log_does_not_make_a_torn_batch_look_damaged()
     but of earlier batches; any other may hold a later batch's number, but not this segment's salt."""
     files = small_log(write(entry(3, DENSE)))
     path, data, start = last_batch(files)
-    assert decode_header(data, path).salt != 0
+    assert decode_segment_header(data, path).salt != 0
     forged = b"".join(encode_commit(0, CommitPayload(batch, 1, 0)) for batch in range(12))
     value = bytes(-(start + 20 + 25) % 32) + forged + data[HEADER_BYTES:start]
     files = small_log(write(entry(3, value)))
     path, data, start = last_batch(files)
-    batches = [commit.batch for _, commit in find_commits(data, start, decode_header(data, path).salt)]
+    batches = [
+        commit.batch_number
+        for _, commit in find_commit_records(data, start, decode_segment_header(data, path).salt)
+    ]
     assert batches == [1, 2, 3, 4, 5], "the copied ones, well aligned, and the batch's own"
     for cut in range(start + 32, len(data), 7):
         files.put_durable_file(path, data[:cut])
@@ -253,7 +258,7 @@ def test_zeros_after_a_whole_batch_are_the_end_of_any_segment(zeros: int) -> Non
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=600)
     for index in range(1, 7):
-        wal.commit([write(entry(index))])
+        wal.append_and_sync([write(entry(index))])
     paths = segments_in(files)
     assert len(paths) > 2
     for path in paths:
@@ -266,10 +271,13 @@ def test_zeros_where_batches_were_are_no_end_while_a_later_segment_tells_of_them
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=600)
     for index in range(1, 7):
-        wal.commit([write(entry(index))])
+        wal.append_and_sync([write(entry(index))])
     path = segments_in(files)[0]
     data = written(files, path)
-    starts = [record.end for record, _ in find_commits(data, HEADER_BYTES, decode_header(data, path).salt)]
+    starts = [
+        record.end
+        for record, _ in find_commit_records(data, HEADER_BYTES, decode_segment_header(data, path).salt)
+    ]
     assert len(starts) > 1
     for start in starts[:-1]:
         files.put_durable_file(path, data[:start] + bytes(len(data) - start))
@@ -281,13 +289,13 @@ def encoded(data: bytes, record: bytes, batch: int, salt: int, records: int = 1)
 
 
 def entry_record(salt: int, one: Entry) -> bytes:
-    return b"".join(encode_entry(salt, one))
+    return b"".join(encode_entry_parts(salt, one))
 
 
 def test_sound_records_that_make_no_sense_are_refused() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
-    salt = decode_header(data, path).salt
+    salt = decode_segment_header(data, path).salt
     for content, message in [
         (
             encoded(data, encode_position(salt, position(3, 2)), 6, salt),
@@ -312,19 +320,21 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
 def test_a_segment_that_skips_batches_is_refused() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
-    header = dataclasses.replace(decode_header(data, path), number=2, first_index=4, first_batch=9)
-    second = path.with_name(header.name)
+    header = dataclasses.replace(
+        decode_segment_header(data, path), number=2, first_index=4, first_batch_number=9
+    )
+    second = path.with_name(header.file_name)
     files.put_durable_file(
-        second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 9, header.salt)
+        second, encoded(encode_segment_header(header), encode_boot_record(header.salt, 1), 9, header.salt)
     )
     assert f"{second}: damaged at byte 0: begins with batch 9, but the previous segment ends at 5" in str(
         refusal(files)
     )
-    header = dataclasses.replace(header, first_batch=6, first_index=5)
+    header = dataclasses.replace(header, first_batch_number=6, first_index=5)
     files.unlink(second)
-    second = path.with_name(header.name)
+    second = path.with_name(header.file_name)
     files.put_durable_file(
-        second, encoded(encode_header(header), encode_boot_record(header.salt, 1), 6, header.salt)
+        second, encoded(encode_segment_header(header), encode_boot_record(header.salt, 1), 6, header.salt)
     )
     assert "begins at index 5, but the previous segment ends at 3" in str(refusal(files))
 
@@ -332,7 +342,7 @@ def test_a_segment_that_skips_batches_is_refused() -> None:
 def test_a_newer_version_s_files_are_refused_as_such() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
-    salt = decode_header(data, path).salt
+    salt = decode_segment_header(data, path).salt
     unknown_type = encode_record(salt, 77, b"from the future")
     unknown_kind = encode_record(salt, RecordType.ENTRY, b"\4" + bytes(15) + b"\x63" + bytes(8))
 

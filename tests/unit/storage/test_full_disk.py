@@ -36,7 +36,7 @@ def test_what_finds_no_room_is_written_once_there_is(
     """Nothing of the attempts is left: neither a gap nor a second copy."""
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=segment_bytes)
-    wal.commit([write(entry(1))])
+    wal.append_and_sync([write(entry(1))])
     attempts = []
 
     def wait_for_space() -> bool:
@@ -46,10 +46,10 @@ def test_what_finds_no_room_is_written_once_there_is(
 
     monkeypatch.setattr(wal, "wait_for_space", wait_for_space)
     files.is_full = True
-    wal.commit([write(entry(2, b"x" * 3000), entry(3))])
-    wal.commit([write(entry(4))])
+    wal.append_and_sync([write(entry(2, b"x" * 3000), entry(3))])
+    wal.append_and_sync([write(entry(4))])
     assert len(attempts) == 3
-    files.crash(tear)
+    files.lose_power(tear)
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1, 2, 3, 4]
     assert recovered.log.entries[1].data == b"x" * 3000
@@ -62,9 +62,9 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMod
     while went:
         files = FaultyFiles(seed=calls)
         wal, _ = open_wal(files)
-        wal.commit([write(entry(1), entry(2))])
+        wal.append_and_sync([write(entry(1), entry(2))])
         wal.append([write(entry(3, b"never acknowledged"))])
-        files.crash(TornWriteMode.SECTORS)
+        files.lose_power(TornWriteMode.SECTORS)
         files.write_errno, files.fail_write_at, files.calls_until_power_cut = (
             errno.ENOSPC,
             1,
@@ -76,7 +76,7 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMod
             went = False
         except PowerCut:
             pass
-        files.crash(tear)
+        files.lose_power(tear)
         _, recovered = open_wal(files)
         assert indexes(recovered)[:2] == [1, 2]
         calls += 1
@@ -125,9 +125,9 @@ def test_a_reserve_is_given_back_piece_by_piece(tmp_path: Path) -> None:
     reserve.allocate()
     assert sorted(os.listdir(tmp_path)) == sorted(held)  # noqa: PTH208
     for left in reversed(range(len(held))):
-        assert reserve.release()
+        assert reserve.release_one_file()
         assert len(os.listdir(tmp_path)) == left  # noqa: PTH208
-    assert not reserve.release()
+    assert not reserve.release_one_file()
 
 
 def test_a_lock_is_held_though_its_owner_finds_no_room(
@@ -159,7 +159,7 @@ class RunningOut(SimFileSystem):
 
 def restore_and_start(files: SimFileSystem) -> None:
     lock_data_dir(files, DIRECTORY)
-    write_seed_data(files, DIRECTORY, NODE, last=position(1), cluster_ids=(), chunks=[b"data"])
+    write_seed_data(files, DIRECTORY, NODE, last_entry=position(1), cluster_ids=(), chunks=[b"data"])
     initialize_log(
         files, DIRECTORY, load_or_create_identity(files, DIRECTORY, NODE), InitialClusterState(CLUSTER, {})
     )

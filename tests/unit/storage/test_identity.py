@@ -39,7 +39,7 @@ def test_it_is_read_as_it_was_written(tmp_path: Path) -> None:
 def test_each_start_is_noted_with_an_id_of_its_own(tmp_path: Path) -> None:
     files, identity = OsFileSystem(), replace(IDENTITY, runs={})
     for number in range(1, 6):
-        identity = record_incarnation(files, tmp_path, identity, number, registered=2)
+        identity = record_incarnation(files, tmp_path, identity, number, registered_number=2)
     assert list(identity.runs) == [2, 3, 4, 5]
     assert len(set(identity.runs.values())) == 4
     assert identity.incarnation == Incarnation("00ff" * 4, 5, identity.runs[5])

@@ -17,11 +17,11 @@ from tests.support.storage.samples import CLUSTER, NODE, entry, open_wal, segmen
 
 def write_log(directory: Path, *more: StorageWrite) -> None:
     wal, _ = open_wal(OsFileSystem(), directory, segment_bytes=1200)
-    wal.commit([write(term=2, vote="n3")])
-    wal.commit([write(entry(1, b"one"), entry(2, bytes(600)))])
-    wal.commit([write(entry(1, b"uno", term=2))])
-    wal.commit([write(entry(2, b"two", term=2))])
-    wal.commit(more)
+    wal.append_and_sync([write(term=2, vote="n3")])
+    wal.append_and_sync([write(entry(1, b"one"), entry(2, bytes(600)))])
+    wal.append_and_sync([write(entry(1, b"uno", term=2))])
+    wal.append_and_sync([write(entry(2, b"two", term=2))])
+    wal.append_and_sync(more)
     wal.close()
 
 

@@ -25,8 +25,8 @@ def reopened(log: RecoveredLog) -> RecoveredLog:
     """As the next start reads it."""
     again = RecoveredLog()
     again.set_start_position(log.boundary)
-    assert all(again.append_or_replace(each) for each in log.entries)
-    again.summary.floor = log.summary.floor
+    assert all(again.try_append_or_replace(each) for each in log.entries)
+    again.summary.finalized_index = log.summary.finalized_index
     return again
 
 
@@ -36,14 +36,14 @@ def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tu
     log = RecoveredLog()
     log.set_start_position(start)
     for step, distance, term in steps:
-        floor, last = log.summary.floor, log.summary.last_position.index
+        floor, last = log.summary.finalized_index, log.summary.last_position.index
         index = max(0, last + distance)
         if step == "put":
-            assert log.append_or_replace(entry(index, term=term)) == (floor < index <= last + 1)
+            assert log.try_append_or_replace(entry(index, term=term)) == (floor < index <= last + 1)
         elif step == "boundary":
             was_there = log.summary.term_at(Index(index)) == term
             is_allowed = index > 0 and (index > floor or (index == floor and was_there))
-            assert log.set_boundary(replace(position(index, term), time_ms=7)) == is_allowed
+            assert log.try_set_boundary(replace(position(index, term), time_ms=7)) == is_allowed
         elif step == "settle":
             log.summary.finalize_through(Index(index))
         else:
@@ -51,5 +51,5 @@ def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tu
         kept = [log.boundary, *(SnapshotMeta(each.index, each.term, each.time_ms) for each in log.entries)]
         assert log.summary.last_position == kept[-1]
         for each in kept:
-            assert each.index < log.summary.floor or log.summary.term_at(each.index) == each.term
+            assert each.index < log.summary.finalized_index or log.summary.term_at(each.index) == each.term
         assert log.summary.term_at(Index(kept[-1].index + 1)) is None

@@ -32,7 +32,7 @@ from raftkv.storage.salvage import NotRepairable
 from raftkv.storage.scrub import CorruptFile, scrub
 from raftkv.storage.segment import CorruptionError
 from raftkv.storage.startup import OpenedStorage, open_storage
-from raftkv.storage.wal import TERMS_AHEAD
+from raftkv.storage.wal import MANIFEST_TERM_HEADROOM
 from tests.support.scale import scaled
 from tests.support.storage.faulty_files import FaultyFiles
 from tests.support.storage.machine import all_of, take
@@ -40,7 +40,7 @@ from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, posit
 
 MANIFEST, IDENTITY = DIRECTORY / MANIFEST_NAME, DIRECTORY / IDENTITY_NAME
 SEGMENT_BYTES = 1_500
-LATE_TERM = 2 * TERMS_AHEAD
+LATE_TERM = 2 * MANIFEST_TERM_HEADROOM
 ENDS = [*TornWriteMode, None]  # None: the process is killed
 
 
@@ -68,7 +68,7 @@ class Node:
             if not repairs:
                 raise
             execute_repair(
-                files, directory, identity.owner, plan_repair(files, directory, identity), SEGMENT_BYTES
+                files, directory, identity.file_owner, plan_repair(files, directory, identity), SEGMENT_BYTES
             )
             self.was_repaired = True
             self._open()
@@ -81,13 +81,13 @@ class Node:
         )
 
     def vote(self, term: int) -> None:
-        self.opened.wal.commit([write(term=term, vote="n2")])
+        self.opened.wal.append_and_sync([write(term=term, vote="n2")])
         self.term = term
 
     def append(self, *sizes_bytes: int) -> None:
         for size_bytes in sizes_bytes:
             new = entry(len(self.entries) + 1, b"v" * size_bytes, self.term)
-            self.opened.wal.commit([write(new)])
+            self.opened.wal.append_and_sync([write(new)])
             self.entries.append(new)
 
     def snapshot(self) -> None:
@@ -111,14 +111,14 @@ class Node:
 
     def end(self, tear: TornWriteMode | None) -> None:
         if tear is None:
-            self.disk.kill()
+            self.disk.on_process_death()
         else:
-            self.disk.crash(tear)
+            self.disk.lose_power(tear)
         self.disk.clear_faults()
 
     def check_intact(self) -> None:
         opened = self.start()
-        assert not opened.manifest_corruption
+        assert not opened.manifest_problem
         assert opened.recovery.log.hard_state.current_term >= self.term
         assert all_of(opened)[: len(self.entries)] == self.entries
 
@@ -129,7 +129,7 @@ class Node:
         assert log.hard_state.current_term >= self.term + self.was_repaired
         if all_of(opened)[: len(self.entries)] != self.entries:
             assert log.is_repairing
-            assert log.lost_end >= LogEnd.from_entry(self.entries[-1])
+            assert log.log_end_before_repair >= LogEnd.from_entry(self.entries[-1])
 
 
 def written(*, is_stopped: bool) -> Node:
@@ -173,7 +173,7 @@ def lost_ends(node: Node) -> Iterator[dict[Path, bytes]]:
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_a_segment_that_is_cut_anywhere_is_repaired(is_stopped: bool) -> None:
     node = written(is_stopped=is_stopped)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.durable_position
+    contents, (last, size_bytes) = node.contents, node.opened.wal.synced_path_and_offset
     for at in places(size_bytes):
         damaged = node.on({**contents, last: contents[last][:at]})
         damaged.check_keeps_promises()
@@ -182,7 +182,7 @@ def test_a_segment_that_is_cut_anywhere_is_repaired(is_stopped: bool) -> None:
 
 def test_zeros_at_the_end_are_repaired_after_an_orderly_stop() -> None:
     node = written(is_stopped=True)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.durable_position
+    contents, (last, size_bytes) = node.contents, node.opened.wal.synced_path_and_offset
     for at in places(len(contents[last].rstrip(b"\0"))):
         damaged = node.on({**contents, last: contents[last][:at] + bytes(size_bytes - at)})
         damaged.check_keeps_promises()
@@ -192,7 +192,7 @@ def test_zeros_at_the_end_are_repaired_after_an_orderly_stop() -> None:
 def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
     """This limit is documented."""
     node = written(is_stopped=False)
-    last, size_bytes = node.opened.wal.durable_position
+    last, size_bytes = node.opened.wal.synced_path_and_offset
     node.append(10)
     node.end(None)
     node.disk.lose_file_tail(last, size_bytes, leaves_zeros=True)
@@ -201,7 +201,7 @@ def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
 
 def test_a_flipped_bit_that_hides_the_last_vote_is_repaired() -> None:
     node = written(is_stopped=False)
-    last, size_bytes = node.opened.wal.durable_position
+    last, size_bytes = node.opened.wal.synced_path_and_offset
     for at in (10, size_bytes - 40, size_bytes - 10):
         damaged = node.on(node.contents)
         damaged.disk.flip_bit_at(last, at, 0)
@@ -221,7 +221,10 @@ def test_missing_segments_are_repaired(is_stopped: bool) -> None:
 def test_after_an_orderly_stop_a_repair_knows_the_exact_term_and_end() -> None:
     node = written(is_stopped=True)
     log = node.on(next(lost_ends(node))).start(repairs=True).recovery.log
-    assert (log.hard_state.current_term, log.lost_end) == (LATE_TERM + 1, LogEnd(Term(1), Index(4)))
+    assert (log.hard_state.current_term, log.log_end_before_repair) == (
+        LATE_TERM + 1,
+        LogEnd(Term(1), Index(4)),
+    )
 
 
 def test_an_orderly_stop_during_a_repair_keeps_the_lost_end() -> None:
@@ -251,7 +254,7 @@ def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bo
 
 def test_losing_only_unused_space_is_no_damage() -> None:
     node = written(is_stopped=False)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.durable_position
+    contents, (last, size_bytes) = node.contents, node.opened.wal.synced_path_and_offset
     node.on({**contents, last: contents[last][: size_bytes + 32]}).check_intact()
 
 
@@ -292,7 +295,7 @@ def test_a_damaged_manifest_is_replaced() -> None:
         damaged = node.on(contents)
         report = verify_data_dir(DIRECTORY, damaged.files)
         assert report["damage"] is None
-        assert damaged.start().manifest_corruption == report["manifest_damage"]
+        assert damaged.start().manifest_problem == report["manifest_damage"]
         damaged.end(None)
         damaged.check_intact()
 
@@ -330,7 +333,7 @@ def test_the_tools_agree_with_a_start() -> None:
 
 def test_a_log_that_has_lost_all_entries_is_not_a_new_one() -> None:
     node = Node()
-    last, size_bytes = node.start().wal.durable_position
+    last, size_bytes = node.start().wal.synced_path_and_offset
     node.vote(1)
     node.disk.lose_file_tail(last, size_bytes)
     identity = read_identity(node.files, DIRECTORY)
@@ -352,10 +355,10 @@ def test_the_only_member_refuses_and_names_the_remedies() -> None:
 
 def test_scrubbing_finds_what_a_start_would() -> None:
     def found(node: Node) -> list[Path]:
-        steps = scrub(node.files, node.opened.snapshots, node.opened.wal.durable_position)
+        steps = scrub(node.files, node.opened.snapshots, node.opened.wal.synced_path_and_offset)
         return [step.path for step in steps if isinstance(step, CorruptFile)]
 
-    last, size_bytes = written(is_stopped=False).opened.wal.durable_position
+    last, size_bytes = written(is_stopped=False).opened.wal.synced_path_and_offset
     for path in (last, MANIFEST, IDENTITY):
         node = written(is_stopped=False)
         assert found(node) == []
@@ -508,7 +511,7 @@ def test_a_write_and_a_vote_need_one_sync_each() -> None:
     node = Node()
     node.start()
     before = node.disk.sync_calls
-    node.vote(TERMS_AHEAD)
+    node.vote(MANIFEST_TERM_HEADROOM)
     node.append(10, 10)
     assert node.disk.sync_calls == before + 3
 
@@ -520,12 +523,12 @@ def test_a_real_segment_has_unused_space_until_it_is_full_or_stopped(tmp_path: P
     node.vote(1)
     node.append(400)
     assert first.stat().st_size > SEGMENT_BYTES
-    _, size_bytes = wal.durable_position
+    _, size_bytes = wal.synced_path_and_offset
     node.append(6_000)
     assert first.stat().st_size == size_bytes + 32
     wal.close()
     node.check_intact()
-    last, size_bytes = node.opened.wal.durable_position
+    last, size_bytes = node.opened.wal.synced_path_and_offset
     assert node.opened.wal.close_cleanly()
     assert last.stat().st_size == size_bytes
     node.check_intact()

@@ -36,7 +36,7 @@ COMMITS = st.builds(
 def test_an_entry_byte_for_byte() -> None:
     """docs/internals/wal.md's table. NB: a change here is a change of the format: it needs a new version."""
     one = Entry(Index(7), Term(3), EntryKind.BATCH, 1000, b"hello")
-    encoded = b"".join(r.encode_entry(0xA1B2C3D4, one))
+    encoded = b"".join(r.encode_entry_parts(0xA1B2C3D4, one))
     payload = (
         b"\x07\0\0\0\0\0\0\0"
         b"\x03\0\0\0\0\0\0\0"
@@ -64,7 +64,7 @@ def test_a_commit_is_one_unit_of_alignment() -> None:
 def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.CommitPayload) -> None:
     incarnation = one.time_ms
     parts = [
-        b"".join(r.encode_entry(salt, one)),
+        b"".join(r.encode_entry_parts(salt, one)),
         r.encode_hard_state(salt, hard_state),
         r.encode_boot_record(salt, incarnation),
         r.encode_commit(salt, commit),
@@ -84,27 +84,27 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
 
 @given(U32, ENTRIES, st.data())
 def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -> None:
-    encoded = bytearray(b"".join(r.encode_entry(salt, one)))
+    encoded = bytearray(b"".join(r.encode_entry_parts(salt, one)))
     at = data.draw(st.integers(0, len(encoded) - 1))
     encoded[at] ^= data.draw(st.integers(1, 255))
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(bytes(encoded), 0, salt)
     wanted = r.RecordDefect.HEADER_CORRUPT if at < r.HEADER_BYTES else r.RecordDefect.PAYLOAD_CORRUPT
-    assert bad.value.problem is wanted
+    assert bad.value.defect is wanted
 
 
 @given(U32, ENTRIES, st.data())
 def test_a_cut_record_says_so(salt: int, one: Entry, data: st.DataObject) -> None:
-    encoded = b"".join(r.encode_entry(salt, one))
+    encoded = b"".join(r.encode_entry_parts(salt, one))
     at = data.draw(st.integers(0, len(encoded) - 1))
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(encoded[:at], 0, salt)
     if at == 0:
-        assert bad.value.problem is r.RecordDefect.NO_COMMIT
+        assert bad.value.defect is r.RecordDefect.NO_COMMIT
     elif at < r.HEADER_BYTES:
-        assert bad.value.problem is r.RecordDefect.HEADER_TRUNCATED
+        assert bad.value.defect is r.RecordDefect.HEADER_TRUNCATED
     else:
-        assert (bad.value.problem, bad.value.end) == (r.RecordDefect.PAYLOAD_TRUNCATED, len(encoded))
+        assert (bad.value.defect, bad.value.end) == (r.RecordDefect.PAYLOAD_TRUNCATED, len(encoded))
 
 
 def test_zeros_are_no_record() -> None:
@@ -116,17 +116,19 @@ def test_zeros_are_no_record() -> None:
 def test_commits_are_found_between_rubble() -> None:
     commits = [r.encode_commit(9, r.CommitPayload(n, n, 0)) for n in (5, 6)]
     data = b"\xff" * 64 + commits[0] + bytes(96) + commits[1] + b"\xff" * 7
-    found = [(record.offset, commit.batch) for record, commit in r.find_commits(data, 32, 9)]
+    found = [(record.offset, commit.batch_number) for record, commit in r.find_commit_records(data, 32, 9)]
     assert found == [(64, 5), (192, 6)]
-    assert list(r.find_commits(data, 224, 9)) == []
+    assert list(r.find_commit_records(data, 224, 9)) == []
 
 
 def test_only_sound_aligned_commits_of_this_segment_are_found() -> None:
     commit = r.encode_commit(9, r.CommitPayload(5, 1, 0))
-    assert list(r.find_commits(commit, 0, 8)) == []  # another segment's salt
-    assert list(r.find_commits(b"\xff" * 16 + commit, 0, 9)) == []
+    assert list(r.find_commit_records(commit, 0, 8)) == []  # another segment's salt
+    assert list(r.find_commit_records(b"\xff" * 16 + commit, 0, 9)) == []
     for at in range(len(commit)):
-        assert list(r.find_commits(commit[:at] + bytes((commit[at] ^ 4,)) + commit[at + 1 :], 0, 9)) == []
+        assert (
+            list(r.find_commit_records(commit[:at] + bytes((commit[at] ^ 4,)) + commit[at + 1 :], 0, 9)) == []
+        )
 
 
 def sectors_within(start: int, end: int) -> list[range]:
@@ -172,4 +174,4 @@ def test_sizes_are_bounded() -> None:
     with pytest.raises(ValueError, match="must be 1-"):
         r.encode_record(0, r.RecordType.BOOT, b"")
     with pytest.raises(ValueError, match="must be 1-"):
-        r.encode_entry(0, entry(1, bytes(r.MAX_PAYLOAD_BYTES)))
+        r.encode_entry_parts(0, entry(1, bytes(r.MAX_PAYLOAD_BYTES)))

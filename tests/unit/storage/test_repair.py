@@ -18,7 +18,7 @@ from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.manifest import MANIFEST_NAME
-from raftkv.storage.repair import execute_repair, plan_repair, remove_replaced_segments
+from raftkv.storage.repair import execute_repair, plan_repair, remove_quarantined_segments
 from raftkv.storage.salvage import NotRepairable
 from raftkv.storage.scrub import CorruptFile, scrub
 from raftkv.storage.segment import CorruptionError
@@ -46,7 +46,9 @@ def start(files: SimFileSystem, identity: NodeIdentity = IDENTITY) -> OpenedStor
     """As a node does."""
     with suppress(CorruptionError):
         return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
-    execute_repair(files, DIRECTORY, identity.owner, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES)
+    execute_repair(
+        files, DIRECTORY, identity.file_owner, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES
+    )
     return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
 
 
@@ -55,14 +57,14 @@ def written() -> tuple[SimFileSystem, OpenedStorage]:
     files = SimFileSystem(Random(0))
     opened = start(files)
     write_identity(files, DIRECTORY, IDENTITY)
-    opened.wal.commit([write(term=1, vote="n2")])
+    opened.wal.append_and_sync([write(term=1, vote="n2")])
     for each in ENTRIES[:5]:
-        opened.wal.commit([write(each)])
-    opened.wal.commit([write(*STALE, term=2)])
-    opened.wal.commit([write(*ENTRIES[5:7], term=3, vote="n3")])
-    opened.wal.commit([write(ENTRIES[7])])
-    opened.wal.commit([write(term=TERM, vote="n2")])
-    opened.wal.commit([write(*ENTRIES[8:])])
+        opened.wal.append_and_sync([write(each)])
+    opened.wal.append_and_sync([write(*STALE, term=2)])
+    opened.wal.append_and_sync([write(*ENTRIES[5:7], term=3, vote="n3")])
+    opened.wal.append_and_sync([write(ENTRIES[7])])
+    opened.wal.append_and_sync([write(term=TERM, vote="n2")])
+    opened.wal.append_and_sync([write(*ENTRIES[8:])])
     return files, opened
 
 
@@ -106,7 +108,7 @@ def check_repaired(opened: OpenedStorage) -> None:
     assert log.hard_state.current_term > TERM
     assert opened.wal.incarnation > 1
     assert found in (ENTRIES[: len(found)], ENTRIES[:5] + STALE)
-    assert found == ENTRIES or (log.is_repairing and log.lost_end >= END)
+    assert found == ENTRIES or (log.is_repairing and log.log_end_before_repair >= END)
 
 
 def test_any_flipped_bit_is_repaired_unless_it_may_hide_a_vote() -> None:
@@ -155,19 +157,19 @@ def test_an_older_copy_is_not_repaired() -> None:
 
 def test_without_its_last_entry_a_log_may_have_had_any_of_its_term() -> None:
     log = start(damage(disk(intact()), b"<10@3>")).recovery.log
-    assert log.lost_end > (TERM, 1 << 60)
+    assert log.log_end_before_repair > (TERM, 1 << 60)
     assert log.hard_state == HardState(Term(TERM + 1), None)
 
 
 def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
     files, opened = written()
-    opened.wal.retire_segment(opened.wal.path)
-    opened.wal.commit([write(term=6)])
-    _, at = opened.wal.durable_position
+    opened.wal.request_rotation(opened.wal.path)
+    opened.wal.append_and_sync([write(term=6)])
+    _, at = opened.wal.synced_path_and_offset
     copy = files.read(opened.wal.path)[512:at]
-    opened.wal.commit([write(entry(11, bytes(19) + copy, 7), term=7)])  # its records are aligned
+    opened.wal.append_and_sync([write(entry(11, bytes(19) + copy, 7), term=7)])  # its records are aligned
     files.flip_bit_at(opened.wal.path, at + 32, 0)  # the entry's header
-    files.flip_bit_at(opened.wal.path, opened.wal.durable_position[1] - 40, 0)  # the repeated term
+    files.flip_bit_at(opened.wal.path, opened.wal.synced_path_and_offset[1] - 40, 0)  # the repeated term
     files.unlink(DIRECTORY / MANIFEST_NAME)
     files.sync_directory(DIRECTORY)
     with pytest.raises(NotRepairable, match="voted"):
@@ -179,10 +181,13 @@ def test_the_lost_end_lasts_until_the_log_reaches_it() -> None:
     opened = start(files)
     for each in ENTRIES[2:]:
         assert start(disk(files.copy_durable_files())).recovery.log.is_repairing
-        assert start(damage(disk(files.copy_durable_files()), b"<2@1>")).recovery.log.lost_end >= END
-        opened.wal.commit([write(each)])
+        assert (
+            start(damage(disk(files.copy_durable_files()), b"<2@1>")).recovery.log.log_end_before_repair
+            >= END
+        )
+        opened.wal.append_and_sync([write(each)])
     assert not start(disk(files.copy_durable_files())).recovery.log.is_repairing
-    remove_replaced_segments(files, DIRECTORY)
+    remove_quarantined_segments(files, DIRECTORY)
     assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.list_directory(DIRECTORY))
 
 
@@ -196,10 +201,10 @@ def test_a_power_cut_at_any_step_of_a_repair(tear: TornWriteMode) -> None:
             with suppress(PowerCut):
                 start(files)
                 break
-            files.crash(tear)
+            files.lose_power(tear)
             opened = start(files)
             check_repaired(opened)
-            assert opened.recovery.log.lost_end <= END
+            assert opened.recovery.log.log_end_before_repair <= END
             assert (all_of(opened) == ENTRIES) == (covered == 2 and needle == b"<1@1>")
 
 
@@ -233,20 +238,20 @@ def test_scrubbing_finds_any_flipped_bit() -> None:
         (identity, files.read(identity).index(b"aaaa")),
     ]:
         files.flip_bit_at(path, at, at % 8)
-        assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == [path]
+        assert found_in(scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)) == [path]
         files.flip_bit_at(path, at, at % 8)
-    assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == []
+    assert found_in(scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)) == []
 
 
 def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
     for path, data in intact().items():
         files, opened = written()
         files.put_durable_file(path, data[:-128] + bytes(128))
-        assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == [path]
+        assert found_in(scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)) == [path]
     files, opened = written()
-    steps = scrub(files, opened.snapshots, opened.wal.durable_position)
+    steps = scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)
     assert [next(steps), next(steps)] == [0, 0], "the identity file and the manifest"
-    files.fail_reads = 1
+    files.reads_to_fail = 1
     assert found_in(steps) == [min(intact())]
 
 
@@ -259,14 +264,14 @@ def test_scrubbing_reads_only_the_durable_part_of_the_last_segment(monkeypatch: 
         return read(path)
 
     monkeypatch.setattr(files, "read", recording)
-    assert found_in(scrub(files, opened.snapshots, opened.wal.durable_position)) == []
+    assert found_in(scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)) == []
     assert whole
-    assert opened.wal.durable_position[0] not in whole
+    assert opened.wal.synced_path_and_offset[0] not in whole
 
 
 def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
     files, opened = written()
-    steps = scrub(files, opened.snapshots, opened.wal.durable_position)
+    steps = scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)
     next(steps)
     opened.wal.append([write(made(11, 5))])
     assert opened.wal.finalize_and_remove_through(Index(10))

@@ -57,7 +57,7 @@ def test_what_was_written_is_read(chunks: list[bytes]) -> None:
     files = SimFileSystem(Random(1))
     path = taken(snapshots(files), chunks=chunks)
     assert path.name == "snapshot-00000000000000000007-00000000000000000003.snap"
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     found = snapshots(files)
     assert content(found) == (META, EXTRA, chunks)
     assert found.list_metadata() == [META]
@@ -73,7 +73,7 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
     assert found.retain_newest(2) == 1
     abandoned = found.create_writer(position(4), b"")
     abandoned.append(b"x")
-    assert found.remove_temporary() == 1
+    assert found.remove_temporary_files() == 1
     abandoned.abort()
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(
         path.name for path in found.list_paths()
@@ -244,14 +244,14 @@ def test_a_crash_at_every_call_leaves_it_whole_or_not_there(
         files.calls_until_power_cut = calls
         with pytest.raises(PowerCut) if calls < needed else nullcontext():
             taken(snapshots(files), chunks=LARGE)
-        files.crash(tear)
+        files.lose_power(tear)
         found = snapshots(files)
         assert set(before) <= set(found.list_metadata()) <= {*before, META}
         for meta in found.list_metadata():
             chunks = content(found, meta)[2]
             assert chunks == LARGE if meta not in before else chunks in ([b"before"], LARGE)
         assert calls < needed or content(found)[2] == LARGE
-        found.remove_temporary()
+        found.remove_temporary_files()
         assert len(files.list_directory(DIRECTORY)) == len(found.list_metadata())
         taken(found)
         assert content(found) == (META, EXTRA, CHUNKS)
@@ -265,7 +265,7 @@ def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
     writer = found.create_writer(META, EXTRA)
     for chunk in CHUNKS[:nth]:
         writer.append(chunk)
-    files.fail_writes = 1
+    files.writes_to_fail = 1
     with pytest.raises(
         FatalNodeError, match=r"\.tmp: writing a snapshot failed: Input/output error"
     ) as failed:
@@ -293,10 +293,10 @@ def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
     files = SimFileSystem(Random(1))
     found = snapshots(files)
     for chunks in ([b"small"], [bytes(SYNC_BYTES)]):
-        files.fail_syncs = 1
+        files.syncs_to_fail = 1
         with pytest.raises(FatalNodeError, match="writing a snapshot failed: Input/output error"):
             taken(found, chunks=chunks)
-        assert (files.fail_syncs, found.list_metadata()) == (0, [])
+        assert (files.syncs_to_fail, found.list_metadata()) == (0, [])
 
 
 def test_an_aborted_snapshot_leaves_nothing_and_a_finished_one_stays() -> None:
@@ -337,7 +337,7 @@ def test_one_that_was_set_aside_stays_so() -> None:
     files = SimFileSystem(Random(1))
     found = snapshots(files)
     aside = found.quarantine(taken(found))
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     assert (found.list_paths(), files.list_directory(DIRECTORY)) == ([], [aside.name])
 
 
@@ -351,7 +351,7 @@ def test_the_newest_are_kept_and_what_isn_t_ours_too() -> None:
     found.quarantine(found.list_paths()[3])
     assert found.retain_newest(4) == 0, "there are three"
     assert found.retain_newest(2) == 2
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     assert found.list_metadata() == [position(4), position(3)]
     assert [name[-30:] for name in files.list_directory(DIRECTORY)][2:] == [
         "0000000000000000001.snap.damaged"[-30:], "snapshot-notes.snap"
@@ -363,7 +363,7 @@ def test_a_read_that_fails_is_not_damage() -> None:
     files = SimFileSystem(Random(1))
     taken(snapshots(files))
     with snapshots(files).open(META) as reader:
-        files.fail_reads = 1
+        files.reads_to_fail = 1
         with pytest.raises(FatalNodeError, match="reading a snapshot failed: Input/output error") as failed:
             next(reader)
     assert failed.value.exit_code == 74

@@ -32,13 +32,13 @@ def node(last: int, *snapshots: int, drop: int = 0) -> SimFileSystem:
     files = SimFileSystem(Random(1))
     opened = start(files)
     entries = [large(index) for index in range(1, last + 1)]
-    opened.wal.commit([write(term=1)])
+    opened.wal.append_and_sync([write(term=1)])
     for one in entries:
-        opened.wal.commit([write(one)])
+        opened.wal.append_and_sync([write(one)])
     for index in snapshots:
         take(opened.snapshots, position(index), entries[:index])
     opened.wal.finalize_and_remove_through(Index(drop))
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     return files
 
 
@@ -91,7 +91,7 @@ def test_the_newest_snapshot_and_the_log_after_it(
         assert opened.snapshot == (None if used is None else position(used))
         assert opened.recovery.log.boundary.index == boundary
         assert indexes(opened) == [1, 2, 3, 4, 5, 6]
-        assert opened.quarantined == ()
+        assert opened.quarantine_reasons == ()
 
 
 def test_a_new_directory() -> None:
@@ -113,7 +113,7 @@ def test_every_cut_and_every_flipped_byte_of_the_newest_is_passed_over() -> None
         files.put_durable_file(path, content)
         opened = start(files)
         assert (opened.snapshot, indexes(opened)) == (position(2), [1, 2, 3, 4])
-        (aside,) = opened.quarantined
+        (aside,) = opened.quarantine_reasons
         assert aside.startswith(f"{path}: byte ")
         assert files.read(path.with_name(path.name + ".damaged")) == content
 
@@ -142,7 +142,7 @@ def test_a_whole_log_needs_no_snapshot() -> None:
     opened = start(files)
     assert (opened.snapshot, indexes(opened)) == (None, [1, 2, 3, 4])
     assert names(files, "snapshot-") == [f"snapshot-{3:020}-{1:020}.snap.damaged"]
-    assert start(files).quarantined == ()
+    assert start(files).quarantine_reasons == ()
 
 
 def test_a_log_that_begins_later_needs_one() -> None:
@@ -223,15 +223,15 @@ def test_a_snapshot_that_is_ahead_of_the_log(last: int, at: SnapshotMeta, expect
         assert (opened.snapshot, indexes(opened)) == (at, expected)
         assert state.hard_state == HardState(at.term, None)
         assert opened.wal.incarnation == life + 2
-        opened.wal.commit([write(entry(expected[-1] + 1, term=at.term))])
+        opened.wal.append_and_sync([write(entry(expected[-1] + 1, term=at.term))])
         expected = [*expected, expected[-1] + 1]
-        files.crash(TornWriteMode.LOST)
+        files.lose_power(TornWriteMode.LOST)
 
 
 def test_a_vote_of_a_later_term_than_the_snapshot_s_stays() -> None:
     files = node(2)
     wal = open_wal(files)[0]
-    wal.commit([write(term=9, vote="n3")])
+    wal.append_and_sync([write(term=9, vote="n3")])
     take(snapshots_in(files), position(5, 4), [entry(n) for n in range(1, 6)])
     assert start(files).recovery.log == RecoveredLog(HardState(Term(9), NodeId("n3")), position(5, 4), [])
 
@@ -239,7 +239,7 @@ def test_a_vote_of_a_later_term_than_the_snapshot_s_stays() -> None:
 def install(opened: OpenedStorage) -> None:
     """A leader's snapshot at 6@2: the file first, then the log."""
     take(opened.snapshots, position(6, 2), [entry(n, b"leader's", term=2) for n in range(1, 7)])
-    opened.wal.commit([write(boundary=position(6, 2), term=2)])
+    opened.wal.append_and_sync([write(boundary=position(6, 2), term=2)])
 
 
 def snapshot_and_drop(opened: OpenedStorage) -> None:
@@ -266,14 +266,14 @@ def test_a_crash_at_every_call(
             is_done = True
         except PowerCut:
             calls += 1
-        files.crash(tear)
+        files.lose_power(tear)
         again = start(files)
         found = indexes(again)
         assert found == after or (not is_done and found == [1, 2, 3, 4])
         if work is install:
             assert [e.term for e in all_of(again)] == [1 if found[-1] == 4 else 2] * found[-1]
-        again.wal.commit([write(entry(found[-1] + 1, term=2))])
-        files.crash(tear)
+        again.wal.append_and_sync([write(entry(found[-1] + 1, term=2))])
+        files.lose_power(tear)
         assert indexes(start(files)) == [*found, found[-1] + 1]
     assert calls > 8
 
@@ -308,7 +308,7 @@ def test_a_crash_at_every_call_of_a_start(calls: int, tear: TornWriteMode) -> No
     files.calls_until_power_cut = calls
     with suppress(PowerCut):
         start(files)
-    files.crash(tear)
+    files.lose_power(tear)
     opened = start(files)
     assert (opened.snapshot, indexes(opened)) == (position(5), [1, 2, 3, 4, 5])
     assert opened.wal.incarnation >= 2

@@ -53,7 +53,7 @@ class StorageModel(RuleBasedStateMachine):
         self.final = max(covered, min(self.final, len(self.entries)))
 
     def crash(self, tear: TornWriteMode | None, under_way: list[tuple[HardState, list[Entry]]]) -> None:
-        self.files.kill() if tear is None else self.files.crash(tear)
+        self.files.on_process_death() if tear is None else self.files.lose_power(tear)
         self.start(under_way)
 
     def some_entries(
@@ -72,7 +72,7 @@ class StorageModel(RuleBasedStateMachine):
     @rule(data=st.data())
     def commit(self, data: st.DataObject) -> None:
         self.hard_state, self.entries, write = self.some_entries(data, self.entries)
-        self.wal.commit([write])
+        self.wal.append_and_sync([write])
 
     def meta(self, entries: list[Entry], index: int) -> SnapshotMeta:
         last = entries[index - 1]
@@ -120,7 +120,7 @@ class StorageModel(RuleBasedStateMachine):
         def work() -> None:
             take(self.opened.snapshots, boundary, covered)
             self.opened.snapshots.retain_newest(2)
-            self.wal.commit([StorageWrite(hard_state, (), boundary)])
+            self.wal.append_and_sync([StorageWrite(hard_state, (), boundary)])
 
         return hard_state, entries, work
 
@@ -177,7 +177,7 @@ class StorageModel(RuleBasedStateMachine):
 
     @rule(calls=st.integers(0, 12), tear=TEARS)
     def lose_power_while_starting(self, calls: int, tear: TornWriteMode) -> None:
-        self.files.kill()
+        self.files.on_process_death()
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             start(self.files, self.segment_bytes)
@@ -198,7 +198,7 @@ class StorageModel(RuleBasedStateMachine):
     @rule(data=st.data())
     def damage_the_newest(self, data: st.DataObject) -> None:
         """Started from the older one, if the log begins before its end, or refused; never anything else."""
-        self.files.kill()
+        self.files.on_process_death()
         path, *older = self.opened.snapshots.list_paths()
         sound = self.files.read(path)
         at = data.draw(st.integers(0, len(sound) - 1), label="at")
@@ -207,7 +207,7 @@ class StorageModel(RuleBasedStateMachine):
         covered = self.opened.snapshots.open_path(older[0]).meta.index if older else 0
         if begins <= covered:
             self.start([])
-            assert self.opened.quarantined
+            assert self.opened.quarantine_reasons
             return
         with pytest.raises(FatalNodeError, match=f"^{path}: damaged at byte "):
             start(self.files, self.segment_bytes)

@@ -51,14 +51,14 @@ def test_what_was_committed_is_recovered() -> None:
     ]
     model = RecoveredLog()
     for batch in batches:
-        wal.commit(batch)
+        wal.append_and_sync(batch)
         model = apply(model, batch)
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     _, recovered = open_wal(files)
     assert recovered.log == model
     assert indexes(recovered) == [1, 2]
     assert recovered.log.hard_state == HardState(Term(2), None)
-    assert (recovered.batches, len(recovered.segments), recovered.torn_tail_bytes) == (5, 1, 0)
+    assert (recovered.batch_count, len(recovered.segments), recovered.torn_tail_bytes) == (5, 1, 0)
 
 
 def test_the_incarnation_grows_with_each_start_however_the_last_one_ended() -> None:
@@ -66,8 +66,8 @@ def test_the_incarnation_grows_with_each_start_however_the_last_one_ended() -> N
     for expected in range(1, 6):
         wal, recovered = open_wal(files)
         assert wal.incarnation == expected
-        wal.commit([write(entry(expected))])
-        files.kill() if expected % 2 else files.crash(TornWriteMode.LOST)
+        wal.append_and_sync([write(entry(expected))])
+        files.on_process_death() if expected % 2 else files.lose_power(TornWriteMode.LOST)
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1, 2, 3, 4, 5]
 
@@ -76,9 +76,9 @@ def test_a_batch_is_one_write_and_one_sync() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     writes, syncs = files.writes, files.syncs
-    wal.commit([write(entry(n), term=n) for n in range(1, 50)])
+    wal.append_and_sync([write(entry(n), term=n) for n in range(1, 50)])
     assert (files.writes - writes, files.syncs - syncs) == (1, 1)
-    wal.commit([write(), write()])
+    wal.append_and_sync([write(), write()])
     assert (files.writes - writes, files.syncs - syncs) == (1, 1), "nothing to write, nothing to sync"
 
 
@@ -88,7 +88,7 @@ def test_a_second_append_syncs_the_first() -> None:
     wal, _ = open_wal(files)
     wal.append([write(entry(1))])
     wal.append([write(entry(2))])
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == [1]
 
 
@@ -96,25 +96,25 @@ def test_a_second_append_syncs_the_first() -> None:
 def test_a_gap_is_refused_and_final(index: int) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
-    wal.commit([write(entry(1))])
+    wal.append_and_sync([write(entry(1))])
     with pytest.raises(FatalNodeError, match=f"broken invariant: entry {index} .* follow entry 1") as refused:
-        wal.commit([write(entry(index))])
+        wal.append_and_sync([write(entry(index))])
     assert refused.value.exit_code == 70
     with pytest.raises(FatalNodeError, match="closed or has failed"):
-        wal.commit([write(entry(2))])
-    files.crash(TornWriteMode.KEPT)
+        wal.append_and_sync([write(entry(2))])
+    files.lose_power(TornWriteMode.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
 
 
 def test_segments_roll_and_repeat_what_recovery_needs() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=4096)
-    wal.commit([write(term=3, vote="n2")])
+    wal.append_and_sync([write(term=3, vote="n2")])
     for index in range(1, 31):
-        wal.commit([write(entry(index, bytes(300)))])
+        wal.append_and_sync([write(entry(index, bytes(300)))])
     names = segments(files)
     assert len(names) > 2
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     for name in names[1:]:
         header_batch = [line for line in dump_wal(DIRECTORY, files) if line.file == name][:4]
         assert [line.type for line in header_batch] == [
@@ -131,8 +131,8 @@ def test_an_entry_may_be_replaced_in_a_later_segment() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=1024)
     for index in range(1, 11):
-        wal.commit([write(entry(index, bytes(300)))])
-    wal.commit([write(entry(2, term=5))])
+        wal.append_and_sync([write(entry(index, bytes(300)))])
+    wal.append_and_sync([write(entry(2, term=5))])
     assert indexes(open_wal(files)[1]) == [1, 2]
 
 
@@ -141,7 +141,7 @@ def test_a_missing_segment_is_refused(victim: int) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=1024)
     for index in range(1, 11):
-        wal.commit([write(entry(index, bytes(300)))])
+        wal.append_and_sync([write(entry(index, bytes(300)))])
     files.unlink(DIRECTORY / segments(files)[victim])
     with pytest.raises(FatalNodeError, match=f"segment {victim + 1} is missing") as refused:
         open_wal(files)
@@ -191,28 +191,28 @@ def test_the_rewritten_segment_survives_a_failed_fsync_of_the_life_before() -> N
     What it recovered and built upon must be durable all the same."""
     files = FaultyFiles()
     wal, _ = open_wal(files)
-    wal.commit([write(entry(1))])
+    wal.append_and_sync([write(entry(1))])
     files.fail_sync_at = files.syncs + 1
     with pytest.raises(FatalNodeError, match="fdatasync failed: Input/output error"):
-        wal.commit([write(entry(2))])
+        wal.append_and_sync([write(entry(2))])
     syncs = files.syncs
     with pytest.raises(FatalNodeError, match="closed or has failed"):
-        wal.commit([write(entry(2))])
+        wal.append_and_sync([write(entry(2))])
     with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.sync()
     assert files.syncs == syncs
-    files.kill()
+    files.on_process_death()
     wal, recovered = open_wal(files)
     assert indexes(recovered) == [1, 2]
-    wal.commit([write(entry(3))])
-    files.crash(TornWriteMode.LOST)
+    wal.append_and_sync([write(entry(3))])
+    files.lose_power(TornWriteMode.LOST)
     assert indexes(open_wal(files)[1]) == [1, 2, 3]
 
 
 def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
-    wal.commit([write(entry(1))])
+    wal.append_and_sync([write(entry(1))])
     before_bytes = len(written(files, wal.path))
     wal.append([write(entry(2, b"x" * 3000))])
     path, data = wal.path, written(files, wal.path)
@@ -220,11 +220,15 @@ def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
     files.put_durable_file(path, data[:3072] + bytes(2048))
     wal, recovered = open_wal(files)
     assert (indexes(recovered), recovered.torn_tail_bytes) == ([1], 3072 - before_bytes)
-    wal.commit([write(entry(2, b"another"))])
+    wal.append_and_sync([write(entry(2, b"another"))])
     for _ in range(2):  # killed twice, without a write between
-        files.kill()
+        files.on_process_death()
         _, recovered = open_wal(files)
-        assert (indexes(recovered), recovered.torn_tail_bytes, recovered.torn_tail) == ([1, 2], 0, "")
+        assert (indexes(recovered), recovered.torn_tail_bytes, recovered.torn_tail_description) == (
+            [1, 2],
+            0,
+            "",
+        )
     assert recovered.log.entries[1].data == b"another"
 
 
@@ -232,13 +236,13 @@ def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
 def test_an_open_that_fails_changes_nothing_and_may_be_repeated(fault: str) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
-    wal.commit([write(entry(1))])
-    files.kill()
+    wal.append_and_sync([write(entry(1))])
+    files.on_process_death()
     setattr(files, fault, 1)
     with pytest.raises(FatalNodeError) as failed:
         open_wal(files)
     assert failed.value.exit_code == 74
-    files.crash(TornWriteMode.LOST)
+    files.lose_power(TornWriteMode.LOST)
     wal, recovered = open_wal(files)
     assert (indexes(recovered), wal.incarnation) == ([1], 2)
 
@@ -246,11 +250,11 @@ def test_an_open_that_fails_changes_nothing_and_may_be_repeated(fault: str) -> N
 def test_a_full_disk_while_rolling_stops_the_log() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=600)
-    wal.commit([write(entry(1))])
+    wal.append_and_sync([write(entry(1))])
     files.fail_write_at, files.write_errno = files.writes + 1, errno.ENOSPC
     with pytest.raises(FatalNodeError, match="writing a new segment failed: No space left on device"):
-        wal.commit([write(entry(2))])
-    files.crash(TornWriteMode.KEPT)
+        wal.append_and_sync([write(entry(2))])
+    files.lose_power(TornWriteMode.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
 
 
@@ -261,8 +265,8 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
         assert wal.incarnation == life + 1
         assert indexes(recovered) == list(range(1, life * 20 + 1))
         for index in range(life * 20 + 1, life * 20 + 21):
-            wal.commit([write(entry(index, bytes([index]) * 200))])
-        assert (recovered.torn_tail_bytes, recovered.torn_tail) == (0, "")
+            wal.append_and_sync([write(entry(index, bytes([index]) * 200))])
+        assert (recovered.torn_tail_bytes, recovered.torn_tail_description) == (0, "")
         if life != 1:  # that one is killed, and leaves what it made its last segment larger
             wal.close()
     assert len(list(tmp_path.glob("wal-*.log"))) > 3
@@ -273,7 +277,7 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
     _, recovered = open_wal(files, tmp_path)
     assert indexes(recovered) == list(range(1, 61))
     assert recovered.torn_tail_bytes == 512 + -len(data) % 512 + 4
-    assert recovered.torn_tail.startswith(f"{last}: byte {len(data)}")
+    assert recovered.torn_tail_description.startswith(f"{last}: byte {len(data)}")
     wal.close()
 
 

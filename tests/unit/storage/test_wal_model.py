@@ -81,7 +81,7 @@ class WalModel(RuleBasedStateMachine):
     def commit(self, data: st.DataObject) -> None:
         assert self.wal is not None
         writes, model = self.a_batch(data)
-        self.wal.commit(writes)
+        self.wal.append_and_sync(writes)
         self.acknowledged = model
 
     @precondition(lambda self: self.wal is not None)
@@ -92,7 +92,7 @@ class WalModel(RuleBasedStateMachine):
         done = self.files.writes if fails == "fail_write_at" else self.files.syncs
         setattr(self.files, fails, done + after)
         try:
-            self.wal.commit(writes)
+            self.wal.append_and_sync(writes)
         except FatalNodeError:
             self.under_way, self.wal = model, None
         else:
@@ -105,17 +105,17 @@ class WalModel(RuleBasedStateMachine):
         assert self.wal is not None
         writes, self.under_way = self.a_batch(data)
         self.wal.append(writes)
-        self.files.crash(tear)
+        self.files.lose_power(tear)
         self.start()
 
     @rule(tear=st.sampled_from(TornWriteMode))
     def lose_power(self, tear: TornWriteMode) -> None:
-        self.files.crash(tear)
+        self.files.lose_power(tear)
         self.start()
 
     @rule()
     def kill(self) -> None:
-        self.files.kill()
+        self.files.on_process_death()
         self.start()
 
     @rule(
@@ -123,11 +123,11 @@ class WalModel(RuleBasedStateMachine):
         tear=st.none() | st.sampled_from(TornWriteMode),
     )
     def fail_to_start(self, fails: str, tear: TornWriteMode | None) -> None:
-        self.files.kill()
+        self.files.on_process_death()
         setattr(self.files, fails, 1)
         with pytest.raises(FatalNodeError, match="writing a new segment failed"):
             self.open()
-        self.files.kill() if tear is None else self.files.crash(tear)
+        self.files.on_process_death() if tear is None else self.files.lose_power(tear)
         self.start()
 
 

@@ -90,7 +90,7 @@ async def test_changed_files_are_loaded(tmp_path: Path) -> None:
         replace(files, CertificateAuthority(tmp_path / "new").issue_node_cert([HOST]))
         shutil.copy(tmp_path / "new" / "ca.crt", files.ca)
         await logged("Loaded the new certificates")
-        assert found.current.expires_s > first.expires_s
+        assert found.current.expires_at_s > first.expires_at_s
         following.cancel()
 
 
@@ -117,7 +117,7 @@ async def test_a_warning_comes_in_time(
     lifetime_days: float, left_days: float, event: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = CertificateReloader(files_of(ca().issue_node_cert(["old"], lifetime_days)), HOST)
-    now_s = found.current.expires_s - left_days * 86_400
+    now_s = found.current.expires_at_s - left_days * 86_400
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", SimpleNamespace(time=lambda: now_s))
     with capture_logs() as lines:
         following = asyncio.create_task(found.watch_files())
@@ -138,7 +138,7 @@ async def test_the_expiry_is_the_earliest_in_the_chain(
     root, issuing, node = made.values()
     chain, cas = ([node], [root, issuing]) if is_issuer_trusted else ([node, issuing], [root])
     found = CertificateReloader(install(tmp_path, chain, cas), HOST)
-    assert found.current.expires_s == made[first].expires_s
+    assert found.current.expires_at_s == made[first].expires_at_s
     with capture_logs() as lines:
         await found.reload_if_changed()
     assert [(line["event"], line["certificate"]) for line in lines] == [
@@ -152,8 +152,8 @@ def test_only_the_ca_that_signed_it_counts(tmp_path: Path) -> None:
     for signer in (old, new):
         for cas in ([old, new], [new, old]):
             assert (
-                load_tls_contexts(install(tmp_path, [Minimal("node", signer)], cas)).expires_s
-                == signer.expires_s
+                load_tls_contexts(install(tmp_path, [Minimal("node", signer)], cas)).expires_at_s
+                == signer.expires_at_s
             )
 
 
@@ -172,7 +172,7 @@ async def test_files_are_replaced_in_any_order(tmp_path: Path, order: tuple[str,
             getattr(files, name).write_bytes(content)
             await found.reload_if_changed()
             await found.reload_if_changed()
-    assert found.current.expires_s == new.expires_s
+    assert found.current.expires_at_s == new.expires_at_s
 
 
 @pytest.mark.parametrize(("left_s", "is_used"), [(DAY_S, False), (1, True)])
@@ -183,14 +183,14 @@ async def test_a_fresh_certificate_waits_for_clocks_that_are_behind(
     authority, clock = Minimal("ca"), SimpleNamespace(time=lambda: now_s)
     old, new = Minimal("node", authority, (-DAY_S, DAY_S)), Minimal("node", authority, (0, 50 * DAY_S))
     found = CertificateReloader(install(tmp_path, [old], [authority]), HOST)
-    now_s = new.expires_s - 50 * DAY_S + 1
-    chain = (found.current.chain[0]._replace(expires_s=now_s + left_s),)
-    found.current = dataclasses.replace(found.current, chain=chain)
+    now_s = new.expires_at_s - 50 * DAY_S + 1
+    chain = (found.current.chain_validity[0]._replace(expires_at_s=now_s + left_s),)
+    found.current = dataclasses.replace(found.current, chain_validity=chain)
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", clock)
     install(tmp_path, [new], [authority])
     await found.reload_if_changed()
     await found.reload_if_changed()
-    assert (found.current.expires_s == new.expires_s) is is_used
+    assert (found.current.expires_at_s == new.expires_at_s) is is_used
     now_s += 5
     await found.reload_if_changed()
-    assert found.current.expires_s == new.expires_s
+    assert found.current.expires_at_s == new.expires_at_s

@@ -75,7 +75,7 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
     one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE})
     async with running(two), running(one):
         one.network.set_peers({N2: NOWHERE})
-        link = one.network._links[N2]
+        link = one.network._outgoing_links[N2]
         await until(lambda: link._last_failures)
         link.reconnect_now()
         one.set_peers()
@@ -93,7 +93,7 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(OutgoingLink, "_exchange_hellos", answered_too_late)
             one.set_peers(two)
-            link = one.network._links[N2]
+            link = one.network._outgoing_links[N2]
             assert link._task is not None
             await until(link._task.done)
         assert (one.changes, mistakes) == ([], [])
@@ -148,14 +148,14 @@ async def test_strangers_are_so_many_at_most_and_must_say_where_they_are() -> No
         sockets = [await link.__aenter__() for link in links]
         for number, each in enumerate(sockets[:-1]):
             await greeted(each, node=f"x{number}", peer_address=NOWHERE)
-        await until(lambda: len(one.network._links) == 1 + MAX_NON_MEMBERS)
+        await until(lambda: len(one.network._outgoing_links) == 1 + MAX_NON_MEMBERS)
         await sockets[-1].send_bytes(encode_hello(hello("x99", peer_address=NOWHERE)))
         assert (await close_of(sockets[-1]))[0] == CloseCode.UNKNOWN_NODE
         async with raw_link(one) as peer:  # for a peer there is always room
             await greeted(peer)
         for link in links:
             await link.__aexit__(None, None, None)
-        await until(lambda: len(one.network._links) == 1)
+        await until(lambda: len(one.network._outgoing_links) == 1)
 
 
 async def test_a_peer_whose_address_changed_is_found_there() -> None:
@@ -188,7 +188,7 @@ async def test_a_peer_that_has_not_moved_is_looked_for_where_the_list_has_it() -
         one.network.set_peers({N2: NOWHERE})
         two.network.set_peers({N1: one.address}, own_address=two.address)
         await until(lambda: ("n2", "in", True) in one.changes)
-        assert one.network._registry.get_addresses(N2) == (NOWHERE,)
+        assert one.network._registry.get_candidate_addresses(N2) == (NOWHERE,)
 
 
 async def test_it_looks_first_where_it_was_told_to() -> None:
@@ -262,10 +262,13 @@ async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place
         assert await says(one, **DISK) is None
         assert await says(one, **copy) is None, "as after a restart"
         await until(
-            lambda: one.network._registry.get_known_peer(N2).last_incarnation == Incarnation("d1", 8, "copy")
+            lambda: (
+                one.network._registry.get_known_peer(N2).last_connected_incarnation
+                == Incarnation("d1", 8, "copy")
+            )
         )
         assert await says(one, **DISK) is None, "it lives"
-        await until(lambda: one.network._registry.get_known_peer(N2).last_incarnation == REGISTERED)
+        await until(lambda: one.network._registry.get_known_peer(N2).last_connected_incarnation == REGISTERED)
         assert await says(one, **copy) is CloseCode.WRONG_DATA
         again = {"directory": "d1", "incarnation": 9, "runs": {7: "g", 8: "copy", 9: "i"}}
         assert await says(one, **again) is CloseCode.WRONG_DATA

@@ -140,7 +140,7 @@ async def test_a_failing_reconnect_is_no_loss_and_logged_once(monkeypatch: pytes
     with capture_logs() as lines:
         one = Node("n1", {"n2": NOWHERE})
         async with running(one):
-            link = one.network._links[N2]
+            link = one.network._outgoing_links[N2]
             attempts: list[float] = []
             next_s = link._backoff.next_delay_s
 
@@ -175,7 +175,7 @@ async def test_an_incoming_link_ends_an_attempt_that_hangs() -> None:
         patient = LinkLimits(connect_timeout_ms=3_600_000)
         one = Node("n1", {"n2": address}, limits=patient)
         async with running(one):
-            link = one.network._links[N2]
+            link = one.network._outgoing_links[N2]
             await until(lambda: link._connect_timeout is not None)
             await advance(1000)
             two = Node("n2", {"n1": one.address})
@@ -193,12 +193,12 @@ async def test_a_stopped_process_is_noticed_by_its_silence(loop: MemoryLoop) -> 
         await advance(60_000)
         assert one.lost == []
         ports = [str(one.port), str(two.port)]
-        loop.sockets.cuts.update(ports)
+        loop.sockets.partition_counts.update(ports)
         await advance(1.5 * limits.ping_interval_ms + 10)
         assert {("n2", "in", False), ("n2", "out", False)} <= set(one.changes)
         assert one.lost == [N2]
         for port in ports:
-            loop.sockets.reconnect(port)
+            loop.sockets.heal_partition(port)
         await until(one.connected)
 
 
@@ -208,7 +208,7 @@ async def test_close_before_start_and_while_connecting() -> None:
     async with silent_server() as address:
         one = Node("n1", {"n2": address})
         async with running(one):
-            await until(lambda: one.network._links[N2]._connect_timeout is not None)
+            await until(lambda: one.network._outgoing_links[N2]._connect_timeout is not None)
 
 
 async def test_a_failing_handler_closes_the_link_and_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

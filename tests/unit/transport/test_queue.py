@@ -132,9 +132,9 @@ def test_many_small_messages_stay_under_the_protocols_array_limit() -> None:
 
 def test_the_latest_status_goes_after_the_messages() -> None:
     queue = opened()
-    queue.publish_status(encode_status({"n": 1}))
+    queue.push_status(encode_status({"n": 1}))
     queue.push(envelope("n1", "n2"))
-    queue.publish_status(encode_status({"n": 2}))
+    queue.push_status(encode_status({"n": 2}))
     first, second = queue.pop_frame(), queue.pop_frame()
     assert first is not None
     assert second is not None
@@ -169,7 +169,7 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
     one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
     async with running(one):
         await until(lambda: ("n2", "out", True) in one.changes)
-        queue = one.network._links[N2].main.queue
+        queue = one.network._outgoing_links[N2].main.queue
         written = 0
         while not one.network.count_dropped_messages()[N2]:
             one.network.send([blob(50_000)])

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus.types import NodeId
-from raftkv.transport.hello import LINK_PATH, CloseCode, check_hello
+from raftkv.transport.hello import LINK_PATH, CloseCode, find_hello_rejection
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
 from raftkv.transport.wire.control_frames import encode_hello, encode_status
@@ -89,13 +89,15 @@ async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
 
 
 def test_a_sound_hello_is_welcome() -> None:
-    assert check_hello(hello(), identity("n1"), (NodeId("n2"),)) is None
+    assert find_hello_rejection(hello(), identity("n1"), (NodeId("n2"),)) is None
 
 
 def test_a_long_reason_fits_in_a_close_frame() -> None:
-    no = check_hello(hello(cluster_id="x" * 64), identity("n1" * 32, cluster="c" * 64), (NodeId("n2"),))
+    no = find_hello_rejection(
+        hello(cluster_id="x" * 64), identity("n1" * 32, cluster="c" * 64), (NodeId("n2"),)
+    )
     assert no is not None
-    assert len(no.message) == 123
+    assert len(no.encoded_reason) == 123
 
 
 @pytest.mark.parametrize(
@@ -140,7 +142,7 @@ async def test_a_node_that_calls_itself() -> None:
 
 def count_attempts(node: Node) -> list[float]:
     attempts: list[float] = []
-    link = node.network._links[NodeId("n2")]
+    link = node.network._outgoing_links[NodeId("n2")]
     next_s = link._backoff.next_delay_s
 
     def counted() -> float:

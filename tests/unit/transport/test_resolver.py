@@ -12,7 +12,7 @@ import pytest
 from raftkv.base.resolver import CACHE_TTL_S, SharedResolver
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.discovery import _resolve_any_host, http_discovery
+from raftkv.server.bootstrap.discovery import _warm_dns_cache, open_http_discovery
 from raftkv.transport.peers import PeerRoute
 from raftkv.transport.port import send_archive_request
 
@@ -95,7 +95,7 @@ async def test_peer_error_names_dns() -> None:
 
 async def test_join_waits_for_first_address_only(dns: FakeDns) -> None:
     async with asyncio.timeout(11):
-        await _resolve_any_host(["http://dead", "http://invalid:port", "http://slow"])
+        await _warm_dns_cache(["http://dead", "http://invalid:port", "http://slow"])
     assert await resolve("slow") == dns.ip
     await asyncio.sleep(60)
 
@@ -104,6 +104,6 @@ async def test_restore_waits_for_the_address_of_another_member(dns: FakeDns, tmp
     cluster = {NodeId(host): Address(host, 80) for host in ("fast", "dead", "slow")}
     own = NodeId("fast")
     config = Config(own, tmp_path, Address("fast", 81), cluster[own], cluster=cluster, restore_from="/backup")
-    async with http_discovery(config):
+    async with open_http_discovery(config):
         assert await resolve("slow") == dns.ip
     await asyncio.sleep(60)

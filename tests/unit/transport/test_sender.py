@@ -51,7 +51,7 @@ async def test_an_idle_link_sends_at_once_without_a_task() -> None:
         tasks = asyncio.all_tasks()
         one.network.send([envelope("n1", "n2", 1), envelope("n1", "n2", 2)])
         one.network.publish_status({"n": 1})
-        assert one.network._links[two.name].main.queue.pop_frame() is None
+        assert one.network._outgoing_links[two.name].main_sender.queue.pop_frame() is None
         assert asyncio.all_tasks() == tasks
         await until(lambda: two.network.get_peer_views()[0].status)
         assert two.rounds == [1, 2]

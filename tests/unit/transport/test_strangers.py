@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftkv.transport.port import MAX_UNIDENTIFIED
+from raftkv.transport.port import MAX_UNIDENTIFIED_CONNECTIONS
 from tests.support.transport.nodes import NOWHERE, Node
 from tests.support.waiting import until
 
@@ -13,7 +13,9 @@ from tests.support.waiting import until
 async def test_strangers_keep_no_peer_out_and_are_few() -> None:
     one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {"n1": NOWHERE})
     await one.network.start()
-    strangers = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(MAX_UNIDENTIFIED + 10)]
+    strangers = [
+        await asyncio.open_connection("127.0.0.1", one.port) for _ in range(MAX_UNIDENTIFIED_CONNECTIONS + 10)
+    ]
     async with asyncio.timeout(1):
         for reader, _ in strangers[:10]:
             with suppress(ConnectionResetError):
@@ -23,7 +25,9 @@ async def test_strangers_keep_no_peer_out_and_are_few() -> None:
     one.set_peers(two)
     two.set_peers(one)
     await until(lambda: one.connected() and two.connected())
-    more = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(2 * MAX_UNIDENTIFIED)]
+    more = [
+        await asyncio.open_connection("127.0.0.1", one.port) for _ in range(2 * MAX_UNIDENTIFIED_CONNECTIONS)
+    ]
     assert one.connected()
     assert one.lost == []
     for _, writer in (*strangers, *more):

@@ -26,7 +26,7 @@ from raftkv.client.http.transport import (
     NoResponse,
     RequestNotSent,
 )
-from raftkv.client.http.websocket.dispatcher import OPEN_BACKOFF_S, TICK_S, HandshakeParams
+from raftkv.client.http.websocket.dispatcher import OPEN_BACKOFF_S, WAIT_RESOLUTION_S, HandshakeParams
 from raftkv.client.http.websocket.protocol import WebSocketProtocol
 from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
@@ -54,7 +54,7 @@ class _SocketFreeList:
         self.is_retired = False
 
     def put(self, socket: _BlockingWebSocket) -> None:
-        if socket.websocket.has_opened:
+        if socket.protocol.has_opened:
             self.idle.append(socket)
         else:
             self.opening.append(socket)
@@ -79,7 +79,7 @@ class _BlockingWebSocket:
     def __init__(
         self, connection: InterruptibleSocket, handshake: HandshakeParams, free_list: _SocketFreeList
     ) -> None:
-        self.websocket = WebSocketProtocol(handshake)
+        self.protocol = WebSocketProtocol(handshake)
         self.last_used_at = time.monotonic()
         # The current call's response or error; None until it arrives.
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
@@ -87,21 +87,21 @@ class _BlockingWebSocket:
         self._free_list = free_list
         # The count also numbers the latest call. Its response echoes that number.
         self.call_count = 0
-        connection.send(self.websocket.data_to_send())
+        connection.start_send(self.protocol.data_to_send())
 
     def process_pending_data(self) -> None:
         """Process data that has already arrived, such as the handshake response or a close frame."""
         for _ in range(_MAX_IDLE_READS):
-            if self.websocket.is_closed or not self._read(wait_s=0.0):
+            if self.protocol.is_closed or not self._receive_and_process(wait_s=0.0):
                 return
         # The server keeps sending unsolicited data.
-        self.websocket.is_closed = True
+        self.protocol.is_closed = True
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> None:
         self.result = None
         self.call_count += 1
         call = CallRequest(self.call_count, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
-        self._connection.send(self.websocket.encode((call,)))
+        self._connection.start_send(self.protocol.encode((call,)))
 
     async def wait(self, until: float = inf) -> None:
         """Block until the call finishes, or until the ``time.monotonic()`` value ``until``.
@@ -112,14 +112,14 @@ class _BlockingWebSocket:
         while self.result is None and time.monotonic() < until:
             # ``check_interrupts`` raises on a timeout or cancellation, and otherwise returns how long this
             # thread may block.
-            self._read(min(waiter.check_interrupts(), TICK_S))
+            self._receive_and_process(min(waiter.check_interrupts(), WAIT_RESOLUTION_S))
 
     def close(self) -> None:
         """Finish the call, and return the socket to the free list if it is reusable.
 
         If the call has no result yet, the socket is closed, which also cancels any wait on the node.
         """
-        if self.result is None or self.websocket.is_closed or self.websocket.is_retired:
+        if self.result is None or self.protocol.is_closed or self.protocol.is_retired:
             self.abort()
         else:
             self.result, self.last_used_at = None, time.monotonic()
@@ -128,9 +128,9 @@ class _BlockingWebSocket:
     def abort(self) -> None:
         self._connection.abort()
 
-    def _read(self, wait_s: float) -> bool:
+    def _receive_and_process(self, wait_s: float) -> bool:
         """Process the data that arrives within ``wait_s``, and return whether there was data or EOF."""
-        protocol = self.websocket
+        protocol = self.protocol
         if (data := self._connection.receive(wait_s)) is None:
             return False
         if not data:
@@ -140,7 +140,7 @@ class _BlockingWebSocket:
                 if response.number == self.call_count:
                     self.result = protocol.convert_response(response)
             if unsent := protocol.data_to_send():
-                self._connection.send(unsent)
+                self._connection.start_send(unsent)
         if protocol.is_closed and self.result is None:
             self.result = IdleConnectionClosed(CLOSED_MESSAGE)
         return True
@@ -182,13 +182,13 @@ class BlockingWebSocketPool:
             )
             if not was_just_used:
                 socket.process_pending_data()
-                if socket.websocket.is_closed or time.monotonic() - socket.last_used_at >= MAX_IDLE_S:
+                if socket.protocol.is_closed or time.monotonic() - socket.last_used_at >= MAX_IDLE_S:
                     socket.abort()
                     continue
             socket.send(request, target, headers)
             return socket
 
-    def open(self) -> None:
+    def maybe_open_socket(self) -> None:
         """Send the handshake for one more socket, if the limits and the backoff allow it."""
         free_list = self._free_list
         if len(free_list.opening) >= _MAX_OPENING or len(self._sockets) >= MAX_SOCKETS:
@@ -202,7 +202,7 @@ class BlockingWebSocketPool:
             free_list.put(socket)
 
     @property
-    def is_in_use(self) -> bool:
+    def has_connected_sockets(self) -> bool:
         return bool(self._sockets)
 
     def retire(self) -> None:
@@ -220,9 +220,9 @@ class BlockingWebSocketPool:
         except IndexError:
             return
         socket.process_pending_data()
-        is_still_opening = not socket.websocket.has_opened
+        is_still_opening = not socket.protocol.has_opened
         is_closed_or_timed_out = (
-            socket.websocket.is_closed or time.monotonic() - socket.last_used_at >= CONNECT_TIMEOUT_S
+            socket.protocol.is_closed or time.monotonic() - socket.last_used_at >= CONNECT_TIMEOUT_S
         )
         if is_still_opening and is_closed_or_timed_out:
             self._backoff_until = time.monotonic() + OPEN_BACKOFF_S

@@ -45,7 +45,7 @@ IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 MAX_CALL_BYTES = 16 << 10
 
 # The resolution of the deadline in ``WebSocketCall.wait``.
-TICK_S = 0.05
+WAIT_RESOLUTION_S = 0.05
 
 # The delay before the next attempt after a socket fails to open.
 OPEN_BACKOFF_S = 60.0
@@ -101,11 +101,11 @@ class WebSocketPool(Protocol):
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> WebSocketCall | None:
         """Send ``request`` to ``target`` (its path and query). Return None if no socket is ready."""
 
-    def open(self) -> None:
+    def maybe_open_socket(self) -> None:
         """Start opening a socket, unless another socket is currently unnecessary or not allowed."""
 
     @property
-    def is_in_use(self) -> bool:
+    def has_connected_sockets(self) -> bool:
         """Whether any socket is still connected."""
         ...
 
@@ -132,7 +132,7 @@ class _CachedPool(NamedTuple):
     """An endpoint's pool, and the settings with which it was created."""
 
     pool: WebSocketPool
-    credentials: Mapping[str, str]
+    auth_headers: Mapping[str, str]
     cluster_id: str
     tls: ssl.SSLContext | None
 
@@ -163,11 +163,11 @@ class WebSocketDispatcher:
         if enabled:
             transport.import_websockets()
 
-    def can_send(self, request: Request) -> bool:
+    def should_try_websocket(self, request: Request) -> bool:
         """Return whether the request is eligible for a WebSocket, and any endpoint has offered a socket."""
         return request.allows_websocket and request.repeatable and bool(self._pools or self._offered_at)
 
-    def send(
+    def try_send(
         self,
         request: Request,
         timeout_params: QueryParams,
@@ -180,7 +180,7 @@ class WebSocketDispatcher:
         If no socket is ready and the endpoint recently offered one, start opening it for later requests.
         """
         # OpenTelemetry instruments the HTTP library, so it wouldn't see a WebSocket call.
-        if self._instrumentor_module in sys.modules and self._is_traced():
+        if self._instrumentor_module in sys.modules and self._may_request_be_traced():
             return None
         # Tests can restrict the endpoints. Use REST for a forbidden endpoint, which raises the error.
         if allowed_endpoints.current is not None and not allowed_endpoints.is_allowed(endpoint):
@@ -200,7 +200,7 @@ class WebSocketDispatcher:
         if size_bytes > MAX_CALL_BYTES:
             return None
         cached = self._pools.get(endpoint)
-        if cached is not None and not self._is_current(cached, credentials, cluster_id):
+        if cached is not None and not self._has_current_settings(cached, credentials, cluster_id):
             cached = None
         if cached is not None and (call := cached.pool.send(request, target, headers)) is not None:
             return call
@@ -211,7 +211,7 @@ class WebSocketDispatcher:
             if cached is None:
                 cached = self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
             if cached is not None:
-                cached.pool.open()
+                cached.pool.maybe_open_socket()
         return None
 
     def on_rest_response(self, request: Request, response: BufferedResponse) -> None:
@@ -243,13 +243,15 @@ class WebSocketDispatcher:
     def _retire_pool(self, endpoint: str) -> None:
         if (cached := self._pools.pop(endpoint, None)) is not None:
             cached.pool.retire()
-            self._retired_pools = [pool for pool in (*self._retired_pools, cached.pool) if pool.is_in_use]
+            self._retired_pools = [
+                pool for pool in (*self._retired_pools, cached.pool) if pool.has_connected_sockets
+            ]
 
-    def _is_current(self, cached: _CachedPool, credentials: Credentials, cluster_id: str) -> bool:
+    def _has_current_settings(self, cached: _CachedPool, credentials: Credentials, cluster_id: str) -> bool:
         """Return whether the pool was created with the current cluster id, credentials and TLS context."""
         return (
             cached.cluster_id == cluster_id
-            and cached.credentials == credentials.get_headers()
+            and cached.auth_headers == credentials.get_headers()
             and (cached.tls is None or cached.tls is self._get_tls_context())
         )
 
@@ -267,7 +269,7 @@ class WebSocketDispatcher:
         )
         return self._pools.setdefault(endpoint, _CachedPool(pool, auth_headers, cluster_id, tls))
 
-    def _is_traced(self) -> bool:
+    def _may_request_be_traced(self) -> bool:
         """Return whether OpenTelemetry may record the current request.
 
         Only modules that the application has already imported are used.

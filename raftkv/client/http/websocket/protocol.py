@@ -54,7 +54,7 @@ class WebSocketProtocol:
         self.is_retired = False
         self._endpoint = handshake.endpoint
         self._fragments: list[bytes] = []
-        self._opening_bytes = 0
+        self._bytes_received_while_opening = 0
         # ``http://`` becomes ``ws://``, and ``https://`` becomes ``wss://``.
         uri = parse_uri(f"ws{handshake.endpoint.removeprefix('http')}{SOCKET_PATH}")
         self._protocol = ClientProtocol(uri, max_size=None, logger=_NULL_LOGGER)
@@ -88,9 +88,9 @@ class WebSocketProtocol:
             self.is_closed = True
         if protocol.state is not State.OPEN or not self.has_opened:
             # The socket is still opening, or is closing.
-            self._opening_bytes += len(data)
+            self._bytes_received_while_opening += len(data)
             has_failed = protocol.state in (State.CLOSING, State.CLOSED) or protocol.handshake_exc is not None
-            if has_failed or self._opening_bytes > _MAX_OPENING_BYTES:
+            if has_failed or self._bytes_received_while_opening > _MAX_OPENING_BYTES:
                 self.is_closed = True
         return responses
 

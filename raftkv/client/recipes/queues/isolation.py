@@ -37,7 +37,7 @@ class WorkerLock:
         self._holders: set[object] = set()
         # The holders that have requested an upgrade. Only the first succeeds.
         self._upgraders: list[object] = []
-        self._changed = Notifier(self._runtime)
+        self._notifier = Notifier(self._runtime)
 
     @property
     def is_shared(self) -> bool:
@@ -50,12 +50,12 @@ class WorkerLock:
         is shared again. The caller must call ``release``, even after an error.
         """
         while True:
-            await self._changed.wait_until(lambda: not self._upgraders)
+            await self._notifier.wait_until(lambda: not self._upgraders)
             self._holders.add(holder)
             with suppress(TimeoutError):
                 # The timeout has no deadline, and serves as a cancel scope that ``expire_now`` triggers.
                 async with self._runtime.timeout(None) as cancel_scope:
-                    with self._changed.subscribe(partial(self._interrupt_if_upgrading, cancel_scope)):
+                    with self._notifier.subscribe(partial(self._interrupt_if_upgrading, cancel_scope)):
                         if not self._upgraders:
                             return await fetch_job()
             self.release(holder)
@@ -64,7 +64,7 @@ class WorkerLock:
         if self._upgraders:
             expire_now(cancel_scope)
 
-    async def upgrade(self, holder: object) -> bool:
+    async def try_upgrade(self, holder: object) -> bool:
         """Make the lock exclusive, and wait up to ``_UPGRADE_TIMEOUT_S`` for other holders to release it.
 
         Return False if another holder upgraded first. Otherwise return True, even if the wait timed out.
@@ -73,8 +73,8 @@ class WorkerLock:
         self._upgraders.append(holder)
         if self._upgraders[0] is not holder:
             return False
-        self._changed.notify()
-        await self._changed.wait_until(lambda: len(self._holders) == 1, _UPGRADE_TIMEOUT_S)
+        self._notifier.notify()
+        await self._notifier.wait_until(lambda: len(self._holders) == 1, _UPGRADE_TIMEOUT_S)
         return True
 
     def release(self, holder: object) -> None:
@@ -82,4 +82,4 @@ class WorkerLock:
         self._holders.discard(holder)
         with suppress(ValueError):
             self._upgraders.remove(holder)
-        self._changed.notify()
+        self._notifier.notify()

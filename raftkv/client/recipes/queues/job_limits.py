@@ -36,26 +36,26 @@ class JobBurst:
         self.activity = activity
         self.jobs_started = 0
         self._runtime = runtime
-        self._lock = lock
+        self._worker_lock = lock
         self._is_only_queue = queue_count == 1
         # Set by ``start_timer``, when the first job has arrived.
         self._deadline = 0.0
 
         # A worker that exits after ``max_jobs`` must serve every queue before then. With 12 jobs and 3
         # queues, for example, a burst has at most 4 jobs.
-        self._max_jobs = min(MAX_BURST_JOBS, max_jobs / queue_count)
+        self._max_burst_jobs = min(MAX_BURST_JOBS, max_jobs / queue_count)
 
     def start_timer(self) -> None:
         self._deadline = self._runtime.time() + MAX_BURST_S
 
-    def release_lock(self) -> None:
+    def release_worker_lock(self) -> None:
         """Release the worker lock. This is idempotent, and never affects the slot's later bursts."""
-        self._lock.release(self)
+        self._worker_lock.release(self)
 
     @property
     def is_preempted(self) -> bool:
         """Whether a job needs to run alone, or the worker is stopping."""
-        return not self._lock.is_shared or self.activity.is_stopping
+        return not self._worker_lock.is_shared or self.activity.is_stopping
 
     @property
     def can_continue(self) -> bool:
@@ -67,7 +67,7 @@ class JobBurst:
         # A single queue has no other queues to starve.
         if self._is_only_queue:
             return True
-        return self.jobs_started + 1 <= self._max_jobs and self._runtime.time() < self._deadline
+        return self.jobs_started + 1 <= self._max_burst_jobs and self._runtime.time() < self._deadline
 
 
 class JobBudget:

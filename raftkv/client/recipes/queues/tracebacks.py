@@ -13,7 +13,7 @@ from raftkv.base.queues import MAX_TRACEBACK_CHARACTERS, escape_surrogates
 _FRAME_PATTERN = re.compile(r'[ |]+File "')
 
 # A long message keeps this many characters at each end.
-_KEPT_CHARACTERS = 500
+_CHARACTERS_PER_END = 500
 
 
 def format_user_traceback(error: BaseException) -> str:
@@ -39,11 +39,11 @@ def format_user_traceback(error: BaseException) -> str:
 
 
 def _truncate_middle(message: str) -> str:
-    omitted = len(message) - 2 * _KEPT_CHARACTERS
+    omitted = len(message) - 2 * _CHARACTERS_PER_END
     marker = f" [... {omitted:,} characters omitted ...] "
     if omitted <= len(marker):
         return message
-    return message[:_KEPT_CHARACTERS] + marker + message[-_KEPT_CHARACTERS:]
+    return message[:_CHARACTERS_PER_END] + marker + message[-_CHARACTERS_PER_END:]
 
 
 def format_thread_stack(thread_id: int) -> str:

@@ -64,19 +64,19 @@ class WorkerLease:
         # The underlying lease, which is renewed in the background.
         self.kept_lease = kept_lease
         self._pool = pool
-        self._calls = pool.calls
+        self._api = pool.api
 
         # Added to each claim request. The sender empties it if a node running 0.2.0 rejects the field.
-        self.name_field = {"worker": get_worker_name()}
+        self.worker_name_field = {"worker": get_worker_name()}
 
         # The *holders* prevent the lease from being revoked, like a reference count. They are a token for
         # each in-flight claim request, and the receipt of each accepted delivery.
-        self._users: set[object] = set()
-        self._last_used_at_s = time.time()
+        self._holders: set[object] = set()
+        self._last_used_wall_s = time.time()
         self._is_retired = False
 
         # By receipt. A response and a reconciliation may race to add one, and the first ``setdefault`` wins.
-        self._is_held_by_receipt: dict[str, _DeliveryState] = {}
+        self._delivery_states: dict[str, _DeliveryState] = {}
 
         # Abandoned deliveries to release as crashed, so that their attempts count.
         self._crashed_receipts: set[str] = set()
@@ -85,7 +85,7 @@ class WorkerLease:
         self._reconcile_task: Task[None] | None = None
 
     def start_reconciling(self) -> None:
-        self._reconcile_task = self._pool.runtime.spawn_periodic(self._run_maintenance, _RECONCILE_DELAY)
+        self._reconcile_task = self._pool.runtime.spawn_periodic(self._revoke_or_reconcile, _RECONCILE_DELAY)
 
     @property
     def is_reconciling(self) -> bool:
@@ -93,59 +93,59 @@ class WorkerLease:
         task = self._reconcile_task
         return task is not None and self._pool.runtime.owns_task(task) and not task.done()
 
-    def try_add_user(self, holder: object) -> bool:
+    def try_add_holder(self, holder: object) -> bool:
         """Add a holder, or return False if the lease is retired. An idle or lost lease is retired first."""
         if self._is_idle or self.kept_lease.lost:
             self._is_retired = True
 
         # NB: Add the holder before checking. In a race, either this method sees the retirement, or
         # ``revoke_if_unused`` sees the holder.
-        self._users.add(holder)
+        self._holders.add(holder)
         if self._is_retired:
-            self._users.discard(holder)
-        return holder in self._users
+            self._holders.discard(holder)
+        return holder in self._holders
 
     def retire(self) -> None:
         self._is_retired = True
 
-    def remove_user(self, holder: object) -> None:
-        self._last_used_at_s = time.time()
-        self._users.discard(holder)
+    def remove_holder(self, holder: object) -> None:
+        self._last_used_wall_s = time.time()
+        self._holders.discard(holder)
 
-    def try_hold_delivery(self, receipt: str) -> bool:
+    def try_accept_delivery(self, receipt: str) -> bool:
         """Record a received delivery. Return False if reconciliation has already abandoned it."""
-        self._users.add(receipt)
-        state = self._is_held_by_receipt.setdefault(receipt, _DeliveryState.ACCEPTED)
+        self._holders.add(receipt)
+        state = self._delivery_states.setdefault(receipt, _DeliveryState.ACCEPTED)
         if state is _DeliveryState.ABANDONED:
-            self._users.discard(receipt)
-        return receipt in self._users
+            self._holders.discard(receipt)
+        return receipt in self._holders
 
     def on_delivery_ended(self, receipt: str) -> None:
         """Record that the cluster has ended a delivery."""
-        self._is_held_by_receipt.pop(receipt, None)
-        self.remove_user(receipt)
+        self._delivery_states.pop(receipt, None)
+        self.remove_holder(receipt)
 
     def abandon_delivery(self, receipt: str, *, is_crash: bool) -> None:
         """Mark a delivery for release by the next reconciliation, because the cluster may still have it."""
         if is_crash:
             self._crashed_receipts.add(receipt)
-        self._is_held_by_receipt[receipt] = _DeliveryState.ABANDONED
-        self.remove_user(receipt)
+        self._delivery_states[receipt] = _DeliveryState.ABANDONED
+        self.remove_holder(receipt)
 
     async def release_orphaned_jobs(self) -> None:
         """Release the lease's jobs that this process isn't running. Best effort, with a time limit."""
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
-            async with self._pool.lease_calls._limit_release_time():
+            async with self._pool.lease_client._limit_release_time():
                 await self._reconcile_deliveries(skip_new=False)
 
     async def revoke_if_unused(self) -> None:
         """If the lease has no holders, retire it, release its orphaned jobs and revoke it."""
-        if self._users:
+        if self._holders:
             return
         self._is_retired = True
         # Check again, because another thread may have just added a holder (see ``try_add_holder``).
-        if self._users:
+        if self._holders:
             return
         try:
             # Release first, because revoking the lease would use up an attempt of each remaining job.
@@ -163,9 +163,9 @@ class WorkerLease:
     def _is_idle(self) -> bool:
         """Whether the lease has been unused for so long that the process may have been cloned meanwhile."""
         # Use the wall clock, because the monotonic clock may stop while a process is in a memory snapshot.
-        return not self._users and abs(time.time() - self._last_used_at_s) >= SNAPSHOT_PAUSE_S
+        return not self._holders and abs(time.time() - self._last_used_wall_s) >= SNAPSHOT_PAUSE_S
 
-    async def _run_maintenance(self) -> StepDelay | None:
+    async def _revoke_or_reconcile(self) -> StepDelay | None:
         """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
         if self._is_idle or self._is_retired:
             await self.revoke_if_unused()
@@ -185,7 +185,7 @@ class WorkerLease:
         With ``skip_new``, an unknown delivery that is seen for the first time is left for the next
         reconciliation, because its response may still be in flight.
         """
-        timeout_s = self._calls.executor.timeout_s
+        timeout_s = self._api.executor.timeout_s
         if not skip_new:
             # The caller of ``release_orphaned_jobs`` is waiting, so each request gets at most one TTL.
             timeout_s = min(timeout_s, self.kept_lease.ttl_s)
@@ -193,21 +193,21 @@ class WorkerLease:
         request = Request(
             "GET", "/jobs", build_query(lease=self.kept_lease.id), allows_websocket=True, is_release=True
         )
-        response = await self._calls.send(request, timeout_s)
+        response = await self._api.send(request, timeout_s)
         receipts = [job["receipt"] for job in response["jobs"]]
         previously_unknown = self._unknown_receipts
-        self._unknown_receipts = {receipt for receipt in receipts if receipt not in self._is_held_by_receipt}
+        self._unknown_receipts = {receipt for receipt in receipts if receipt not in self._delivery_states}
         for receipt in receipts:
             is_new = receipt in self._unknown_receipts and receipt not in previously_unknown
             if skip_new and is_new:
                 continue
             # Mark an unknown delivery as abandoned, so that a late response can't start its job.
-            state = self._is_held_by_receipt.setdefault(receipt, _DeliveryState.ABANDONED)
+            state = self._delivery_states.setdefault(receipt, _DeliveryState.ABANDONED)
             if state is _DeliveryState.ACCEPTED:
                 continue
             with suppress(JobLost):
                 release = {"receipt": receipt, "crashed": receipt in self._crashed_receipts}
-                await self._calls.end_delivery("/release", release, timeout=timeout_s)
+                await self._api.end_delivery("/release", release, timeout=timeout_s)
                 self._is_retired = True
 
 
@@ -218,14 +218,14 @@ class WorkerLeasePool:
         self, runtime: Runtime, lease_client: LeaseClient, api: QueueApiClient, ttl_s: float
     ) -> None:
         self.runtime = runtime
-        self.lease_calls = lease_client
-        self.calls = api
+        self.lease_client = lease_client
+        self.api = api
         self._ttl_s = ttl_s
         self._latest_lease: WorkerLease | None = None
 
         # Holders waiting for a new lease. The first waiter requests it on behalf of all.
         self._waiters: list[object] = []
-        self._changed = Notifier(runtime)
+        self._waiter_notifier = Notifier(runtime)
 
     async def acquire(self, holder: object) -> WorkerLease:
         """Add ``holder`` to a lease that accepts new jobs, and return that lease.
@@ -238,7 +238,7 @@ class WorkerLeasePool:
         try:
             # Wait until this is the first waiter, or another waiter has obtained a lease. The wait has a
             # timeout, because after a fork the first waiter may belong to the parent process.
-            await self._changed.wait_until(
+            await self._waiter_notifier.wait_until(
                 lambda: self._waiters[0] is holder or self._try_acquire_latest(holder), RECONCILE_INTERVAL_S
             )
             # The wait may already have added the holder. Adding it twice is harmless.
@@ -247,11 +247,11 @@ class WorkerLeasePool:
             return latest
         finally:
             self._waiters.remove(holder)
-            self._changed.notify()
+            self._waiter_notifier.notify()
 
     async def _grant_lease(self) -> None:
-        kept_lease = AsyncKeptLease(self.runtime, self.lease_calls, self._ttl_s, self.calls.prefix)
-        with annotate_permission_error("read,write", self.calls.prefix):
+        kept_lease = AsyncKeptLease(self.runtime, self.lease_client, self._ttl_s, self.api.prefix)
+        with annotate_permission_error("read,write", self.api.prefix):
             await kept_lease.start()
         lease = WorkerLease(self, kept_lease)
         lease.start_reconciling()
@@ -259,7 +259,7 @@ class WorkerLeasePool:
         # This may replace a lease that another task just obtained, which is revoked once it is unused.
         self._latest_lease = lease
 
-    async def revoke_unused(self) -> None:
+    async def revoke_latest_if_unused(self) -> None:
         """Revoke the latest lease now, unless it is in use."""
         if (latest := self._latest_lease) is not None and latest.is_reconciling:
             await latest.revoke_if_unused()
@@ -268,6 +268,6 @@ class WorkerLeasePool:
     def _try_acquire_latest(self, holder: object) -> WorkerLease | None:
         """Add ``holder`` to the latest lease and return that lease, or return None if it isn't usable."""
         latest = self._latest_lease
-        if latest is not None and latest.is_reconciling and latest.try_add_user(holder):
+        if latest is not None and latest.is_reconciling and latest.try_add_holder(holder):
             return latest
         return None

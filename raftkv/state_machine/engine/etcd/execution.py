@@ -39,7 +39,7 @@ def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sl
     etcd = state.etcd
     if state.shards is not None:
         return RejectedResult(RejectionCode.CROSS_SHARD, SHARDED_STORE_MESSAGE, store.revision)
-    txn = EtcdTxnExecutor(store, state.leases, state.time_ms, budget, state.user)
+    txn = EtcdTxnExecutor(store, state.leases, state.time_ms, budget, state.current_user)
     match command:
         case EtcdTxn() | EtcdPut() | EtcdDelete() | EtcdRange():
             resolved = yield from txn.resolve_branches(command)

@@ -42,7 +42,7 @@ from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id
 
 # Stands in for a lease that old rows refer to, but that no longer exists in etcd. Like every imported lease,
 # it has the special expiry time that pauses its countdown.
-_EXPIRED_LEASE = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_implicit=False)
+_EXPIRED_LEASE_PLACEHOLDER = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_implicit=False)
 # The ``last_part_number`` of an import whose ``BeginImport`` hasn't completed yet.
 _NO_PART_APPLIED = -1
 # The maximum number of keys or leases from an earlier attempt that one ``BeginImport`` removes.
@@ -95,12 +95,12 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
         case _:
             assert_never(part)
     progress.last_part_number = part_number
-    progress.time_ms = state.time_ms
+    progress.last_part_ms = state.time_ms
     progress.revision = store.revision
-    progress.changes = len(history)
-    progress.size_bytes = history.size_bytes
+    progress.history_change_count = len(history)
+    progress.history_bytes = history.size_bytes
     state.timeline.start_history_at(store.revision)
-    apply_import_state(state)
+    sync_leases_and_retention(state)
     return EtcdResult(store.revision)
 
 
@@ -116,7 +116,7 @@ def _resolve_wildcard_part_number(state: MachineState) -> int:
     return progress.last_part_number
 
 
-def apply_import_state(state: MachineState) -> None:
+def sync_leases_and_retention(state: MachineState) -> None:
     """Resume the leases if no import is running, and exempt the imported history from the size limits.
 
     This also runs after a snapshot is installed.
@@ -125,9 +125,9 @@ def apply_import_state(state: MachineState) -> None:
     # An unsharded store files all of its leases under ``NO_SHARD``.
     if state.shards is None and not progress.is_running and state.leases.is_paused(NO_SHARD):
         # The import has finished, or a backup taken during the import was restored.
-        state.leases.resume(NO_SHARD, state.time_ms)
+        state.leases.resume_shard(NO_SHARD, state.time_ms)
     state.store.history.extra_retention = ExtraRetention(
-        progress.revision, progress.changes, progress.size_bytes
+        progress.revision, progress.history_change_count, progress.history_bytes
     )
 
 
@@ -154,13 +154,13 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     # In etcd, an empty store is at revision 1.
     store.revision = max(1, store.revision)
     store.history = ChangeHistory(
-        compacted=store.revision if has_data else 0, checksum=store.history.checksum
+        compacted_revision=store.revision if has_data else 0, checksum=store.history.checksum
     )
     store.history.time_ms = state.time_ms
     last_part_number = _NO_PART_APPLIED if has_data else part_number
     state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, last_part_number)
     state.timeline.start_history_at(store.revision)
-    apply_import_state(state)
+    sync_leases_and_retention(state)
     return EtcdResult(store.revision, more=has_data)
 
 
@@ -176,7 +176,7 @@ def _add_leases(state: MachineState, ttls_ms: dict[int, int]) -> None:
         leases.add(lease_id, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
         # The lease may have no keys, so list it among those that the cleanup below checks.
         state.store.emptied_leases.append(lease_id)
-    _remove_expired_leases(state)
+    _remove_unused_placeholder_leases(state)
 
 
 def _validate_changes(changes: Sequence[tuple[int, bytes, bytes | None]], min_revision: int) -> int:
@@ -209,23 +209,23 @@ def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes 
         first_revision, _, _ = changes[0]
         if first_revision <= store.revision:
             # Watchers may already have passed this revision. The counter lets them detect the addition.
-            store.late_change_count += 1
+            store.backdated_change_count += 1
     store.revision = max(store.revision, last_revision)
     old_rows = store.import_rows([(key, row) for _, key, row in changes])
     history.import_changes(
         [
             (revision, key, old_row, new_row)
             for (revision, key, new_row), old_row in zip(changes, old_rows, strict=True)
-            if revision > history.compacted and (old_row or new_row)
+            if revision > history.compacted_revision and (old_row or new_row)
         ]
     )
     for lease_id in [unpack_lease_id(row) for _, _, row in changes if row]:
         if lease_id and leases.get(lease_id) is None:
-            leases.add(lease_id, _EXPIRED_LEASE)
-    _remove_expired_leases(state)
+            leases.add(lease_id, _EXPIRED_LEASE_PLACEHOLDER)
+    _remove_unused_placeholder_leases(state)
 
 
-def _remove_expired_leases(state: MachineState) -> None:
+def _remove_unused_placeholder_leases(state: MachineState) -> None:
     """Remove the leases that equal ``_EXPIRED_LEASE_PLACEHOLDER``, once no key refers to them.
 
     Only ``store.emptied_leases`` is checked, which lists the leases that have just lost their last key.
@@ -233,7 +233,7 @@ def _remove_expired_leases(state: MachineState) -> None:
     store = state.store
     leases = state.leases
     for lease_id in store.emptied_leases:
-        if leases.get(lease_id) == _EXPIRED_LEASE and not store.count_leased_keys(lease_id):
+        if leases.get(lease_id) == _EXPIRED_LEASE_PLACEHOLDER and not store.count_leased_keys(lease_id):
             leases.remove(lease_id)
 
 

@@ -76,7 +76,7 @@ class RangeCollector:
         self._query = query
         self._needs_sort = query.sort_by != SortTarget.KEY
         # Sort keys are multiplied by this sign.
-        self._sign = -1 if query.order == SortOrder.DESCEND else 1
+        self._sort_sign = -1 if query.order == SortOrder.DESCEND else 1
         self._has_filters = query.has_filters
         # Each page is sorted individually.
         self._pages: list[RowPage] = []
@@ -84,7 +84,7 @@ class RangeCollector:
         # whereas ``heapq.merge`` would compare the first rows of all pages in a single step.
         self._merge_heap: list[tuple[Any, int, int]] = []
         self._match_count = 0
-        self.is_reversed = query.order == SortOrder.DESCEND and not self._needs_sort
+        self.needs_reverse_scan = query.order == SortOrder.DESCEND and not self._needs_sort
 
     @property
     def rows_needed(self) -> int:
@@ -151,7 +151,7 @@ class RangeCollector:
     def _sort_key(self, row: bytes) -> Any:
         """Return a row's sort key. Lower keys always come first, because a descending order negates them."""
         if self._query.sort_by != SortTarget.VALUE:
-            return self._sign * unpack_header(row)[_HEADER_POSITIONS[self._query.sort_by]]
+            return self._sort_sign * unpack_header(row)[_HEADER_POSITIONS[self._query.sort_by]]
         offset = value_offset(row)
         prefix = row[offset : offset + _SORT_PREFIX_BYTES]
         # Bytes can't be negated, so convert the prefix to an integer that sorts the same way: pad it, and
@@ -160,8 +160,8 @@ class RangeCollector:
         padded_prefix = prefix.ljust(_SORT_PREFIX_BYTES, b"\0")
         rank = (int.from_bytes(padded_prefix) << _PREFIX_LENGTH_BITS) | len(prefix)
         may_be_truncated = len(prefix) == _SORT_PREFIX_BYTES
-        tie_breaker = _VALUE_SORT_KEYS[self._sign](row) if may_be_truncated else None
-        return self._sign * rank, tie_breaker
+        tie_breaker = _FULL_VALUE_SORT_KEY_BY_SIGN[self._sort_sign](row) if may_be_truncated else None
+        return self._sort_sign * rank, tie_breaker
 
     def __len__(self) -> int:
         return self._query.limit if self.has_more else self._match_count
@@ -170,9 +170,9 @@ class RangeCollector:
         return any(pair == key_item for key_item in self)
 
     def __iter__(self) -> Iterator[KeyItem]:
-        return chain.from_iterable(self.pages())
+        return chain.from_iterable(self.iter_pages())
 
-    def pages(self) -> Iterator[RowPage]:
+    def iter_pages(self) -> Iterator[RowPage]:
         """Yield the result in order, as non-empty pages."""
         remaining_rows = len(self)
         if self._needs_sort:
@@ -202,4 +202,4 @@ def _compare_values(sign: int, row: bytes, other_row: bytes) -> int:
     return -sign if value < other_value else sign
 
 
-_VALUE_SORT_KEYS = {sign: cmp_to_key(partial(_compare_values, sign)) for sign in (1, -1)}
+_FULL_VALUE_SORT_KEY_BY_SIGN = {sign: cmp_to_key(partial(_compare_values, sign)) for sign in (1, -1)}

@@ -22,7 +22,7 @@ from raftkv.state_machine.commands.cost import (
     ROW_FETCH_COST,
     ROW_VISIT_COST,
     SCAN_ROWS,
-    overlay_cost,
+    overlay_scan_cost,
     read_cost,
     write_cost,
 )
@@ -117,10 +117,14 @@ class EtcdTxnExecutor(TxnExecutor):
         self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool
     ) -> Sliced[EtcdResult]:
         """Write a key. If ``value`` or ``lease`` is None, preserve the key's current value or lease."""
-        previous = (yield from self._collect_previous_items(self._get_key_rows(key))) if with_previous else ()
+        previous = (
+            (yield from self._collect_previous_items(self._get_single_key_range(key)))
+            if with_previous
+            else ()
+        )
         content_type = None
         if value is None or lease is None:
-            if (row := self._read(key)) is None:
+            if (row := self._read_row_and_charge(key)) is None:
                 raise self._no_such_key_error()
             item = unpack_item(row)
             lease = item.lease if lease is None else lease
@@ -131,9 +135,9 @@ class EtcdTxnExecutor(TxnExecutor):
                 content_type = item.content_type
         sub_revision = len(self._overlay.rows)
         if lease:
-            self._register_lease_use(lease)
+            self._require_and_track_lease(lease)
         self._budget.spend(write_cost(value))
-        self._write(key, value, content_type, lease, sub_revision)
+        self._buffer_put(key, value, content_type, lease, sub_revision)
         return EtcdResult(self.revision, previous)
 
     def _no_such_key_error(self) -> TxnFailed:
@@ -143,7 +147,7 @@ class EtcdTxnExecutor(TxnExecutor):
         is_single_key = end == start + b"\0"
         if is_single_key:
             self._budget.spend(CHANGE_COST)
-            rows = self._get_key_rows(start)
+            rows = self._get_single_key_range(start)
             self._overlay.remove(rows)
         else:
             self._budget.spend(RANGE_COST)
@@ -151,7 +155,7 @@ class EtcdTxnExecutor(TxnExecutor):
         previous = (yield from self._collect_previous_items(rows)) if with_previous else ()
         return EtcdResult(self.revision, previous, len(rows))
 
-    def _get_key_rows(self, key: bytes) -> RowsByKey:
+    def _get_single_key_range(self, key: bytes) -> RowsByKey:
         """Return the rows of the single-key range ``key``: one row, or none if the key doesn't exist."""
         return {} if (row := self._overlay.get_row(key)) is None else {key: row}
 
@@ -168,13 +172,13 @@ class EtcdTxnExecutor(TxnExecutor):
         if query.revision > 0:
             reader = yield from self._open_reader_at_revision(query)
             count = reader.count()
-            pages = _iter_reader_pages(reader, reverse=collector.is_reversed)
+            pages = _iter_reader_pages(reader, reverse=collector.needs_reverse_scan)
         elif is_single_key:
-            rows = self._get_key_rows(start)
+            rows = self._get_single_key_range(start)
             count = len(rows)
             pages = paginate_rows(rows.items())
         else:
-            pages = self._iter_pages(start, end, reverse=collector.is_reversed)
+            pages = self._charge_and_iter_pages(start, end, reverse=collector.needs_reverse_scan)
             count = yield from self._overlay.count(start, end)
         items = yield from self._collect_items(collector, pages)
         return EtcdResult(self.revision, items, count, collector.has_more)
@@ -204,7 +208,7 @@ class EtcdTxnExecutor(TxnExecutor):
         is_ready = False
         while not is_ready:
             # Each ``catch_up`` scans a batch of changes, charged at the same rate as scanning the overlay.
-            self._budget.spend(overlay_cost(CATCH_UP_CHANGES))
+            self._budget.spend(overlay_scan_cost(CATCH_UP_CHANGES))
             previous_count = reader.changed_key_count
             try:
                 is_ready = reader.catch_up()

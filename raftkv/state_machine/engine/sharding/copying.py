@@ -21,21 +21,21 @@ from raftkv.state_machine.commands.steps import MAX_SWEEP_ITEMS, MovedLease, Mov
 from raftkv.state_machine.engine.shards import ShardStage
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
-from raftkv.state_machine.idempotency.numbered_keys import ClientRow, pack_client
+from raftkv.state_machine.idempotency.numbered_keys import ClientRow, pack_client_row
 from raftkv.state_machine.store.lease import MAX_TIME_MS, PAUSED_MS
-from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, unpack_mod_revision
 
 CHUNK_BYTES = 256 << 10
 # The maximum number of rows or changes scanned for one chunk, which takes about a millisecond.
-_MAX_VISITED = 2_000
+_MAX_SCANNED_PER_CHUNK = 2_000
 # The maximum total size of the rows that one ``Sweep`` step deletes. Freeing them takes 1 to 2 ms.
 _MAX_SWEEP_BYTES = 16 << 20
 # The size of a metadata page, which holds several chunks. Pages are large because reading each one sorts all
 # idempotency keys.
 _PAGE_BYTES = 4 << 20
 # The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
-_ITEM_BYTES = 200
+_ITEM_OVERHEAD_BYTES = 200
 # The metadata sections, in reading order. The last two hold the results for retries: those with a
 # user-supplied idempotency key, and those identified by client and sequence number.
 _LEASES, _IDEMPOTENCY_KEYS, _CLIENTS = range(3)
@@ -109,15 +109,15 @@ def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> Sha
     rows: list[tuple[bytes, bytes | None]] = []
     size_bytes = 0
     for visited, (key, row) in enumerate(state.store.rows(start, None)):
-        if visited == _MAX_VISITED or size_bytes >= CHUNK_BYTES:
+        if visited == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
             return _build_chunk(state, rows, key, is_last=False)
-        if shard_of_row(key) in shards:
+        if shard_of_stored_key(key) in shards:
             rows.append((key, row))
             size_bytes += len(key) + len(row)
     return _build_chunk(state, rows, None, is_last=True)
 
 
-def read_changes(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardChunk:
+def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardChunk:
     """Read a chunk of the keys that changed after ``cursor``, with their current rows.
 
     A revision may not fit into one chunk, so ``cursor`` can point into it. For example, ``(40, 3)`` means
@@ -134,10 +134,10 @@ def read_changes(state: MachineState, shards: Collection[int], cursor: Sequence[
             # This is the first change of a later revision.
             copied_revision = revision - 1
             offset = 0
-        if visited == _MAX_VISITED or size_bytes >= CHUNK_BYTES:
+        if visited == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
             return _build_chunk(state, changed_rows.items(), (copied_revision, offset), is_last=False)
         offset += 1
-        if key not in changed_rows and shard_of_row(key) in shards:
+        if key not in changed_rows and shard_of_stored_key(key) in shards:
             row = state.store.get_row(key)
             # A row that has changed again is sent with its later change.
             if row is None or unpack_mod_revision(row) <= revision:
@@ -156,7 +156,7 @@ def read_leftover_keys(
     keys_by_shard: dict[int, list[bytes]] = {}
     keys_bytes = rows_bytes = 0
     for visited, (key, row) in enumerate(state.store.rows(start, None), 1):
-        if (shard := shard_of_row(key)) in shards:
+        if (shard := shard_of_stored_key(key)) in shards:
             assert shard is not None
             keys_by_shard.setdefault(shard, []).append(key)
             keys_bytes += len(key)
@@ -181,7 +181,7 @@ def read_metadata_page(
     for shard, local in local_shards.items():
         if local.stage != ShardStage.FROZEN or local.epoch != epoch_by_shard[shard]:
             raise ShardNotFrozenError("the source still serves a shard, or has frozen it for another move")
-    frozen_at = {shard: (local.frozen_revision, local.frozen_ms) for shard, local in local_shards.items()}
+    frozen_at = {shard: (local.frozen_revision, local.frozen_at_ms) for shard, local in local_shards.items()}
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]] = []
     # The chunk that is being filled for each shard, as one list per metadata section.
     open_chunks: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
@@ -198,7 +198,7 @@ def read_metadata_page(
             chunks.append((shard, *open_chunks[shard]))
         section = item.position[0]
         open_chunks[shard][section].append(item.values)
-        item_bytes = _ITEM_BYTES + item.size_bytes
+        item_bytes = _ITEM_OVERHEAD_BYTES + item.size_bytes
         open_chunk_bytes[shard] += item_bytes
         page_bytes += item_bytes
     return ShardMetadataPage(chunks, None, frozen_at, state.leases.next_id)
@@ -211,12 +211,12 @@ def _iter_metadata(
 
     Positions have the same order on all nodes, regardless of concurrent changes in other shards.
     """
-    yield from _iter_leases(state, shards, copy_started_ms, start)
+    yield from _iter_unsent_leases(state, shards, copy_started_ms, start)
     yield from _iter_idempotency_keys(state, shards, start)
     yield from _iter_client_results(state, shards, start)
 
 
-def _iter_leases(
+def _iter_unsent_leases(
     state: MachineState, shards: Sequence[int], copy_started_ms: int, start: _Position
 ) -> Iterator[_MetadataItem]:
     """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
@@ -283,7 +283,7 @@ def _iter_client_results(
 
 
 def _make_client_item(session: ClientRow, seq: int, shard: int) -> _MetadataItem:
-    values = pack_client(session)
+    values = pack_client_row(session)
     _, _, _, encoded_results = values
     return _MetadataItem((_CLIENTS, session.client, seq), shard, values, len(encoded_results))
 
@@ -296,7 +296,7 @@ def _build_chunk(
     lease_ids_by_shard: dict[int, set[int]] = {}
     first_sharded_id = _first_sharded_lease_id(state)
     for key, row in key_rows:
-        shard = shard_of_row(key)
+        shard = shard_of_stored_key(key)
         assert shard is not None
         rows_by_shard.setdefault(shard, []).append((key, row))
         if row is not None and (lease_id := unpack_lease_id(row)):
@@ -316,7 +316,7 @@ def _build_chunk(
 
 def _first_sharded_lease_id(state: MachineState) -> int:
     assert state.shards is not None
-    return state.shards.first_lease
+    return state.shards.first_sharded_lease_id
 
 
 def _export_lease(state: MachineState, lease_id: int) -> MovedLease:
@@ -328,6 +328,6 @@ def _export_lease(state: MachineState, lease_id: int) -> MovedLease:
     if expires_ms > MAX_TIME_MS:
         # Freezing has paused the lease, by setting its expiry to ``PAUSED_MS`` plus its remaining time.
         remaining_ms = expires_ms - PAUSED_MS
-        frozen_at_ms = state.shards.local_shards[state.leases.shard_of_lease(lease_id)].frozen_ms
+        frozen_at_ms = state.shards.local_shards[state.leases.shard_of_lease(lease_id)].frozen_at_ms
         expires_ms = frozen_at_ms + remaining_ms
     return lease_id, lease.ttl_ms, max(0, expires_ms), lease.origin

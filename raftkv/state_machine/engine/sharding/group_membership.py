@@ -31,7 +31,7 @@ from raftkv.state_machine.store.lease import MAX_NATIVE_ID, MIN_ID, NO_SHARD
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 
-_OWNED_SHARD = LocalShard(ShardStage.SERVING, epoch=1, has_rows=True)
+_OWNED_SHARD = LocalShard(ShardStage.SERVING, epoch=1, may_have_rows=True)
 # Returned in place of a rejection reason if a step succeeds.
 _ACCEPTED = ""
 
@@ -65,7 +65,7 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
         case steps.Follow():
             if reason := _switch_home_cluster(state, shards.membership, home, step.store_id, step.former):
                 return reason
-            _skip_to_revision(state, step.revision)
+            _advance_revision_and_lease_ids(state, step.revision)
             return _ACCEPTED
         case steps.Confirm():
             if reason := _reject_if_outdated(shards, home, step.changed_at):
@@ -88,11 +88,16 @@ def _initialize_home_cluster(state: MachineState, home: str, name: str, urls: tu
     first_lease = (state.leases.next_id + SHARDS - 1) // SHARDS * SHARDS
     # This cluster's id also becomes the id of the store, and of its first group.
     membership = GroupMembership(
-        name, store_id=home, group_id=home, home=home, status=GroupStatus.MEMBER, first_lease=first_lease
+        name,
+        store_id=home,
+        group_id=home,
+        home_incarnation=home,
+        status=GroupStatus.MEMBER,
+        first_sharded_lease_id=first_lease,
     )
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
-    if reason := _become_group(state, membership, _OWNED_SHARD):
+    if reason := _initialize_group_state(state, membership, _OWNED_SHARD):
         return reason
     table = ShardOwnerTable(
         home=name,
@@ -111,15 +116,15 @@ def _join_store(state: MachineState, membership: GroupMembership, revision: int)
     has_client_keys = next(state.store.rows(FIRST_KEY, None), None) is not None
     if has_client_keys:
         return "this cluster has keys: only an empty one can join"
-    if reason := _become_group(state, membership, LocalShard()):
+    if reason := _initialize_group_state(state, membership, LocalShard()):
         return reason
     state.timeline.on_store_joined(state.store.revision)
     state.store.history.compact(state.store.revision)
-    _skip_to_revision(state, revision)
+    _advance_revision_and_lease_ids(state, revision)
     return _ACCEPTED
 
 
-def _skip_to_revision(state: MachineState, revision: int) -> None:
+def _advance_revision_and_lease_ids(state: MachineState, revision: int) -> None:
     """Raise the store's revision and the next lease id to at least ``revision``.
 
     ``revision`` exceeds all revisions, fencing tokens and lease ids that clients may remember from a replaced
@@ -145,10 +150,10 @@ def _take_over_as_home(state: MachineState, home: str, encoded_table: bytes) -> 
     membership = GroupMembership(name, store_id, group_id, home, GroupStatus.WAITING, first_lease)
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
-    # Existing leases with ids of ``first_lease`` or above would be misread as encoding a shard.
-    if state.leases.list_page(after=membership.first_lease - 1, limit=1):
+    # Existing leases with ids of ``first_sharded_lease_id`` or above would be misread as encoding a shard.
+    if state.leases.list_page(after=membership.first_sharded_lease_id - 1, limit=1):
         return "clients have created leases, locks or keys with a TTL since the restore. Wait until they end"
-    if reason := _become_group(state, membership, _OWNED_SHARD):
+    if reason := _initialize_group_state(state, membership, _OWNED_SHARD):
         return reason
     # Only the other groups' copies of the table have version numbers.
     state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None)
@@ -164,12 +169,14 @@ def _reject_unless_retry(shards: GroupShardState, requested: GroupMembership) ->
     is_retry = (
         current.name == requested.name
         and current.group_id == requested.group_id
-        and current.home == requested.home
+        and current.home_incarnation == requested.home_incarnation
     )
     return _ACCEPTED if is_retry else f"this is group {current.name} already"
 
 
-def _become_group(state: MachineState, membership: GroupMembership, initial_shard: LocalShard) -> str:
+def _initialize_group_state(
+    state: MachineState, membership: GroupMembership, initial_shard: LocalShard
+) -> str:
     """Initialize this cluster's sharding state, with every shard set to ``initial_shard``."""
     leases = state.leases
     # Only etcd clients can choose lease ids outside of 0 < id < next_id, so check both ends of that range.
@@ -178,8 +185,8 @@ def _become_group(state: MachineState, membership: GroupMembership, initial_shar
     if any(not 0 < lease_id < leases.next_id for lease_id, _ in lowest + first_from_next_id):
         return "clients of etcd's API have leases here, and can't use a sharded store"
     state.shards = GroupShardState(membership, [initial_shard] * SHARDS)
-    leases.first_sharded_id = membership.first_lease
-    leases.next_id = max(leases.next_id, membership.first_lease)
+    leases.first_sharded_id = membership.first_sharded_lease_id
+    leases.next_id = max(leases.next_id, membership.first_sharded_lease_id)
     _update_membership(state, membership)
     return _ACCEPTED
 
@@ -190,19 +197,22 @@ def _become_group(state: MachineState, membership: GroupMembership, initial_shar
 def _switch_home_cluster(
     state: MachineState, current: GroupMembership, home: str, store_id: str, former_home: str
 ) -> str:
-    if (current.home, current.store_id) == (home, store_id):
+    if (current.home_incarnation, current.store_id) == (home, store_id):
         # The step is a retry.
         return _ACCEPTED
-    if current.status is GroupStatus.REPLACED or current.home != former_home:
+    if current.status is GroupStatus.REPLACED or current.home_incarnation != former_home:
         return "another home cluster has claimed the group in the meantime"
-    _update_membership(state, current._replace(home=home, store_id=store_id))
+    _update_membership(state, current._replace(home_incarnation=home, store_id=store_id))
     return _ACCEPTED
 
 
 def _reject_if_outdated(shards: GroupShardState, home: str, expected_revision: int) -> str:
     """Reject a step unless this group's home cluster sent it, for the current state of the membership."""
     current = shards.membership
-    is_expected = home != "" and (current.home, current.changed_revision) == (home, expected_revision)
+    is_expected = home != "" and (current.home_incarnation, current.changed_revision) == (
+        home,
+        expected_revision,
+    )
     if is_expected and current.status is not GroupStatus.REPLACED:
         return _ACCEPTED
     return "the group's membership has changed in the meantime"
@@ -223,7 +233,7 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
             departure_revision=revision,
             arrival_revision=revision,
             # A shard that this group doesn't own (REFUSED) may have leftover keys, or a partial copy.
-            has_rows=stage is not ShardStage.REFUSED or old.has_rows or old.last_chunk > 0,
+            may_have_rows=stage is not ShardStage.REFUSED or old.may_have_rows or old.last_chunk_number > 0,
         )
         for old, epoch, stage in zip(shards.local_shards, epochs, map(ShardStage, stages), strict=True)
     ]
@@ -231,14 +241,14 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
         shards.set_shard(shard, local)
     _update_membership(state, shards.membership._replace(status=GroupStatus.MEMBER))
     # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
-    served_shards = compress(range(SHARDS), shards.serving)
+    served_shards = compress(range(SHARDS), shards.serves_shard)
     for shard in (NO_SHARD, *served_shards):
-        state.leases.resume(shard, state.time_ms)
+        state.leases.resume_shard(shard, state.time_ms)
     return _ACCEPTED
 
 
 def _leave_store(state: MachineState, shards: GroupShardState) -> str:
-    if shards.is_member and any(local.is_complete for local in shards.local_shards):
+    if shards.is_member and any(local.has_complete_copy for local in shards.local_shards):
         return "the group has shards"
     # Drop the history. A removed group misses purges, which erase a key's old values, and would expose those
     # values if it were added back later.
@@ -257,4 +267,4 @@ def _update_membership(state: MachineState, membership: GroupMembership) -> None
     )
     if not state.shards.is_member:
         # Clients can't renew leases in a group that isn't a member.
-        state.leases.pause_all()
+        state.leases.reset_and_pause_all()

@@ -36,10 +36,10 @@ from raftkv.state_machine.engine.shards import (
     apply_move_step,
 )
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.idempotency.numbered_keys import ClientRow, unpack_client
+from raftkv.state_machine.idempotency.numbered_keys import ClientRow, unpack_client_row
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.lease import PAUSED_MS, Lease
-from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import check_row, unpack_lease_id
 
 _CHUNKS_PER_COPY = 1 << 32
@@ -68,7 +68,7 @@ def execute(state: MachineState, home: str, step: ShardingStep) -> Result:
     return result
 
 
-def chunk_number(copy_id: int, position: int) -> int:
+def make_chunk_number(copy_id: int, position: int) -> int:
     """Return the number that identifies the chunk at ``position`` (starting at 1) in a copy of a shard.
 
     ``copy_id``, which is below 2**30, distinguishes separate attempts to copy the shard. Their chunks must
@@ -82,9 +82,9 @@ def load_shard_state(state: MachineState) -> None:
     item = state.store.get(STATE_KEY)
     state.shards = None if item is None else GroupShardState.decode(item.value, state.store.restored_revision)
     if state.shards is not None:
-        state.leases.first_sharded_id = state.shards.first_lease
+        state.leases.first_sharded_id = state.shards.first_sharded_lease_id
         if not state.shards.is_member:
-            state.leases.pause_all()
+            state.leases.reset_and_pause_all()
 
 
 def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps.MoveStep) -> Result:
@@ -96,9 +96,10 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
     epoch = step.epoch
     shard_state = shards.local_shards[step.shard]
     # Only a complete copy may be activated: the last chunk sent (``pieces``) must be the last one imported.
-    if isinstance(step, steps.Activate) and step.pieces != shard_state.last_chunk:
+    if isinstance(step, steps.Activate) and step.pieces != shard_state.last_chunk_number:
         return _reject_step(
-            state, f"the last imported chunk of shard {shard} is {shard_state.last_chunk}, not {step.pieces}"
+            state,
+            f"the last imported chunk of shard {shard} is {shard_state.last_chunk_number}, not {step.pieces}",
         )
     new_shard_state = apply_move_step(shard_state, type(step), epoch)
     if new_shard_state is None:
@@ -118,14 +119,14 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
             # The leases' expiry times are still on the source's clock, so add the difference between the
             # clocks. If the source froze at 900 and this group is at 5,000, a lease that was to expire at
             # 1,000 now expires at 5,100.
-            state.leases.resume(shard, state.time_ms - step.frozen_ms)
+            state.leases.resume_shard(shard, state.time_ms - step.frozen_ms)
         case steps.Freeze():
             new_shard_state = new_shard_state._replace(
-                frozen_revision=state.store.revision, frozen_ms=state.time_ms
+                frozen_revision=state.store.revision, frozen_at_ms=state.time_ms
             )
-            state.leases.pause(shard, state.time_ms)
+            state.leases.pause_shard(shard, state.time_ms)
         case steps.Thaw():
-            state.leases.resume(shard, state.time_ms)
+            state.leases.resume_shard(shard, state.time_ms)
         case steps.Prepare() | steps.Refuse() | steps.Drop():
             pass
         case _:
@@ -143,7 +144,7 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
         return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
     _check_chunk(shards, chunk)
     # Decode the client sessions and results that deduplicate retries. This can fail, so it comes first.
-    clients = [_with_local_time(unpack_client(values), state.time_ms) for values in chunk.clients]
+    clients = [_with_timestamps_reset(unpack_client_row(values), state.time_ms) for values in chunk.clients]
     stored_results = [
         (scoped_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
         for scoped_key, age_ms, fingerprint, result in chunk.results
@@ -152,7 +153,7 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     if is_first_metadata_chunk:
         # All rows have arrived. Drop the leases without keys, which may have expired or been revoked in the
         # source during the copy. The metadata chunks bring back those that still exist.
-        for lease in state.leases.list_without_keys(shard, state.store.leased_keys.counts):
+        for lease in state.leases.list_without_keys(shard, state.store.leased_keys.key_counts):
             state.leases.remove(lease)
     state.store.revision = max(state.store.revision, chunk.revision)
     for lease, ttl_ms, expires_ms, origin in chunk.leases:
@@ -162,8 +163,8 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     for scoped_key, result in stored_results:
         state.idempotency_keys.import_result(scoped_key, result)
     for client in clients:
-        state.numbered_keys.merge(client)
-    shards.set_shard(shard, shard_state._replace(last_chunk=number))
+        state.numbered_keys.merge_row(client)
+    shards.set_shard(shard, shard_state._replace(last_chunk_number=number))
     return EmptyResult(state.store.revision)
 
 
@@ -171,11 +172,11 @@ def _expects_chunk(shard_state: LocalShard, chunk: steps.Import) -> bool:
     """Return whether the target is ready for the chunk's move, and the chunk is the next in sequence."""
     if shard_state.stage is not ShardStage.STAGING or shard_state.epoch != chunk.epoch:
         return False
-    if shard_state.has_rows:
+    if shard_state.may_have_rows:
         # Leftovers from before this copy haven't been swept yet.
         return False
-    if shard_state.last_chunk:
-        return chunk.number == shard_state.last_chunk + 1
+    if shard_state.last_chunk_number:
+        return chunk.number == shard_state.last_chunk_number + 1
     position_in_copy = chunk.number % _CHUNKS_PER_COPY
     return position_in_copy == 1
 
@@ -186,7 +187,7 @@ def _check_chunk(shards: GroupShardState, chunk: steps.Import) -> None:
     if any(shards.shard_of_lease(lease) != chunk.shard for lease in lease_ids):
         raise ValueError("a lease belongs to another shard")
     for key, row in chunk.rows or ():
-        if shard_of_row(key) != chunk.shard:
+        if shard_of_stored_key(key) != chunk.shard:
             raise ValueError("a key belongs to another shard")
         if row is not None:
             check_row(row, chunk.revision)
@@ -199,9 +200,9 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     shard = step.shard
     shard_state = shards.local_shards[step.shard]
     is_in_use = shard_state.stage in (ShardStage.SERVING, ShardStage.FROZEN)
-    if is_in_use or shard_state.epoch != step.epoch or not shard_state.has_rows:
+    if is_in_use or shard_state.epoch != step.epoch or not shard_state.may_have_rows:
         return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
-    if any(shard_of_row(key) != shard for key in step.keys):
+    if any(shard_of_stored_key(key) != shard for key in step.keys):
         raise ValueError("a key belongs to another shard")
     if step.keys:
         # A row of None deletes the key. Then remove the leases that have lost their last key.
@@ -210,16 +211,16 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
             if state.leases.shard_of_lease(lease) == shard:
                 state.leases.remove(lease)
         return EmptyResult(state.store.revision)
-    leftover_leases = state.leases.list_without_keys(shard, state.store.leased_keys.counts)
+    leftover_leases = state.leases.list_without_keys(shard, state.store.leased_keys.key_counts)
     for lease in leftover_leases[: steps.MAX_SWEEP_ITEMS]:
         state.leases.remove(lease)
-    # If leases remain, ``has_rows`` stays set, so that this step is repeated.
+    # If leases remain, ``may_have_rows`` stays set, so that this step is repeated.
     if len(leftover_leases) <= steps.MAX_SWEEP_ITEMS:
-        shards.set_shard(shard, shard_state._replace(has_rows=False, last_chunk=0))
+        shards.set_shard(shard, shard_state._replace(may_have_rows=False, last_chunk_number=0))
     return EmptyResult(state.store.revision)
 
 
-def _with_local_time(session: ClientRow, time_ms: int) -> ClientRow:
+def _with_timestamps_reset(session: ClientRow, time_ms: int) -> ClientRow:
     """Return a client's session with the source's timestamps replaced by this group's ``time_ms``."""
     results = tuple((seq, stored._replace(time_ms=time_ms)) for seq, stored in session.results)
     return session._replace(last_used_ms=time_ms, results=results)

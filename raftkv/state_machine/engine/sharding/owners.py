@@ -47,7 +47,7 @@ class ShardOwner(NamedTuple):
     # The epoch of the shard's last move.
     epoch: int = FIRST_EPOCH
     # The group that the shard is moving to.
-    target: str = _NO_GROUP
+    target_group: str = _NO_GROUP
     is_aborting: bool = False
     # A group that may still have leftover keys of the shard.
     former_group: str = _NO_GROUP
@@ -110,7 +110,7 @@ class ShardOwnerTable(NamedTuple):
     # Lease ids from this value onward encode their shard. Lower ids predate sharding.
     first_lease: int = 0
     # The incarnations that were replaced by restored clusters.
-    fenced: Sequence[str] = ()
+    fenced_incarnations: Sequence[str] = ()
     # In another group's copy of the table: the home cluster's revision at which the table was stored. The
     # home cluster itself stores 0 here.
     version: int = 0
@@ -119,9 +119,9 @@ class ShardOwnerTable(NamedTuple):
     # A group that leaves the store takes the change history of its keys with it. These fields record when
     # that last happened: as a wall time (only for display), as the home cluster's revision, and on the clock
     # of the home cluster's ``Timeline``. They aren't encoded if it never happened.
-    lost_ms: int = 0
-    lost_revision: int = 0
-    lost_history_ms: int = 0
+    history_lost_wall_ms: int = 0
+    history_lost_revision: int = 0
+    history_lost_timeline_ms: int = 0
 
     @property
     def home_incarnation(self) -> str:
@@ -145,9 +145,19 @@ class ShardOwnerTable(NamedTuple):
             for group, epoch, target, is_aborting, former, desired, reason in self.owners
         ]
         groups = [(name, *self.groups[name]) for name in names]
-        other_fields = [self.store_id, self.first_lease, self.fenced, self.version, self.accounts_version]
-        if self.lost_ms:
-            other_fields += [self.lost_ms, self.lost_revision, self.lost_history_ms]
+        other_fields = [
+            self.store_id,
+            self.first_lease,
+            self.fenced_incarnations,
+            self.version,
+            self.accounts_version,
+        ]
+        if self.history_lost_wall_ms:
+            other_fields += [
+                self.history_lost_wall_ms,
+                self.history_lost_revision,
+                self.history_lost_timeline_ms,
+            ]
         return bytes(msgpack.packb((self.home, groups, owners, *other_fields)))
 
     @staticmethod
@@ -167,7 +177,7 @@ class ShardOwnerTable(NamedTuple):
         return {
             name
             for owner in self.owners
-            for name in (owner.group, owner.target, owner.former_group, owner.desired_group)
+            for name in (owner.group, owner.target_group, owner.former_group, owner.desired_group)
         }
 
     def with_group_urls(self, incarnation: str, urls: Sequence[str]) -> ShardOwnerTable:
@@ -185,7 +195,7 @@ class SendStepAction(NamedTuple):
     """An instruction for the mover to send a step to ``group``, with the epoch from the ``ShardOwner``."""
 
     group: str
-    step: type[steps.OfMove]
+    step_type: type[steps.OfMove]
 
 
 def next_action(
@@ -220,7 +230,7 @@ def next_action(
         return SendStepAction(target, steps.Refuse)
     if target_state.epoch != epoch:
         return SendStepAction(target, steps.Prepare)
-    if target_state.has_rows:
+    if target_state.may_have_rows:
         # Leftovers from an earlier move must be deleted before the copy starts.
         return SendStepAction(target, steps.Sweep)
     is_frozen = source_state.stage is ShardStage.FROZEN and source_state.epoch == epoch
@@ -234,7 +244,7 @@ def _next_cleanup_action(owner: ShardOwner, leftover: LocalShard) -> SendStepAct
     # A home cluster that has since been replaced may have left a copy unfinished.
     if leftover.stage is ShardStage.STAGING and leftover.epoch <= owner.epoch:
         return SendStepAction(owner.former_group, steps.Refuse)
-    if leftover.has_rows and leftover.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
+    if leftover.may_have_rows and leftover.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
         return SendStepAction(owner.former_group, steps.Sweep)
     return owner._replace(former_group=_NO_GROUP)
 
@@ -245,16 +255,18 @@ def has_leftover_data(owner: ShardOwner, local: LocalShard) -> bool:
         case ShardStage.FROZEN | ShardStage.STAGING:
             return local.epoch <= owner.epoch
         case _:
-            return local.has_rows and local.stage is not ShardStage.SERVING
+            return local.may_have_rows and local.stage is not ShardStage.SERVING
 
 
-def plan_confirmation(owner: ShardOwner, group: str, local: LocalShard) -> tuple[ShardStage, ShardOwner]:
+def plan_shard_confirmation(
+    owner: ShardOwner, group: str, local: LocalShard
+) -> tuple[ShardStage, ShardOwner]:
     """Return the stage that a shard gets when ``group`` is confirmed, and the shard's updated owner.
 
     A shard that the group doesn't own becomes REFUSED. The caller must store the owner before confirming the
     group. ``local`` is the shard's current state in that group, which may come from a backup.
     """
-    if not owner.target:
+    if not owner.target_group:
         stage = ShardStage.SERVING if group == owner.group else ShardStage.REFUSED
         return stage, owner
     # If the group is the move's source, abort the move. Otherwise, the copy would mix the source's states
@@ -262,7 +274,7 @@ def plan_confirmation(owner: ShardOwner, group: str, local: LocalShard) -> tuple
     if group == owner.group:
         return ShardStage.FROZEN, owner._replace(is_aborting=True)
     was_activated = local.stage is ShardStage.SERVING and local.epoch == owner.epoch
-    stage = ShardStage.SERVING if group == owner.target and was_activated else ShardStage.REFUSED
+    stage = ShardStage.SERVING if group == owner.target_group and was_activated else ShardStage.REFUSED
     return stage, owner
 
 
@@ -288,7 +300,7 @@ def recover_owner(
     highest_epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
     groups_by_rank: dict[_CopyRank, str] = {}
     for name, local in state_by_group.items():
-        if local.is_complete:
+        if local.has_complete_copy:
             is_serving = local.stage is ShardStage.SERVING
             rank = _CopyRank(name in live_groups and is_serving, local.epoch, is_serving)
             groups_by_rank[rank] = name
@@ -300,15 +312,15 @@ def recover_owner(
     # If the shard is frozen, record a fictitious move to the home cluster that is being aborted. The mover
     # then thaws the shard, as after any aborted move.
     if best_group in live_groups and state_by_group[best_group].stage is ShardStage.FROZEN:
-        return ShardOwner(best_group, state_by_group[best_group].epoch, target=home, is_aborting=True)
+        return ShardOwner(best_group, state_by_group[best_group].epoch, target_group=home, is_aborting=True)
     # Keep the highest epoch, because a group only accepts moves with a higher epoch than its last move.
     return ShardOwner(best_group, highest_epoch)
 
 
-def start_move(owner: ShardOwner) -> ShardOwner:
+def maybe_start_move(owner: ShardOwner) -> ShardOwner:
     """Return ``owner`` with a move to its desired group started, or unchanged if no move can start now."""
-    if owner.target or owner.former_group or owner.desired_group in (_NO_GROUP, owner.group):
+    if owner.target_group or owner.former_group or owner.desired_group in (_NO_GROUP, owner.group):
         return owner
     return ShardOwner(
-        owner.group, owner.epoch + 1, target=owner.desired_group, desired_group=owner.desired_group
+        owner.group, owner.epoch + 1, target_group=owner.desired_group, desired_group=owner.desired_group
     )

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, shard_of_row
+from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, shard_of_stored_key
 from raftkv.state_machine.store.row import format_stored_key
 
 MAX_LISTED_PINS = 10
@@ -30,15 +30,15 @@ def collect_pins(state: MachineState, pinned_shards: dict[int, PinnedShard]) -> 
 
     The generator yields wherever the caller may suspend the scan. The state may change while it is suspended.
     """
-    for lease_id, _ in state.leases.rows():
-        if state.shards is not None and lease_id >= state.shards.first_lease:
+    for lease_id, _ in state.leases.iter_snapshot():
+        if state.shards is not None and lease_id >= state.shards.first_sharded_lease_id:
             # This lease and all later leases were created after sharding.
             return
         yield
         if (lease := state.leases.get(lease_id)) is None:
             continue
         for key in state.store.list_leased_keys(lease_id):
-            if (shard := shard_of_row(key)) is not None:
+            if (shard := shard_of_stored_key(key)) is not None:
                 count, pins = pinned_shards.get(shard, (0, []))
                 if count < MAX_LISTED_PINS:
                     pins.append((*_describe_key(key), lease_id, lease.ttl_ms))

@@ -192,7 +192,7 @@ def test_the_certificate_of_a_node_does_not_replace_that_of_the_client(
 ) -> None:
     """Only the owner has ``--client-cert-auth``."""
     show_certificate(monkeypatch, groups.other, {"subjectAltName": (("URI", NODE_URI),)})
-    context = groups.other._server._dispatcher._context  # type: ignore[union-attr]
+    context = groups.other._server._dispatcher._api_context  # type: ignore[union-attr]
     context.limits = replace(context.limits, client_cert_auth=True)
     groups.headers = accounts.headers["reader"]
     assert "client certificate" in groups.ask(groups.home, *REQUESTS[0]).json["detail"]

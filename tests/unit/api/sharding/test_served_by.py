@@ -11,7 +11,7 @@ from tests.support.api.groups import Groups
 @pytest.fixture(autouse=True, params=["nodes", "accounts", "another heading"])
 def _one_heading_for_all_routes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     for route in ROUTES:
-        monkeypatch.setattr(route.table, "tag", request.param)
+        monkeypatch.setattr(route.table, "openapi_tag", request.param)
 
 
 def test_the_home_cluster_answers_for_the_accounts_and_the_groups(groups: Groups) -> None:

@@ -154,8 +154,8 @@ def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
         assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
         for node in (groups.home, groups.other):
             names = [name for name, _ in node.service.machine.idempotency_keys.export_rows()]
-            assert list(map(idempotency_keys.parse_user, names)) == ["everywhere", "root"]
-        assert groups.other.service.machine.leases.shares.users() == ["root"]
+            assert list(map(idempotency_keys.user_of_scoped_key, names)) == ["everywhere", "root"]
+        assert groups.other.service.machine.leases.count_by_user.users() == ["root"]
     finally:
         groups.close()
 

@@ -48,7 +48,9 @@ def store() -> Iterator[Store]:
 def having(parts: dict[str, KvMachine]) -> list[str]:
     """The groups that have all of the key's shard."""
     found = [
-        name for name, each in parts.items() if each.shards and each.shards.local_shards[SHARD].is_complete
+        name
+        for name, each in parts.items()
+        if each.shards and each.shards.local_shards[SHARD].has_complete_copy
     ]
     assert all(parts[name].store.get(b"k") for name in found)
     return found

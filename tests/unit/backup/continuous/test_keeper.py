@@ -58,7 +58,7 @@ class Kept(World):
     def keep(self, rounds: int = 1) -> None:
         for _ in range(rounds):
             self.now_ms += int(MAINTENANCE_INTERVAL_S * 1000)
-            self.keeper.detect_missing_objects()
+            self.keeper.refresh_listing_if_due()
             self.keeper.prune_and_merge()
             self.keeper.scrub_objects()
 
@@ -133,11 +133,11 @@ def test_what_a_second_process_merges_or_deletes_is_no_loss(world: Kept) -> None
     world.now_ms += HOUR_MS
     world.start(retain_s=7200)
     first, before = world.keeper, world.bucket.list_object_sizes()
-    first.detect_missing_objects()
+    first.refresh_listing_if_due()
     world.start(retain_s=7200)
     world.keep()
     first.scrub_objects()
-    first.detect_missing_objects(force=True)
+    first.refresh_listing_if_due(force=True)
     assert before.keys() - world.bucket.list_object_sizes().keys()
     assert not world.warnings
 
@@ -195,12 +195,12 @@ def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
         world.running.copy_new_entries()
     assert world.bucket.claim_ownership(HOME_ID), "the command can start"
 
-    world.keeper.is_full = True
-    world.keeper.detect_missing_objects()
+    world.keeper.is_bucket_full = True
+    world.keeper.refresh_listing_if_due()
     world.keeper.prune_and_merge()
     assert world.chain().snapshots == chain.snapshots, "nothing has expired yet"
     world.now_ms += 20 * HOUR_MS
-    world.keeper.is_full = True
+    world.keeper.is_bucket_full = True
     world.keep()
     assert world.chain().snapshots == [chain.snapshots[-2 if is_newest_damaged else -1]]
     assert world.value_at(None) == 3
@@ -212,8 +212,8 @@ def test_a_full_bucket_without_a_sound_snapshot_makes_room_for_one(world: Kept) 
     written(world, 20)
     world.start(retain_s=1)
     world.small.max_objects = len(world.bucket.list_object_sizes())
-    world.spoil(next(iter(world.chain().chunks)), "missing")
-    world.keeper.is_full = True
+    world.spoil(next(iter(world.chain().snapshot_ids_by_chunk)), "missing")
+    world.keeper.is_bucket_full = True
     world.keep()
     copy(world.running)
     assert world.value_at(None) == 19
@@ -224,10 +224,10 @@ def test_a_full_bucket_keeps_the_log_for_a_snapshot_on_its_way(
 ) -> None:
     written(world, 5)
     world.start(retain_s=1)
-    world.spoil(next(iter(world.chain().chunks)), "missing")
+    world.spoil(next(iter(world.chain().snapshot_ids_by_chunk)), "missing")
     before = world.chain().segments
     monkeypatch.setattr(type(world.running), "is_taking_snapshot", True)
-    world.keeper.is_full = True
+    world.keeper.is_bucket_full = True
     world.keep()
     assert world.chain().segments == before
 
@@ -243,7 +243,7 @@ def test_a_failed_snapshot_leaves_no_pieces(world: Kept) -> None:
     world.small.max_objects = 1
     with pytest.raises(DestinationFull):
         world.copier()
-    assert not world.chain().chunks
+    assert not world.chain().snapshot_ids_by_chunk
 
 
 def test_a_new_cause_is_shown_at_once() -> None:
@@ -274,7 +274,7 @@ def test_existing_backup_without_retention_deletes_nothing(world: Kept, is_full:
     times = written(world, 5, apart_ms=1000 * HOUR_MS, every_s=1)
     for _ in range(2):
         world.start(None)
-        world.keeper.is_full = is_full
+        world.keeper.is_bucket_full = is_full
         world.keep()
         assert "no stored retention" in world.warnings.pop()
     assert world.value_at(times[0]) == 0
@@ -286,7 +286,7 @@ def test_running_process_adopts_replaced_retention(world: Kept) -> None:
     first = world.keeper
     world.start(DAY_S)
     assert "1 day (--retain, previously 3 minutes)" in world.messages[-1]
-    first.detect_missing_objects()
+    first.refresh_listing_if_due()
     first.prune_and_merge()
     assert world.value_at(times[0]) == 0
     assert [name for name in world.bucket.list_object_sizes() if "retention" in name] == [

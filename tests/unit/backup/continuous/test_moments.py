@@ -29,7 +29,7 @@ def world() -> World:
 def keep_up(world: World, retain_ms: int) -> None:
     now_ms = world.now_ms
     world.bucket.delete(
-        compaction.find_expired_objects(world.chain(), now_ms - retain_ms, now_ms, is_active=True)
+        compaction.find_expired_objects(world.chain(), now_ms - retain_ms, now_ms, is_cluster_active=True)
     )
     assert not compaction.merge_segments(world.bucket, world.chain(), now_ms)
 
@@ -231,14 +231,14 @@ def test_upkeep_reports_damage_and_keeps_the_rest(world: World) -> None:
 def test_what_expires_without_a_later_snapshot(world: World) -> None:
     written(world, 3)
     chain, later_ms = world.chain(), world.now_ms + 100 * HOUR_MS
-    chain.chunks |= {"abandoned": (9, START_MS), "on its way": (9, later_ms)}
+    chain.snapshot_ids_by_chunk |= {"abandoned": (9, START_MS), "on its way": (9, later_ms)}
     first = chain.segment_name(chain.segments[0])  # it is empty
-    assert compaction.find_expired_objects(chain, later_ms, later_ms, is_active=True) == [
+    assert compaction.find_expired_objects(chain, later_ms, later_ms, is_cluster_active=True) == [
         "abandoned",
         first,
     ]
-    assert compaction.find_expired_objects(chain, START_MS, START_MS, is_active=False) == []
-    removed = compaction.find_expired_objects(chain, later_ms, later_ms, is_active=False)
+    assert compaction.find_expired_objects(chain, START_MS, START_MS, is_cluster_active=False) == []
+    removed = compaction.find_expired_objects(chain, later_ms, later_ms, is_cluster_active=False)
     assert sorted(removed) == sorted(["abandoned", *world.bucket.list_object_sizes()])
 
 

@@ -14,7 +14,7 @@ from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.client.http.transport import NoResponse, RequestNotSent, StreamingResponse
 from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
-from raftkv.server.os_environment import max_connections, max_group_connections
+from raftkv.server.os_environment import max_client_connections, max_group_connections
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from raftkv.server.sharding.group_transport import HttpGroupTransport
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
@@ -292,7 +292,7 @@ async def test_a_write_has_an_unknown_outcome_only_once_it_has_a_connection(
     group: Group, loop: MemoryLoop
 ) -> None:
     four = GroupConnectionPool(None, 4)
-    loop.sockets.cuts[str(urlsplit(group.first.url).port)] += 1
+    loop.sockets.partition_counts[str(urlsplit(group.first.url).port)] += 1
     group.second.hangs = True
     for url, failure in (
         (group.first.url, RequestNotSent),
@@ -349,4 +349,4 @@ def test_clients_and_other_groups_share_the_open_files(
 ) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
     assert max_group_connections(0) == forwarded
-    assert max_connections(0) + forwarded <= open_files - 256
+    assert max_client_connections(0) + forwarded <= open_files - 256

@@ -39,11 +39,11 @@ async def test_any_other_response_is_a_bug(status: int, body: dict[str, Any], tm
 def test_connections_share_the_bandwidth_of_a_relay(tmp_path: Path) -> None:
     source, target = Host("h1", 8001, 9001, tmp_path), Host("h2", 8002, 9002, tmp_path)
     relay = TcpRelay(source, target)
-    assert relay.reserve_transfer_time_s(1 << 20, target, now_s=5.0) == 0.0
+    assert relay.reserve_bandwidth(1 << 20, target, now_s=5.0) == 0.0
     relay.bytes_per_s = 1000.0
-    assert relay.reserve_transfer_time_s(500, target, now_s=5.0) == 0.5
-    assert relay.reserve_transfer_time_s(500, target, now_s=5.25) == 0.75
-    assert relay.reserve_transfer_time_s(500, source, now_s=5.25) == 0.5
-    assert relay.reserve_transfer_time_s(500, target, now_s=9.0) == 0.5
+    assert relay.reserve_bandwidth(500, target, now_s=5.0) == 0.5
+    assert relay.reserve_bandwidth(500, target, now_s=5.25) == 0.75
+    assert relay.reserve_bandwidth(500, source, now_s=5.25) == 0.5
+    assert relay.reserve_bandwidth(500, target, now_s=9.0) == 0.5
     relay.bytes_per_s = math.inf
-    assert relay.reserve_transfer_time_s(500, target, now_s=10.0) == 0.0
+    assert relay.reserve_bandwidth(500, target, now_s=10.0) == 0.0

@@ -127,6 +127,6 @@ def test_an_end_that_counts_otherwise_is_refused() -> None:
 
 
 def test_a_chunk_over_the_limit_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(snapshot_stream._MAX_BYTES, snapshot_stream._RecordType.CHUNK, 10)
+    monkeypatch.setitem(snapshot_stream._MAX_PAYLOAD_BYTES, snapshot_stream._RecordType.CHUNK, 10)
     with pytest.raises(WireError, match="11 bytes"):
         SnapshotStreamEncoder().encode_chunks([bytes(11)])
