@@ -46,7 +46,7 @@ class ReplicaLimits:
 
     # How far a new batch's sequence number may run ahead of the oldest in-flight batch. This bounds how many
     # numbers the state machine must remember to detect duplicates.
-    max_batch_span: int = 1_000
+    max_inflight_seq_span: int = 1_000
 
     # Applies separately to the command queue and to each read queue. Excess requests get HTTP 429.
     max_waiting_requests: int = 20_000

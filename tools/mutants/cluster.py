@@ -31,7 +31,7 @@ Script = Callable[["ScriptedCluster"], None]
 Scenario = Callable[[int], SimulationReport]
 """Plays a script with a seed."""
 
-PLAN = SimulationPlan(latest_start_ms=1.0)  # the nodes create the cluster themselves
+PLAN = SimulationPlan(bootstrap_window_ms=1.0)  # the nodes create the cluster themselves
 
 
 def scenario(**changes: Any) -> Callable[[Script], Scenario]:

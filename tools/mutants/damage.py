@@ -87,7 +87,7 @@ def expect_no_leader(cluster: ScriptedCluster) -> None:
     assert cluster.checks.election_count == elections, "a node without all committed entries was elected"
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def damage_that_snapshots_cover(cluster: ScriptedCluster) -> None:
     """On all nodes. None needs another."""
     write(cluster, range(6))
@@ -99,7 +99,7 @@ def damage_that_snapshots_cover(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 7)
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def only_intact_copy_is_down(cluster: ScriptedCluster) -> None:
     """Two nodes have committed entries. One of them loses these, and meets the third, which never had them.
     Also after restarts, they must wait for the other one.
@@ -119,7 +119,7 @@ def only_intact_copy_is_down(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 5)
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def damaged_node_is_ahead(cluster: ScriptedCluster) -> None:
     """What is left of its log is more than the other running node has, which would vote for it."""
     intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
@@ -132,7 +132,7 @@ def damaged_node_is_ahead(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 5)
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def leader_remembers_acknowledgements(cluster: ScriptedCluster) -> None:
     """A follower returns with less than it has acknowledged, and loses power during its repairs."""
     follower, random = cluster.follower, cluster.world.random
@@ -148,7 +148,7 @@ def leader_remembers_acknowledgements(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 5)
 
 
-@checked_scenario(repairs=True, segment_bytes=1_000)
+@checked_scenario(repairs_corruption=True, segment_bytes=1_000)
 def majority_is_damaged(cluster: ScriptedCluster) -> None:
     """One node loses entries, and another one all snapshots. They elect the third."""
     write(cluster, range(8))
@@ -163,7 +163,7 @@ def majority_is_damaged(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 13)
 
 
-@checked_scenario(repairs=True, spares=1, latest_start_ms=0.0)
+@checked_scenario(repairs_corruption=True, spare_count=1, bootstrap_window_ms=0.0)
 def lost_membership_change(cluster: ScriptedCluster) -> None:
     """A member loses the entries by which another was replaced. The replaced one never heard of that, and
     together they are a majority of the membership that both know.
@@ -189,7 +189,7 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, members, 5)
 
 
-@checked_scenario(repairs=True, scrub_ms=500.0)
+@checked_scenario(repairs_corruption=True, scrub_interval_ms=500.0)
 def damage_while_all_run(cluster: ScriptedCluster) -> None:
     """The same entry on all nodes, which no start could repair. Then their snapshots."""
     write(cluster, range(6))
@@ -232,22 +232,22 @@ def meet_lagging_node(
     expect_all_data(cluster, cluster.nodes, 11)
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def shortened_after_a_crash(cluster: ScriptedCluster) -> None:
     meet_lagging_node(cluster, stop, lambda server: lose_from(server, 5))
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def zeros_after_a_stop(cluster: ScriptedCluster) -> None:
     meet_lagging_node(cluster, stop_in_order, lambda server: lose_from(server, 5, leaves_zeros=True))
 
 
-@checked_scenario(repairs=True, segment_bytes=2_000)
+@checked_scenario(repairs_corruption=True, segment_bytes=2_000)
 def newest_segment_is_missing(cluster: ScriptedCluster) -> None:
     meet_lagging_node(cluster, stop, lambda server: server.files.lose_last_segment())
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def votes_are_lost(cluster: ScriptedCluster) -> None:
     """The nodes lose the ends of their logs in turn. Each repair takes all of them to a much later term, and
     the next node loses its records of that term.
@@ -263,7 +263,7 @@ def expect_stop(cluster: ScriptedCluster, server: SimServer) -> None:
     cluster.run_until(NOTICE_MS, lambda: not server.is_up, [server], f"{server.name} runs without its log")
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def log_deleted_while_running(cluster: ScriptedCluster) -> None:
     write(cluster, range(3))
     server = cluster.world.random.choice(cluster.nodes)
@@ -282,7 +282,7 @@ def directory_replaced_while_running(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 2)
 
 
-@checked_scenario(repairs=True)
+@checked_scenario(repairs_corruption=True)
 def log_replaced_while_running(cluster: ScriptedCluster) -> None:
     """Two nodes commit entries. One gets an older copy of its log, and meets the third, which lags."""
     intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
@@ -297,7 +297,7 @@ def log_replaced_while_running(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 3)
 
 
-@checked_scenario(repairs=True, segment_bytes=2_000)
+@checked_scenario(repairs_corruption=True, segment_bytes=2_000)
 def log_deleted_before_a_new_segment(cluster: ScriptedCluster) -> None:
     """The segment is full before the next periodic check."""
     server = cluster.follower

@@ -188,7 +188,7 @@ def one_disk_is_full(cluster: ScriptedCluster) -> None:
     cluster.put(full, b"new")
 
 
-@checked_scenario(spares=1)
+@checked_scenario(spare_count=1)
 def membership_change_is_cut(cluster: ScriptedCluster) -> None:
     """Only a deposed leader has a change of members. When its log is cut, it must undo the change."""
     leader, *others = _leader_first(cluster)
@@ -205,7 +205,7 @@ def membership_change_is_cut(cluster: ScriptedCluster) -> None:
     assert node.membership == cluster.checks.membership, f"{leader.name} keeps a membership that was cut"
 
 
-@checked_scenario(spares=1)
+@checked_scenario(spare_count=1)
 def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
     """With Paxos, a vote tells a candidate that there are four voters now. Two votes are no longer enough."""
     leader, _, lagging = _leader_first(cluster)
@@ -247,7 +247,7 @@ def best_log_arrives_second(cluster: ScriptedCluster) -> None:
     cluster.start()
 
 
-@checked_scenario(size=5, replaces_members=True, outage_ms=10.0, timeout_ms=5_000.0)
+@checked_scenario(size=5, replaces_members=True, outage_ms=10.0, request_timeout_ms=5_000.0)
 def replaced_member_leads(cluster: ScriptedCluster) -> None:
     """A member was down while another got a new data directory. It must accept that one as its leader."""
     _, replaced, away, *_ = _leader_first(cluster)

@@ -27,7 +27,7 @@ from tools.mutants.cluster import PLAN, ScriptedCluster, scenario
 MINUTE_MS = 60_000
 
 
-@scenario(snapshots=replace(PLAN.snapshots, log_bytes=2_000), limits=RaftLimits(max_inflight_bytes=1_000))
+@scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=2_000), limits=RaftLimits(max_inflight_bytes=1_000))
 def slow_follower(cluster: ScriptedCluster) -> None:
     """For a while, clients write more than a follower's link carries. It must catch up from the log."""
     leader, follower = cluster.leader, cluster.follower
@@ -40,7 +40,7 @@ def slow_follower(cluster: ScriptedCluster) -> None:
     )
 
 
-@scenario(snapshots=replace(PLAN.snapshots, log_bytes=300, stream_ms=300.0))
+@scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=300, chunk_delay_ms=300.0))
 def slow_snapshot(cluster: ScriptedCluster) -> None:
     """While one snapshot is sent, the leader takes several more. The follower must catch up all the same."""
     leader, follower = cluster.leader, cluster.follower

@@ -88,7 +88,7 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     assert lost.machine.store.revision == revision
 
 
-@_scenario(_RestCluster, replace(PLAN, spares=1))
+@_scenario(_RestCluster, replace(PLAN, spare_count=1))
 def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
     """A node finds a cluster that has no quorum to add it. Then all members begin with empty disks."""
     new = cluster.servers[NodeId("n4")]

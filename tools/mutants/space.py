@@ -86,7 +86,7 @@ def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
     return small, other
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
     """A member's own log fills its disk. It must recover, even if a fifth of the disk stays in use."""
     small = overfill(cluster)
@@ -99,7 +99,7 @@ def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
     assert not small.durable.discarded_index, f"{small.name} has discarded its log needlessly"
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def full_member_is_needed(cluster: ScriptedCluster) -> None:
     """The log of a member takes all that it may, because another member is down. It must still restart, and
     recover once its disk can hold the remaining keys twice.
@@ -112,7 +112,7 @@ def full_member_is_needed(cluster: ScriptedCluster) -> None:
     _recover(cluster)
 
 
-@checked_scenario(repairs=True, segment_bytes=VALUE_BYTES)
+@checked_scenario(repairs_corruption=True, segment_bytes=VALUE_BYTES)
 def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
     """The member's log in memory is ahead of the leader's reports. It must recover all the same."""
     small = cluster.follower
@@ -130,7 +130,7 @@ def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
     _recover(cluster)
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def power_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
     """The member must start again, with its promises, and recover."""
     small, _ = _until_discarded(cluster)
@@ -159,7 +159,7 @@ def _restart_behind_the_leaders_log(cluster: ScriptedCluster, small: SimServer) 
     small.start()
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def full_member_needs_a_snapshot(cluster: ScriptedCluster) -> None:
     """After a restart, the member gets no entries that could wait. It must recover all the same."""
     small, _ = overfill_while_needed(cluster)
@@ -171,7 +171,7 @@ def full_member_needs_a_snapshot(cluster: ScriptedCluster) -> None:
     _recover(cluster)
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def repair_needs_a_smaller_snapshot(cluster: ScriptedCluster) -> None:
     """The member restarts without its log, and only the history keeps the leader's snapshot from fitting."""
     small, _ = _until_discarded(cluster)
@@ -180,7 +180,7 @@ def repair_needs_a_smaller_snapshot(cluster: ScriptedCluster) -> None:
     _recover(cluster)
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
     """Most of the segments are still there, and of no use. The member must recover, and report no damage."""
     small, _ = _until_discarded(cluster)
@@ -192,7 +192,7 @@ def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
     assert not small.node._corruption_monitor.status()["found"], f"{small.name} reports damage"
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def leader_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
     """The member is needed before it gets a snapshot. It must acknowledge nothing until it has one."""
     _until_discarded(cluster)
@@ -204,7 +204,7 @@ def leader_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
     _recover(cluster)
 
 
-@checked_scenario(limits=_WINDOW, repairs=True)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def too_many_keys_remain(cluster: ScriptedCluster) -> None:
     """If nothing would make room, the member must keep its log, and the others their history."""
     small, _ = overfill_while_needed(cluster)
@@ -214,7 +214,7 @@ def too_many_keys_remain(cluster: ScriptedCluster) -> None:
     assert cluster.leader.machine.store.history.size_bytes > DISK_BYTES, "the history was trimmed in vain"
 
 
-@checked_scenario(limits=_WINDOW, repairs=True, segment_bytes=VALUE_BYTES)
+@checked_scenario(limits=_WINDOW, repairs_corruption=True, segment_bytes=VALUE_BYTES)
 def majority_counts_on_a_full_member(cluster: ScriptedCluster) -> None:
     """The other follower's disk hangs, so the last committed entries are only on the leader and the full
     member. It must keep its log, although the data would fit without it.

@@ -30,7 +30,7 @@ class _LossRun(StoreRun):
     prefixes = (PREFIX, "queues/")
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, HistoryPlan(archives=(0,)))
+        super().__init__(seed, HistoryPlan(archive_limits_bytes=(0,)))
         self._queues = QueueModel(self.world)
         self._observe(self._queues.note_changes)
 

@@ -83,10 +83,10 @@ class QueueRun(StoreRun):
         kinds = random.sample(_FAULTS, random.randint(0, 2)) + ["rolling_restart"] * (seed % 3 != 2)
         plan = HistoryPlan(
             duration_ms=(_BURSTS * _BURST_S + 4) * 1000,
-            archives=(0,),
-            snapshot_bytes=(0, 100_000),
-            faults=tuple((kind, 0.1) for kind in kinds),
-            joins=seed % 4 >= 2,
+            archive_limits_bytes=(0,),
+            snapshot_bytes_choices=(0, 100_000),
+            fault_rates=tuple((kind, 0.1) for kind in kinds),
+            adds_second_group=seed % 4 >= 2,
         )
         super().__init__(seed, plan)
         self._queues = QueueModel(self.world)
@@ -104,7 +104,7 @@ class QueueRun(StoreRun):
                 disable_coroutine_finalizers()
 
     async def run_scenario(self) -> None:
-        if self.plan.joins:
+        if self.plan.adds_second_group:
             await self.operators.add_second_group()
         token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
 

@@ -31,7 +31,7 @@ def stream_jobs(seed: int) -> SimulationReport:
 
 class _StreamRun(StoreRun):
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, HistoryPlan(archives=(0, 0, 0)))
+        super().__init__(seed, HistoryPlan(archive_limits_bytes=(0, 0, 0)))
 
     async def run_scenario(self) -> None:
         token, queues = ROOT_TOKEN if self.is_secured else "", list[AsyncQueue]()

@@ -34,12 +34,12 @@ class _TurnsRun(StoreRun):
     prefixes = (PREFIX, "queues/")
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, HistoryPlan(archives=(0,), joins=seed % 2 == 1))
+        super().__init__(seed, HistoryPlan(archive_limits_bytes=(0,), adds_second_group=seed % 2 == 1))
         self._queues = QueueModel(self.world)
         self._observe(self._queues.note_changes)
 
     async def run_scenario(self) -> None:
-        if self.plan.joins:
+        if self.plan.adds_second_group:
             await self._separate_queues()
         token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
         async with self._connect(token) as client:

@@ -44,7 +44,7 @@ class StateMachineBackup(Iterator[bytes]):
     ) -> None:
         self.name = f"raftkv-{owner.cluster_id}-{export.revision}.snap"
         self.revision = export.revision
-        self.keys = export.keys
+        self.keys = export.key_count
         self._export = export
         self._throttle = EventLoopThrottle(_LOOP_SHARE)
         self._chunks = _encode_snapshot(SnapshotEncoder(owner, meta), members, export)

@@ -254,7 +254,7 @@ class CommandGenerator:
                 lease = random.choice(
                     (_ANY_LEASE, _ANY_LEASE, _ANY_LEASE, 1000 * self._unique_counter, REUSED_LEASE)
                 )
-                return Grant(lease, random.choice(self._plan.features.ttl_ms))
+                return Grant(lease, random.choice(self._plan.features.ttl_choices_ms))
             case "expensive":
                 return self._draw_expensive_operation()
             case "keep_alive":
@@ -294,7 +294,7 @@ class CommandGenerator:
         key = self.draw_key()
         match self._random.randrange(3):
             case 0:
-                return Put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_ms))
+                return Put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_choices_ms))
             case 1:
                 return Put(key, value, lease=self._random.choice(self.recent_leases))
             case _:
@@ -330,11 +330,11 @@ class CommandGenerator:
         return b"n%d" % self._random.randrange(2)
 
     def draw_key(self) -> bytes:
-        return b"k%d" % self._random.randrange(self._plan.keys)
+        return b"k%d" % self._random.randrange(self._plan.key_count)
 
     def _draw_unique_value(self) -> bytes:
         self._unique_counter += 1
-        padding_bytes = self._random.randint(0, min(20, self._plan.value_bytes))
+        padding_bytes = self._random.randint(0, min(20, self._plan.max_value_bytes))
         return b"v%d:" % self._unique_counter + bytes(padding_bytes)
 
     def _draw_expensive_operation(self) -> Operation:

@@ -113,7 +113,7 @@ class DiskFaults:
     def _can_corrupt(self, server: SimServer) -> bool:
         """Return whether ``server`` has intact data that it can lose without endangering a majority."""
         # With spare servers or replacements, the voters change, so corrupt disks could become a majority.
-        changes_members = self._plan.spares or self._plan.replaces_members
+        changes_members = self._plan.spare_count or self._plan.replaces_members
         if changes_members or server.has_lost_data or server.durable.is_blank:
             return False
         # Including this disk, the lost disks must remain a minority.

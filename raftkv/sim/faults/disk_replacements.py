@@ -75,7 +75,7 @@ class DiskReplacementFaults:
         if self._plan.replaces_members:
             # The cluster has one member fewer during a replacement.
             max_lost = 1
-        elif self._plan.spares:
+        elif self._plan.spare_count:
             # Plans with spare servers force random membership changes, after which any disk may be essential.
             max_lost = 0
         else:
@@ -160,7 +160,7 @@ class DiskReplacementFaults:
     @property
     def _plan_includes_bootstrap(self) -> bool:
         """Whether the nodes bootstrap the cluster during the run, instead of starting in an existing one."""
-        return self._plan.latest_start_ms > 0
+        return self._plan.bootstrap_window_ms > 0
 
     def on_log_created(self) -> None:
         """Randomly wipe the disk of an unjoined initial member. Called when a member creates its log.

@@ -99,7 +99,7 @@ class FaultInjector:
         """Request a leadership transfer through ``server``. If ``target`` is None, the leader chooses."""
         if server.accepts_requests and not self.is_stopped:
             self.world.trace(f"{server.name} is asked to let {target or 'another'} lead")
-            server.transfer_leadership(target, self.plan.timeout_ms)
+            server.transfer_leadership(target, self.plan.request_timeout_ms)
 
     def fail_after_current_event(
         self, server: SimServer, probe: str, fail: Callable[[SimServer], object]

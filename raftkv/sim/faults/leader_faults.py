@@ -281,7 +281,7 @@ class LeaderFaults:
         self._cut_all_links_except(fork, (link for link in self._network.links if leader.name not in link))
         for number in range(1, FORK_ENTRIES + 1):
             # Compacting revision 1 appends an entry that changes nothing.
-            append_noop = partial(leader.compact, 1, self._plan.timeout_ms)
+            append_noop = partial(leader.compact, 1, self._plan.request_timeout_ms)
             self._injector.call_later(number * self._plan.network.mean_delay_ms, append_noop)
         duration_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
         self._injector.call_later(duration_ms, partial(self._end_log_fork, fork))

@@ -41,11 +41,11 @@ class MinorityReadFaults:
         if peers:
             self._partition_and_schedule_reads(leader, self._injector.pick_server_from(peers))
             return
-        if self._plan.spares:
+        if self._plan.spare_count:
             spare = self._injector.pick_server_from([server for server in others if server not in members])
             change = AddLearner(spare.name, address=f"{spare.name}:1", promote=False)
             self._world.trace(f"{leader.name} is asked for {change}")
-            leader.change_members(change, force=False, timeout_ms=self._plan.timeout_ms)
+            leader.change_members(change, force=False, timeout_ms=self._plan.request_timeout_ms)
         raise FaultNotApplicable
 
     def _partition_and_schedule_reads(self, leader: SimServer, peer: SimServer) -> None:
@@ -71,9 +71,11 @@ class MinorityReadFaults:
         for leader in self._injector.current_leaders():
             if leader is not old_leader:
                 self._clients.send_random_request(
-                    ONE_SHOT_CLIENT, leader, self._plan.timeout_ms, is_read=False
+                    ONE_SHOT_CLIENT, leader, self._plan.request_timeout_ms, is_read=False
                 )
-        read = self._clients.send_random_request(ONE_SHOT_CLIENT, peer, self._plan.timeout_ms, is_read=True)
+        read = self._clients.send_random_request(
+            ONE_SHOT_CLIENT, peer, self._plan.request_timeout_ms, is_read=True
+        )
         node = old_leader.consensus
         # For coverage, count the reads that hit the window: the read is pending (it has no outcome), and the
         # old leader still leads, but lacks commits that preceded the read.

@@ -57,7 +57,7 @@ class MemberReplacer:
         self._requested_change_type: type[MembershipChange] | None = None
 
         # The timeout of each membership change request.
-        self.timeout_ms = context.plan.timeout_ms
+        self.request_timeout_ms = context.plan.request_timeout_ms
 
         self._request_deadline_ms = 0.0
 
@@ -88,7 +88,7 @@ class MemberReplacer:
         )
         if change is not None and not is_pending:
             self._requested_change_type = type(change)
-            self._request_deadline_ms = self._world.now_ms + self.timeout_ms
+            self._request_deadline_ms = self._world.now_ms + self.request_timeout_ms
             if isinstance(change, AddLearner):
                 self._prepare_empty_disk(server)
             self._request_change(change)
@@ -118,5 +118,7 @@ class MemberReplacer:
         if available:
             leaders = [server for server in available if server.is_leader]
             recipient = self._random.choice(leaders or available)
-            request = partial(recipient.change_members, change, force=False, timeout_ms=self.timeout_ms)
+            request = partial(
+                recipient.change_members, change, force=False, timeout_ms=self.request_timeout_ms
+            )
             self._world.call_later(0.0, request)

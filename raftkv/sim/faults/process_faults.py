@@ -143,11 +143,11 @@ class ProcessFaults:
         change = draw_membership_change(self._injector.random, self._injector.server_names)
         force = self._injector.random.random() < 0.2
         self._world.trace(f"{server.name} is asked for {change}{' by force' if force else ''}")
-        server.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
+        server.change_members(change, force=force, timeout_ms=self._plan.request_timeout_ms)
 
     def inject_compact(self) -> None:
         """Compact the key history, retaining the latest ``features.keep`` revisions."""
         server = self._pick_serving_server()
-        revision = server.machine.store.revision - self._plan.features.keep
+        revision = server.machine.store.revision - self._plan.features.retained_changes
         if revision > 0:
-            server.compact(revision, self._plan.timeout_ms)
+            server.compact(revision, self._plan.request_timeout_ms)

@@ -90,9 +90,9 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationP
 
 def maybe_add_snapshot_entry_limit(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add the entry count trigger to some of the plans that take automatic snapshots."""
-    if not plan.snapshots.log_bytes:
+    if not plan.snapshots.trigger_bytes:
         return plan
-    return replace(plan, snapshots=replace(plan.snapshots, log_entries=random.choice((0, 3, 20))))
+    return replace(plan, snapshots=replace(plan.snapshots, trigger_entries=random.choice((0, 3, 20))))
 
 
 def draw_base_plan(random: Random) -> SimulationPlan:
@@ -111,33 +111,33 @@ def draw_base_plan(random: Random) -> SimulationPlan:
         network=NetworkPlan(
             min_delay_ms=uniform(0.05, 1.5),
             mean_delay_ms=uniform(0.05, timing.heartbeat_ms / 4),
-            loss=pick((0.0, 0.0, 0.01, 0.1, 0.3)),
-            duplication=pick((0.0, 0.0, 0.01, 0.2)),
+            loss_rate=pick((0.0, 0.0, 0.01, 0.1, 0.3)),
+            duplication_rate=pick((0.0, 0.0, 0.01, 0.2)),
             keeps_order=random.random() < 0.5,
-            replay_ms=uniform(0.5, 3) * timing.election_timeout_max_ms,
-            max_frames=pick((3, 20, 1000)),
+            late_duplicate_delay_ms=uniform(0.5, 3) * timing.election_timeout_max_ms,
+            max_frames_in_flight=pick((3, 20, 1000)),
         ),
         snapshots=SnapshotPlan(
-            log_bytes=pick((0, 0, 200, 1000, 4000, 20000)),
-            margin=pick((0, 0, 3, 30)),
-            stream_ms=pick((0.05, 1.0, 0.1 * timing.election_timeout_min_ms)),
+            trigger_bytes=pick((0, 0, 200, 1000, 4000, 20000)),
+            retained_entries=pick((0, 0, 3, 30)),
+            chunk_delay_ms=pick((0.05, 1.0, 0.1 * timing.election_timeout_min_ms)),
             timeout_ms=uniform(0.5, 2) * timing.election_timeout_max_ms,
         ),
         fsync_ms=pick((0.2, 1.0, 5.0, 20.0)),
         segment_bytes=pick((1024, 4096, 16384, 1 << 20)),
         clock_drift=pick((0.0, 0.01, 0.1)),
-        faults=_draw_figure_8_faults(random, timing) if is_figure_8 else _draw_faults(random, timing),
+        fault_rates=_draw_figure_8_faults(random, timing) if is_figure_8 else _draw_faults(random, timing),
         outage_ms=uniform(0.2, 2) * timing.election_timeout_max_ms,
         duration_ms=(uniform(15, 45) if is_figure_8 else uniform(5, 18)) * timing.election_timeout_max_ms,
-        clients=random.randint(1, 6),
-        keys=pick((1, 3, 10)),
+        client_count=random.randint(1, 6),
+        key_count=pick((1, 3, 10)),
         think_ms=pick((3.0, 10.0, 30.0)),
-        timeout_ms=uniform(0.3, 4) * timing.election_timeout_max_ms,
-        reads=uniform(0.1, 0.7),
-        lease_reads=pick((0.0, 0.3, 0.9)),
-        conditions=pick((0.0, 0.3, 0.8)),
-        value_bytes=pick((0, 20, 2000)),
-        confirms=random.random() < 0.25,
+        request_timeout_ms=uniform(0.3, 4) * timing.election_timeout_max_ms,
+        read_fraction=uniform(0.1, 0.7),
+        lease_read_fraction=pick((0.0, 0.3, 0.9)),
+        conditional_write_fraction=pick((0.0, 0.3, 0.8)),
+        max_value_bytes=pick((0, 20, 2000)),
+        has_replication_ack_client=random.random() < 0.25,
     )
 
 
@@ -218,12 +218,14 @@ def maybe_add_spare_servers(plan: SimulationPlan, random: Random) -> SimulationP
         return plan
     membership_changes = MEMBER_CHANGE, _draw_fault_rate(random, plan.timing, 0.3, 3)
     return replace(
-        plan, spares=random.randint(1, 3), faults=(*_exclude_corruption_faults(plan), membership_changes)
+        plan,
+        spare_count=random.randint(1, 3),
+        fault_rates=(*_exclude_corruption_faults(plan), membership_changes),
     )
 
 
 def _exclude_corruption_faults(plan: SimulationPlan) -> _FaultRates:
-    return tuple((kind, rate) for kind, rate in plan.faults if kind != "flipped_bit")
+    return tuple((kind, rate) for kind, rate in plan.fault_rates if kind != "flipped_bit")
 
 
 def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -231,11 +233,11 @@ def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationP
     has_leases = plan.timing.lease_ms > 0
     if random.random() >= (0.6 if has_leases else 0.3):
         return plan
-    faults = (*plan.faults, ("stale_leader", _draw_fault_rate(random, plan.timing, 0.1, 0.4)))
-    lease_reads = plan.lease_reads
+    faults = (*plan.fault_rates, ("stale_leader", _draw_fault_rate(random, plan.timing, 0.1, 0.4)))
+    lease_reads = plan.lease_read_fraction
     if has_leases and not lease_reads:
         lease_reads = random.choice((0.3, 0.9))
-    return replace(plan, faults=faults, lease_reads=lease_reads)
+    return replace(plan, fault_rates=faults, lease_read_fraction=lease_reads)
 
 
 def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -246,17 +248,18 @@ def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> Simulation
     down.
     """
     has_long_lease = plan.timing.lease_ms > plan.timing.election_timeout_min_ms / 2
-    min_voters = 3 if plan.spares else 5
+    min_voters = 3 if plan.spare_count else 5
     if has_long_lease or plan.size < min_voters or random.random() >= 0.8:
         return plan
     return replace(
-        plan, faults=(*plan.faults, (MINORITY_READS, _draw_fault_rate(random, plan.timing, 0.2, 0.6)))
+        plan,
+        fault_rates=(*plan.fault_rates, (MINORITY_READS, _draw_fault_rate(random, plan.timing, 0.2, 0.6))),
     )
 
 
 def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are lost or restored from an old copy (``disk_replacements.py``)."""
-    if plan.spares or plan.size < 3 or random.random() >= 0.4:
+    if plan.spare_count or plan.size < 3 or random.random() >= 0.4:
         return plan
     per_second = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
     lost_disk, old_copy = DISK_REPLACEMENTS
@@ -265,12 +268,12 @@ def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> Simulat
     kinds = random.choice(((lost_disk, old_copy), (lost_disk,), (old_copy,), (old_copy,)))
     # Restoring an old copy must wait until all members know of a later incarnation of the node. Other faults
     # delay that, so half of these plans omit them.
-    other_faults = plan.faults if random.random() < 0.5 else ()
+    other_faults = plan.fault_rates if random.random() < 0.5 else ()
     replaces_members = random.random() < 0.4
     if replaces_members and other_faults:
         other_faults = _exclude_corruption_faults(plan)
     faults = (*other_faults, *((kind, per_second) for kind in kinds))
-    return replace(plan, faults=faults, replaces_members=replaces_members)
+    return replace(plan, fault_rates=faults, replaces_members=replaces_members)
 
 
 def maybe_add_lost_log_tails(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -278,21 +281,21 @@ def maybe_add_lost_log_tails(plan: SimulationPlan, random: Random) -> Simulation
 
     In most of these plans, nodes repair their logs.
     """
-    if plan.spares or plan.replaces_members or plan.size < 3 or random.random() >= 0.2:
+    if plan.spare_count or plan.replaces_members or plan.size < 3 or random.random() >= 0.2:
         return plan
     per_second = _draw_fault_rate(random, plan.timing, 0.05, 0.3)
-    faults = (*plan.faults, *((kind, per_second) for kind in LOG_TAIL_FAULTS))
-    return replace(plan, faults=faults, repairs=random.random() < 0.8)
+    faults = (*plan.fault_rates, *((kind, per_second) for kind in LOG_TAIL_FAULTS))
+    return replace(plan, fault_rates=faults, repairs_corruption=random.random() < 0.8)
 
 
 def maybe_add_disk_shortages(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are temporarily low on space, full or slow (``disk_faults.py``)."""
     if random.random() >= 0.1:
         return plan
-    rates = dict(plan.faults)
+    rates = dict(plan.fault_rates)
     for kind in DISK_SHORTAGES:
         rates[kind] = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
-    return replace(plan, faults=tuple(rates.items()), value_bytes=2000)
+    return replace(plan, fault_rates=tuple(rates.items()), max_value_bytes=2000)
 
 
 def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -300,11 +303,11 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
 
     All other faults are omitted, because the sender must remain the leader until it has read the snapshot.
     """
-    if plan.spares or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
+    if plan.spare_count or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
         return plan
     faults = ((CORRUPT_SNAPSHOT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
     # With no margin, the leader retains no extra entries for slow followers, so they need the snapshot.
-    return replace(plan, faults=faults, snapshots=replace(plan.snapshots, margin=0))
+    return replace(plan, fault_rates=faults, snapshots=replace(plan.snapshots, retained_entries=0))
 
 
 def maybe_add_bootstrap_faults(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -312,7 +315,9 @@ def maybe_add_bootstrap_faults(plan: SimulationPlan, random: Random) -> Simulati
     if random.random() >= 0.2:
         return plan
     bootstrap_faults = (BOOTSTRAP_FAULT, random.choice((0.5, 3.0, 10.0)))
-    return replace(plan, latest_start_ms=random.uniform(1, 1000), faults=(*plan.faults, bootstrap_faults))
+    return replace(
+        plan, bootstrap_window_ms=random.uniform(1, 1000), fault_rates=(*plan.fault_rates, bootstrap_faults)
+    )
 
 
 def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -333,8 +338,8 @@ def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationP
         limits=limits,
         replica_limits=replace(plan.replica_limits, slowest_link_bytes_per_ms=slowest_bytes_per_ms),
         timing=replace(timing, disk_timeout_ms=disk_timeout_ms),
-        faults=(*plan.faults, *((kind, per_second) for kind in kinds)),
-        trial=random.choice(TRIALS),
+        fault_rates=(*plan.fault_rates, *((kind, per_second) for kind in kinds)),
+        gray_failure=random.choice(TRIALS),
     )
 
 
@@ -353,28 +358,36 @@ def maybe_add_kv_features(plan: SimulationPlan, random: Random) -> SimulationPla
         return plan
     timeout_ms = plan.timing.election_timeout_max_ms
     features = FeaturesPlan(
-        share=random.choice((0.3, 0.6, 0.9)),
-        ttl_ms=tuple(max(100, int(timeout_ms * random.uniform(0.1, factor))) for factor in (0.5, 1, 3, 6)),
-        keep=random.choice((3, 20, 1000)),
-        watch_ms=random.choice((10.0, 100.0, timeout_ms)),
+        write_fraction=random.choice((0.3, 0.6, 0.9)),
+        ttl_choices_ms=tuple(
+            max(100, int(timeout_ms * random.uniform(0.1, factor))) for factor in (0.5, 1, 3, 6)
+        ),
+        retained_changes=random.choice((3, 20, 1000)),
+        watch_interval_ms=random.choice((10.0, 100.0, timeout_ms)),
         work_limits=random.choice(WORK_LIMITS),
     )
     # Request compactions explicitly, because most runs make too few changes to trigger an automatic one.
     compactions = "compact", _draw_fault_rate(random, plan.timing, 0.3, 3)
-    faults = (*plan.faults, compactions)
+    faults = (*plan.fault_rates, compactions)
     if random.random() < 0.4:
         # Apply commands in tiny slices of one or two keys, and inject faults between the slices.
         features = replace(features, slice_rows=(1, 2, 1, SLICE_ROWS))
         faults += (("strike_in_slice", _draw_fault_rate(random, plan.timing, 0.3, 2)),)
-    return replace(plan, features=features, faults=faults)
+    return replace(plan, features=features, fault_rates=faults)
 
 
 def maybe_add_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add slow disks, and a memory limit so low that logs fill up while a snapshot is being taken."""
-    if plan.trial or plan.size < 3 or not plan.snapshots.log_bytes or random.random() >= 0.15:
+    if plan.gray_failure or plan.size < 3 or not plan.snapshots.trigger_bytes or random.random() >= 0.15:
         return plan
-    faults = (*plan.faults, ("slow_disk", _draw_fault_rate(random, plan.timing, 0.1, 0.5)))
-    return replace(plan, memory_bytes=LOW_MEMORY_BYTES, value_bytes=2000, faults=faults, trial=SLOW_MEMBER)
+    faults = (*plan.fault_rates, ("slow_disk", _draw_fault_rate(random, plan.timing, 0.1, 0.5)))
+    return replace(
+        plan,
+        memory_bytes=LOW_MEMORY_BYTES,
+        max_value_bytes=2000,
+        fault_rates=faults,
+        gray_failure=SLOW_MEMBER,
+    )
 
 
 def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -385,12 +398,12 @@ def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> Simulation
     if random.random() >= 0.3:
         return plan
     # Retain at most two of the basic faults.
-    other_faults = [(kind, rate) for kind, rate in plan.faults if kind in FAULTS][:2]
+    other_faults = [(kind, rate) for kind, rate in plan.fault_rates if kind in FAULTS][:2]
     return replace(
         plan,
         size=5,
-        spares=0,
-        faults=(*other_faults, ("divergent_logs", _draw_fault_rate(random, plan.timing, 0.1, 0.3))),
-        snapshots=replace(plan.snapshots, log_bytes=0),
+        spare_count=0,
+        fault_rates=(*other_faults, ("divergent_logs", _draw_fault_rate(random, plan.timing, 0.1, 0.3))),
+        snapshots=replace(plan.snapshots, trigger_bytes=0),
         replica_limits=ReplicaLimits(max_batch_commands=1),
     )

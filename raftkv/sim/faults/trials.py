@@ -98,11 +98,11 @@ def run_gray_failure_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
         "disk_full": _run_full_disk_trial,
         SLOW_MEMBER: _run_slow_member_trial,
     }
-    if sim.plan.trial:
+    if sim.plan.gray_failure:
         _wait_until_healthy(sim, servers)
-        sim.world.trace(f"trial: {sim.plan.trial}")
-        sim.world.probes[f"trial {sim.plan.trial}"] += 1
-        trials[sim.plan.trial](sim, servers)
+        sim.world.trace(f"trial: {sim.plan.gray_failure}")
+        sim.world.probes[f"trial {sim.plan.gray_failure}"] += 1
+        trials[sim.plan.gray_failure](sim, servers)
         sim.run_until_converged(servers)
 
 

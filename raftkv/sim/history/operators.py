@@ -44,15 +44,15 @@ class OperatorWorkload:
     async def run(self) -> None:
         plan = self._plan
         steps: list[Callable[[], Awaitable[None]]] = []
-        if plan.replaces:
+        if plan.replaces_member:
             steps.append(self.replace_member)
-        if plan.joins:
+        if plan.adds_second_group:
             steps += [self.add_second_group, self.move_setting_shards]
-        if plan.removes:
+        if plan.removes_second_group:
             steps += [self.remove_second_group, self.add_second_group, self.move_setting_shards]
-        if plan.restores:
+        if plan.restores_group:
             # A restored cluster has no spare server, so a member is replaced before the restore.
-            earliest_position = 1 if plan.replaces else 0
+            earliest_position = 1 if plan.replaces_member else 0
             steps.insert(self._random.randint(earliest_position, len(steps)), self.restore_group)
         for step in steps:
             # Spread the steps over roughly the plan's duration.
@@ -162,7 +162,7 @@ class OperatorWorkload:
         group = self._live_groups[HOME_GROUP_NAME]
         *voters, spare = group.servers.values()
         replaced = self._random.choice(voters)
-        *voter_archive_bytes, spare_archive_bytes = group.plan.archives
+        *voter_archive_bytes, spare_archive_bytes = group.plan.archive_limits_bytes
         # Without ``force``, a member is replaced only if another member has the capacity for its history.
         force = spare_archive_bytes < voter_archive_bytes[voters.index(replaced)]
         change = {"id": spare.name, "address": f"{spare.name}:1", "replaces": replaced.name, "force": force}

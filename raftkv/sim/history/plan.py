@@ -29,33 +29,33 @@ class HistoryPlan:
 
     duration_ms: float = 20_000.0
     # The number of nodes in the home cluster.
-    size: int = 3
+    node_count: int = 3
 
     # Archive size limits, assigned to the servers round-robin. 0 means no archive.
-    archives: tuple[int, ...] = (LARGE_ARCHIVE_BYTES,)
+    archive_limits_bytes: tuple[int, ...] = (LARGE_ARCHIVE_BYTES,)
     # How long an archive retains changes.
-    archive_ms: float = 86_400_000.0
+    archive_retention_ms: float = 86_400_000.0
     # Choices for the log size that triggers a snapshot (0: never). Each cluster draws one.
-    snapshot_bytes: tuple[int, ...] = (0,)
+    snapshot_bytes_choices: tuple[int, ...] = (0,)
     # The size of a setting's value.
     value_bytes: int = 20
 
     # Whether the workload includes jobs, and keys with a lease.
     has_jobs: bool = False
     # Whether the workload purges (erases) the history of some keys.
-    purges: bool = False
+    has_purges: bool = False
 
     # (kind, faults per second) pairs, as in ``SimulationPlan``.
-    faults: tuple[tuple[str, float], ...] = ()
+    fault_rates: tuple[tuple[str, float], ...] = ()
 
-    joins: bool = False
+    adds_second_group: bool = False
 
     # Whether the second group (cluster) is removed from the store and then added again.
-    removes: bool = False
+    removes_second_group: bool = False
     # Whether a group is restored from a backup.
-    restores: bool = False
+    restores_group: bool = False
 
-    replaces: bool = False
+    replaces_member: bool = False
 
     # Whether the disks are small. If so, the nodes check their free space more often.
     has_small_disks: bool = False
@@ -80,19 +80,19 @@ def draw_plan(random: Random) -> HistoryPlan:
     adds_second_group = chance(0.3)
     return HistoryPlan(
         duration_ms=duration_ms,
-        size=random.choice((1, 3, 3)),
-        archives=tuple(random.sample(archive_limits_bytes, len(archive_limits_bytes))),
-        archive_ms=6_000.0 if chance(0.1) else HistoryPlan().archive_ms,
-        snapshot_bytes=(0, 30_000),
+        node_count=random.choice((1, 3, 3)),
+        archive_limits_bytes=tuple(random.sample(archive_limits_bytes, len(archive_limits_bytes))),
+        archive_retention_ms=6_000.0 if chance(0.1) else HistoryPlan().archive_retention_ms,
+        snapshot_bytes_choices=(0, 30_000),
         value_bytes=value_bytes,
         has_jobs=has_jobs,
-        purges=chance(0.5),
+        has_purges=chance(0.5),
         # On average, each kind of fault occurs one to three times per run.
-        faults=tuple((kind, random.uniform(1, 3) / duration_ms * 1000) for kind in kinds),
-        joins=adds_second_group,
-        removes=adds_second_group and chance(0.4),
-        restores=chance(0.2),
-        replaces=chance(0.25),
+        fault_rates=tuple((kind, random.uniform(1, 3) / duration_ms * 1000) for kind in kinds),
+        adds_second_group=adds_second_group,
+        removes_second_group=adds_second_group and chance(0.4),
+        restores_group=chance(0.2),
+        replaces_member=chance(0.25),
     )
 
 
@@ -104,7 +104,9 @@ def maybe_add_transient_faults(plan: HistoryPlan, random: Random) -> HistoryPlan
     faults = tuple((kind, random.uniform(1, 4) / plan.duration_ms * 1000) for kind in kinds)
     return replace(
         plan,
-        archives=tuple(min(limit_bytes, MEDIUM_ARCHIVE_BYTES) for limit_bytes in plan.archives),
-        faults=plan.faults + faults,
+        archive_limits_bytes=tuple(
+            min(limit_bytes, MEDIUM_ARCHIVE_BYTES) for limit_bytes in plan.archive_limits_bytes
+        ),
+        fault_rates=plan.fault_rates + faults,
         has_small_disks=True,
     )

@@ -41,7 +41,7 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
         assert isinstance(group, HistorySimGroup)
         members = [server for server in clusters.member_servers() if server in group.servers.values()]
         deadline_ms = clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
-        changes_may_expire = clusters.plan.archive_ms < deadline_ms
+        changes_may_expire = clusters.plan.archive_retention_ms < deadline_ms
         checker = _RecoveryChecker(
             group, members, workload.purged_keys, changes_may_expire=changes_may_expire
         )
@@ -121,7 +121,7 @@ class _RecoveryChecker:
         Always False if changes expire, because expiry frees space.
         """
         plan = self._group.plan
-        limit_bytes = plan.archives[plan.server_names.index(server.name)]
+        limit_bytes = plan.archive_limits_bytes[plan.server_names.index(server.name)]
         missing_bytes = sum(
             self._group.bytes_by_change[change] + _CHANGE_OVERHEAD_BYTES
             for change in self._find_missing_changes(contents)

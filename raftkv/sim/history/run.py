@@ -70,7 +70,7 @@ class HistorySimulation:
         self.world = clusters.world
         self.groups = clusters.all_groups
         self.model = clusters.model
-        group_names = [HOME_GROUP_NAME, SECOND_GROUP] if self.plan.joins else [HOME_GROUP_NAME]
+        group_names = [HOME_GROUP_NAME, SECOND_GROUP] if self.plan.adds_second_group else [HOME_GROUP_NAME]
         for name in group_names:
             clusters.live_groups[name] = clusters.add_group(name)
         self.clients = HistoryClients(clusters)
@@ -116,7 +116,7 @@ class HistorySimulation:
             membership = group.checks.membership
             first_name = group.plan.server_names[0]
             spare_name = group.plan.server_names[-1]
-            may_need_spare = self.plan.replaces and first_name in membership.members
+            may_need_spare = self.plan.replaces_member and first_name in membership.members
             group.heal_servers(
                 server
                 for name, server in group.servers.items()
@@ -170,14 +170,17 @@ class HistorySimulation:
         Return ``inf`` if no history is guaranteed to be retained.
         """
         plan = self.plan
-        if min(plan.archives) < SETTINGS_ARCHIVE_BYTES or plan.archive_ms < self.world.now_ms:
+        if (
+            min(plan.archive_limits_bytes) < SETTINGS_ARCHIVE_BYTES
+            or plan.archive_retention_ms < self.world.now_ms
+        ):
             return inf
         for group in self.clusters.running_groups:
             # A server whose archive was corrupted or degraded may have lost changes.
             affected = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
             # A server that joins late or installs a snapshot never applies some of the changes.
             servers = group.servers.values()
-            has_skipped_changes = group.plan.spares or any(
+            has_skipped_changes = group.plan.spare_count or any(
                 server.installed_snapshot_count for server in servers
             )
             has_intact_copy = len(affected) == 1 and group.plan.size > 1 and not has_skipped_changes
@@ -210,7 +213,7 @@ class HistorySimulation:
         """Check that a new change can be rolled back after any faults, unless an archive is off or tiny."""
         members = self.clusters.member_servers()
         key = SETTING_KEYS[-1]
-        if min(self.plan.archives) < SETTINGS_ARCHIVE_BYTES:
+        if min(self.plan.archive_limits_bytes) < SETTINGS_ARCHIVE_BYTES:
             return
         diff_server = self.world.random.choice(members)
         rollback_server = self.world.random.choice(members)

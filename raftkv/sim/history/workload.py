@@ -65,7 +65,7 @@ class HistoryWorkload:
         }
         if self._plan.has_jobs:
             mean_delays_s[self.write_short_lived_key] = 0.2
-        if self._plan.purges:
+        if self._plan.has_purges:
             mean_delays_s[self._purge_random_setting] = 5.0
         return [self._repeat_action(action, delay_s) for action, delay_s in mean_delays_s.items()]
 

@@ -58,17 +58,19 @@ def build_node_config(
         join=() if is_initial_member else join_urls,
         add_self=add_self_address is not None,
         advertise_peer=add_self_address,
-        snapshot_bytes=plan.snapshots.log_bytes or _UNLIMITED_BYTES,
-        snapshot_entries=plan.snapshots.log_entries or _UNLIMITED_ENTRIES,
-        snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
+        snapshot_bytes=plan.snapshots.trigger_bytes or _UNLIMITED_BYTES,
+        snapshot_entries=plan.snapshots.trigger_entries or _UNLIMITED_ENTRIES,
+        snapshot_margin_bytes=plan.snapshots.retained_entries * _ENTRY_BYTES,
         # 0 would derive the quota from the memory limit, if there is one. That must not happen, because most
         # simulated clients bypass the quota.
         quota_bytes=_UNLIMITED_BYTES if plan.memory_bytes else 0,
-        history_changes=plan.features.keep,
-        archive_bytes=plan.archives[plan.server_names.index(name)] if plan.archives else 0,
-        archive_ms=plan.archive_ms,
-        repair=plan.repairs,
-        scrub_interval_s=plan.scrub_ms / 1000,
+        history_changes=plan.features.retained_changes,
+        archive_bytes=plan.archive_limits_bytes[plan.server_names.index(name)]
+        if plan.archive_limits_bytes
+        else 0,
+        archive_ms=plan.archive_retention_ms,
+        repair=plan.repairs_corruption,
+        scrub_interval_s=plan.scrub_interval_ms / 1000,
         consensus=cast(Consensus, consensus),
         drain_ms=plan.timing.election_timeout_max_ms / 2,
     )
@@ -101,7 +103,7 @@ def bootstrap_cluster(
         )
         for name in voters
     ]
-    new_cluster = build_new_cluster(initial_members, plan.cluster_id, plan.former_ids)
+    new_cluster = build_new_cluster(initial_members, plan.cluster_id, plan.former_cluster_ids)
     for name, (files, durable) in disks.items():
         initial_state = new_cluster if name in voters else replace(new_cluster, entries=())
         initialize_log(files, DATA_DIRECTORY, identities[name], initial_state)

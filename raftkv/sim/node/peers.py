@@ -327,7 +327,7 @@ class SimPeerNetwork:
         """
         plan = self._context.plan.snapshots
         receiver = self.server.servers[peer]
-        delay_ms = self._context.world.random.expovariate(1 / plan.stream_ms)
+        delay_ms = self._context.world.random.expovariate(1 / plan.chunk_delay_ms)
 
         def on_arrival(reply: ReplyCallback) -> None:
             if receiver.peer_network is not None:

@@ -427,7 +427,7 @@ class SimServer:
         # During startup, ``_recover_from_disk`` checks the files instead.
         if self.node is not None:
             # A node retains two snapshots, but may lose one to a full disk or to a scrub (integrity check).
-            may_retain_only_one = self.files.was_space_ever_limited or self.context.plan.scrub_ms
+            may_retain_only_one = self.files.was_space_ever_limited or self.context.plan.scrub_interval_ms
             self.durable.record_remaining_snapshots(durable_names, count=1 if may_retain_only_one else 2)
 
     # -- the network and requests --------------------------------------------------------------------------
@@ -604,7 +604,7 @@ class SimEnvironment:
         self.lock = lock
         self.random = server.context.world.random
         self.clock = server.loop.time
-        self.wall_clock = server.wall_clock if server.context.plan.archives else None
+        self.wall_clock = server.wall_clock if server.context.plan.archive_limits_bytes else None
         self.memory_bytes = server.context.plan.memory_bytes
 
     def create_log_writer(

@@ -32,9 +32,11 @@ from raftkv.state_machine.store.lease import LeaseTable
 _PLAN = SimulationPlan(
     timing=RaftTiming(heartbeat_ms=1_000.0, election_timeout_min_ms=1_500.0, election_timeout_max_ms=2_500.0),
     intervals=TaskIntervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
-    snapshots=SnapshotPlan(margin=1000),
+    snapshots=SnapshotPlan(retained_entries=1000),
     # No built-in workload. ``keep`` is the number of changes that the history retains.
-    features=FeaturesPlan(share=0.0, ttl_ms=(), keep=100_000, watch_ms=0.0),
+    features=FeaturesPlan(
+        write_fraction=0.0, ttl_choices_ms=(), retained_changes=100_000, watch_interval_ms=0.0
+    ),
 )
 
 

@@ -42,7 +42,7 @@ class _ThreeNodeClusterRegistry(ClusterRegistry):
     """Creates three-node groups without random faults."""
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
-        return replace(super().draw_plan(random, number, backup), size=3, faults=())
+        return replace(super().draw_plan(random, number, backup), size=3, fault_rates=())
 
 
 class InitialShardingSimulation(ShardedSimulation):

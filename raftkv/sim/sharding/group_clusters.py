@@ -81,16 +81,18 @@ class GroupPlan(SimulationPlan):
     """A ``SimulationPlan`` whose cluster id and node names are unique within the run."""
 
     # The clusters of a run are numbered from 1.
-    number: int = 1
+    cluster_number: int = 1
 
     @property
     def cluster_id(self) -> str:
-        return f"{self.number:016x}"
+        return f"{self.cluster_number:016x}"
 
     @property
     def server_names(self) -> tuple[NodeId, ...]:
         """The names of all servers. For example, ``n23`` is the third node of the second cluster."""
-        return tuple(NodeId(f"n{self.number}{node}") for node in range(1, self.size + self.spares + 1))
+        return tuple(
+            NodeId(f"n{self.cluster_number}{node}") for node in range(1, self.size + self.spare_count + 1)
+        )
 
 
 def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
@@ -107,17 +109,26 @@ def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> Group
         size=random.choice((1, 1, 3)),
         limits=RaftLimits(),
         replica_limits=ReplicaLimits(),
-        snapshots=replace(base_plan.snapshots, log_bytes=random.choice((0, 100_000))),
-        network=replace(base_plan.network, loss=min(base_plan.network.loss, 0.01), max_frames=1000),
+        snapshots=replace(base_plan.snapshots, trigger_bytes=random.choice((0, 100_000))),
+        network=replace(
+            base_plan.network, loss_rate=min(base_plan.network.loss_rate, 0.01), max_frames_in_flight=1000
+        ),
         segment_bytes=1 << 20,
         fsync_ms=min(base_plan.fsync_ms, 1.0),
-        faults=tuple((kind, faults_per_second / len(fault_kinds)) for kind in fault_kinds),
+        fault_rates=tuple((kind, faults_per_second / len(fault_kinds)) for kind in fault_kinds),
         duration_ms=random.uniform(1_500, 3_000),
-        features=FeaturesPlan(share=0.0, ttl_ms=(1000,), keep=random.choice((200, 10_000)), watch_ms=1000.0),
+        features=FeaturesPlan(
+            write_fraction=0.0,
+            ttl_choices_ms=(1000,),
+            retained_changes=random.choice((200, 10_000)),
+            watch_interval_ms=1000.0,
+        ),
     )
     if backup is not None:
-        plan = replace(plan, latest_start_ms=0.0, former_ids=backup.cluster_ids)
-    return GroupPlan(**{field.name: getattr(plan, field.name) for field in fields(plan)}, number=number)
+        plan = replace(plan, bootstrap_window_ms=0.0, former_cluster_ids=backup.cluster_ids)
+    return GroupPlan(
+        **{field.name: getattr(plan, field.name) for field in fields(plan)}, cluster_number=number
+    )
 
 
 class ReplicaAgreementChecker(ReferenceChecker):
@@ -253,7 +264,7 @@ class SimGroup(Simulation):
         return HttpGroupTransport(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
 
     def take_backup(self) -> GroupBackup:
-        return GroupBackup(list(self.machine.export()), (self.cluster_id, *self.plan.former_ids))
+        return GroupBackup(list(self.machine.export()), (self.cluster_id, *self.plan.former_cluster_ids))
 
     def start(self) -> None:
         self.world.trace(f"{self.name} at {self.urls[0]}: {self.plan}")

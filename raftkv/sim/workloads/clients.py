@@ -118,7 +118,7 @@ class SimClients:
         )
 
         # Maximum padding added to the values of plain puts.
-        self.max_padding_bytes = context.plan.value_bytes
+        self.max_padding_bytes = context.plan.max_value_bytes
         self._stopped = False
 
     @property
@@ -127,7 +127,7 @@ class SimClients:
         return self._acknowledgments[-1].revision
 
     def start(self) -> None:
-        for client in range(self._plan.clients):
+        for client in range(self._plan.client_count):
             self._schedule_next_request(client)
 
     def stop(self) -> None:
@@ -144,7 +144,7 @@ class SimClients:
             servers = [server for server in self._servers.values() if server.accepts_requests]
             if not servers or random.random() < _ANY_SERVER_PROBABILITY:
                 servers = list(self._servers.values())
-            self.send_random_request(client, random.choice(servers), self._plan.timeout_ms)
+            self.send_random_request(client, random.choice(servers), self._plan.request_timeout_ms)
 
     def send_random_request(
         self, client: int, server: SimServer, timeout_ms: float, *, is_read: bool | None = None
@@ -156,19 +156,19 @@ class SimClients:
         random = self._world.random
         plan = self._plan
         if is_read is None:
-            is_read = random.random() < plan.reads
+            is_read = random.random() < plan.read_fraction
         self._request_count += 1
         request = ClientRequest(
             number=self._request_count,
             client=client,
-            key=b"k%d" % random.randrange(plan.keys),
+            key=b"k%d" % random.randrange(plan.key_count),
             is_read=is_read,
             min_revision=self._acknowledged_revision,
             commit_index_at_start=len(self._context.checks.committed),
             server=server,
             started_ms=self._world.now_ms,
             timeout_at_ms=server.clock_ms + timeout_ms,
-            by_lease=is_read and plan.lease_reads > 0 and random.random() < plan.lease_reads,
+            by_lease=is_read and plan.lease_read_fraction > 0 and random.random() < plan.lease_read_fraction,
         )
         command = None if is_read else self._draw_write(request)
         self._world.trace(f"{request} at {server.name}")
@@ -214,14 +214,14 @@ class SimClients:
         random = self._world.random
         key = request.key
         # Some writes use features beyond plain puts and deletes, such as transactions.
-        if random.random() < self._plan.features.share:
+        if random.random() < self._plan.features.write_fraction:
             command = request.command = self._command_generator.draw_command(
                 request.min_revision, self._mod_revisions
             )
             request.value = command.unique_value
             return command.data
         condition = None
-        if random.random() < self._plan.conditions:
+        if random.random() < self._plan.conditional_write_fraction:
             kind = random.choice(list(ConditionKind))
             revisions = (self._mod_revisions.get(key, 0),) if "REVISION" in kind.name else ()
             condition = Condition(kind, revisions)
@@ -380,7 +380,8 @@ class WatchClient:
 
     def _schedule_next_poll(self) -> None:
         self._world.call_later(
-            self._world.random.expovariate(1 / self._context.plan.features.watch_ms), self._on_poll_timer
+            self._world.random.expovariate(1 / self._context.plan.features.watch_interval_ms),
+            self._on_poll_timer,
         )
 
     def _on_poll_timer(self) -> None:

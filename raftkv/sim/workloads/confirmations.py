@@ -44,7 +44,7 @@ class ReplicationAckClient:
             return
         server = self._world.random.choice(servers)
         assert server.node is not None
-        deadline = (server.clock_ms + self._context.plan.timeout_ms) / 1000
+        deadline = (server.clock_ms + self._context.plan.request_timeout_ms) / 1000
         response = server.node.service.wait_for_members_to_apply(deadline)
         response.add_done_callback(partial(self._on_response, server.node.replica.last_applied))
 

@@ -152,19 +152,19 @@ class SimNetwork:
             return
         # A reliable link with limited bandwidth queues any number of frames instead of dropping them.
         has_unbounded_queue = self.is_reliable and state.bytes_per_ms != 0
-        if state.frames_in_flight >= self.plan.max_frames and not has_unbounded_queue:
+        if state.frames_in_flight >= self.plan.max_frames_in_flight and not has_unbounded_queue:
             world.probes["link full"] += 1
             return
-        if not self.is_reliable and random.random() < self.plan.loss:
+        if not self.is_reliable and random.random() < self.plan.loss_rate:
             world.probes["frame lost"] += 1
             world.trace(f"lost {link[0]} → {link[1]}")
             return
         self._schedule_delivery(link, frame, is_bulk)
-        if not self.is_reliable and random.random() < self.plan.duplication:
+        if not self.is_reliable and random.random() < self.plan.duplication_rate:
             world.probes["frame duplicated"] += 1
             # Some duplicates arrive much later, after elections and restarts.
             very_late = not self.plan.keeps_order and random.random() < _VERY_LATE_PROBABILITY
-            late_ms = random.expovariate(1 / self.plan.replay_ms) if very_late else 0.0
+            late_ms = random.expovariate(1 / self.plan.late_duplicate_delay_ms) if very_late else 0.0
             self._schedule_delivery(link, frame, is_bulk, late_ms)
 
     def _schedule_delivery(
@@ -207,7 +207,7 @@ class SimNetwork:
         state = self.links[link]
         world = self.world
         plan = self.plan
-        is_lost = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS_DIVISOR
+        is_lost = not self.is_reliable and world.random.random() < plan.loss_rate / STREAM_LOSS_DIVISOR
         if is_lost or state.cut_count:
             return
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms

@@ -84,17 +84,17 @@ class NetworkPlan:
     # The delay of a frame (a batch of messages) is ``min_delay_ms`` plus an exponentially distributed time
     # with this mean.
     mean_delay_ms: float = 0.3
-    loss: float = 0.0  # fraction of frames
-    duplication: float = 0.0
+    loss_rate: float = 0.0  # fraction of frames
+    duplication_rate: float = 0.0
 
     # Whether links deliver frames in order, like TCP connections.
     keeps_order: bool = True
 
     # Mean delay of a very late duplicate.
-    replay_ms: float = 0.0
+    late_duplicate_delay_ms: float = 0.0
 
     # A link drops frames while this many are in flight.
-    max_frames: int = 1000
+    max_frames_in_flight: int = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,16 +102,16 @@ class SnapshotPlan:
     """Settings for taking and transferring snapshots."""
 
     # A snapshot is taken after this many bytes of log. 0 disables this trigger.
-    log_bytes: int = 0
+    trigger_bytes: int = 0
 
     # A small store takes a snapshot after this many entries. 0 disables this trigger.
-    log_entries: int = 0
+    trigger_entries: int = 0
 
     # Approximate number of entries retained in memory for slow followers.
-    margin: int = 0
+    retained_entries: int = 0
 
     # Mean extra delay per transferred chunk.
-    stream_ms: float = 0.1
+    chunk_delay_ms: float = 0.1
 
     # Timeout for a transfer that makes no progress.
     timeout_ms: float = 5_000.0
@@ -122,16 +122,16 @@ class FeaturesPlan:
     """Settings for requests other than plain puts and deletes."""
 
     # The fraction of all writes that use these features.
-    share: float
+    write_fraction: float
 
     # The lease TTLs to choose from.
-    ttl_ms: tuple[int, ...]
+    ttl_choices_ms: tuple[int, ...]
 
     # Approximate number of changes that the history retains.
-    keep: int
+    retained_changes: int
 
     # Mean polling interval of the watch client.
-    watch_ms: float
+    watch_interval_ms: float
 
     # Limits on how much one command may read and change. Each process picks one at random.
     work_limits: tuple[int, ...] = (MAX_WORK,)
@@ -159,64 +159,66 @@ class SimulationPlan:
     clock_drift: float = 0.0
 
     # (fault kind, mean occurrences per virtual second) pairs.
-    faults: tuple[tuple[str, float], ...] = ()
+    fault_rates: tuple[tuple[str, float], ...] = ()
 
     # Mean time for which a node stays down, partitioned or paused.
     outage_ms: float = 1000.0
 
     # Duration of the fault injection phase.
     duration_ms: float = 0.0
-    clients: int = 0
-    keys: int = 0
+    client_count: int = 0
+    key_count: int = 0
 
     # Mean delay between a client's requests.
     think_ms: float = 0.0
 
-    timeout_ms: float = 0.0
+    request_timeout_ms: float = 0.0
 
-    reads: float = 0.0
+    read_fraction: float = 0.0
     # The fraction of reads that may be served under the leader lease.
-    lease_reads: float = 0.0
+    lease_read_fraction: float = 0.0
     # The fraction of plain writes that are conditional.
-    conditions: float = 0.0
-    value_bytes: int = 0
+    conditional_write_fraction: float = 0.0
+    max_value_bytes: int = 0
 
     # Whether an extra client waits for all members to confirm entries, as with ``replicated=all``.
-    confirms: bool = False
+    has_replication_ack_client: bool = False
 
     # The number of spare servers that can be added. 0 disables random membership changes.
-    spares: int = 0
-    features: FeaturesPlan = FeaturesPlan(share=0.0, ttl_ms=(1000,), keep=1000, watch_ms=1000.0)
+    spare_count: int = 0
+    features: FeaturesPlan = FeaturesPlan(
+        write_fraction=0.0, ttl_choices_ms=(1000,), retained_changes=1000, watch_interval_ms=1000.0
+    )
 
     # Whether an operator replaces members that have lost their disks.
     replaces_members: bool = False
 
     # The initial members start within this time, and bootstrap the cluster. With 0, the cluster already
     # exists.
-    latest_start_ms: float = 0.0
+    bootstrap_window_ms: float = 0.0
 
     # The gray failure (such as a very slow disk) to test at the end of the run, or "" for none.
-    trial: str = ""
+    gray_failure: str = ""
     intervals: TaskIntervals = TaskIntervals()
 
     # The clusters that this cluster was restored from.
-    former_ids: tuple[str, ...] = ()
+    former_cluster_ids: tuple[str, ...] = ()
 
     # Whether nodes repair corruption at startup.
-    repairs: bool = False
+    repairs_corruption: bool = False
 
     # Memory per node, which limits its log and history. 0 means unlimited.
     memory_bytes: int = 0
 
     # Interval between scrubs (file integrity checks). 0 disables scrubbing.
-    scrub_ms: float = 0.0
+    scrub_interval_ms: float = 0.0
 
     # The size limit of each server's archive (its on-disk history of changes), in the order of
     # ``server_names``. 0 means no archive. With an empty tuple, the nodes have neither archives nor wall
     # clocks.
-    archives: tuple[int, ...] = ()
+    archive_limits_bytes: tuple[int, ...] = ()
 
-    archive_ms: float = 86_400_000.0
+    archive_retention_ms: float = 86_400_000.0
 
     @property
     def cluster_id(self) -> str:
@@ -226,7 +228,7 @@ class SimulationPlan:
     @property
     def server_names(self) -> tuple[NodeId, ...]:
         """All servers, sorted: the initial members, then the spares."""
-        return tuple(NodeId(f"n{number}") for number in range(1, self.size + self.spares + 1))
+        return tuple(NodeId(f"n{number}") for number in range(1, self.size + self.spare_count + 1))
 
     @property
     def membership(self) -> Membership:
@@ -251,7 +253,7 @@ class ScheduledFault:
 def draw_fault_schedule(random: Random, plan: SimulationPlan) -> list[ScheduledFault]:
     """Draw each fault kind's times from a Poisson process, and return all faults in chronological order."""
     occurrences: list[tuple[float, str]] = []
-    for kind, per_second in plan.faults:
+    for kind, per_second in plan.fault_rates:
         at_ms = random.expovariate(per_second / 1000)
         while at_ms < plan.duration_ms:
             occurrences.append((at_ms, kind))

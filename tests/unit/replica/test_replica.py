@@ -300,7 +300,7 @@ def test_a_restarted_node_replays_its_log() -> None:
 
 
 def test_a_batch_that_is_stuck_holds_up_those_that_would_overgrow_the_session_table() -> None:
-    cluster = Cluster(limits=ReplicaLimits(max_batch_span=3))
+    cluster = Cluster(limits=ReplicaLimits(max_inflight_seq_span=3))
     cluster.elect()
     follower = cluster.followers[0]
     cluster.drop = {Propose}

@@ -25,7 +25,7 @@ NAME = Path("/data/wal-1.log")
 
 def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
     plans = [maybe_add_disk_replacements(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
-    swapping = [plan for plan in plans if {kind for kind, _ in plan.faults} & set(DISK_REPLACEMENTS)]
+    swapping = [plan for plan in plans if {kind for kind, _ in plan.fault_rates} & set(DISK_REPLACEMENTS)]
     assert 30 < len(swapping) < 100
     assert min(plan.size for plan in swapping) == 3
 
@@ -41,7 +41,7 @@ def test_the_others_are_as_they_were_drawn() -> None:
 @pytest.mark.deep
 def test_initial_members_create_their_cluster_under_faults() -> None:
     """... and it serves them: each run ends with that."""
-    seeds = [seed for seed in range(200) if BOOTSTRAP_FAULT in dict(Simulation(seed).plan.faults)][:6]
+    seeds = [seed for seed in range(200) if BOOTSTRAP_FAULT in dict(Simulation(seed).plan.fault_rates)][:6]
     reports = [play(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6
     assert sum(report.probes["initial member ended before it joined"] for report in reports) > 5

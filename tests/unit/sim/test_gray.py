@@ -27,15 +27,15 @@ def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
     gray = [maybe_add_gray_failures(plan, Random(seed)) for seed, plan in enumerate(plans)]
     changed = [one for one, plan in zip(gray, plans, strict=True) if one is not plan]
     assert 30 < len(changed) < 90
-    assert {plan.trial for plan in changed} == set(TRIALS)
-    assert {kind for plan in changed for kind, _ in plan.faults} >= set(GRAY_FAULTS)
+    assert {plan.gray_failure for plan in changed} == set(TRIALS)
+    assert {kind for plan in changed for kind, _ in plan.fault_rates} >= set(GRAY_FAULTS)
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("trial", TRIALS)
 def test_a_cluster_with_one_gray_failure_serves(trial: str) -> None:
     """Further seeds are tried by ``raftkv simulate``."""
-    report = play(next(seed for seed in range(60) if Simulation(seed).plan.trial == trial))
+    report = play(next(seed for seed in range(60) if Simulation(seed).plan.gray_failure == trial))
     assert report.failure is None
     assert report.probes[f"trial {trial}"] == 1
 

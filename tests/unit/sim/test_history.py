@@ -136,7 +136,7 @@ class GroupRemoved(HistorySimulation):
     """A group joins, changes settings and leaves. The clocks are set back before it leaves, or afterwards."""
 
     def __init__(self, *, is_set_back_first: bool) -> None:
-        super().__init__(0, plan=HistoryPlan(size=1, joins=True, duration_ms=0.0))
+        super().__init__(0, plan=HistoryPlan(node_count=1, adds_second_group=True, duration_ms=0.0))
         self._is_set_back_first = is_set_back_first
 
     async def run_scenario(self) -> None:

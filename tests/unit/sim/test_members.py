@@ -18,13 +18,13 @@ from raftkv.sim.world.world import SimWorld
 
 def test_some_seeds_have_spares_and_damage_nothing() -> None:
     plans = [maybe_add_spare_servers(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
-    changing = [plan for plan in plans if plan.spares]
+    changing = [plan for plan in plans if plan.spare_count]
     assert 30 < len(changing) < 90
     for plan in plans:
-        kinds = {kind for kind, _ in plan.faults}
-        assert (MEMBER_CHANGE in kinds) == bool(plan.spares)
-        assert not (plan.spares and "flipped_bit" in kinds)
-        assert len(plan.server_names) == plan.size + plan.spares
+        kinds = {kind for kind, _ in plan.fault_rates}
+        assert (MEMBER_CHANGE in kinds) == bool(plan.spare_count)
+        assert not (plan.spare_count and "flipped_bit" in kinds)
+        assert len(plan.server_names) == plan.size + plan.spare_count
         assert plan.server_names[: plan.size] == plan.membership.voters
 
 
@@ -54,7 +54,7 @@ def test_every_change_is_drawn() -> None:
 @pytest.mark.deep
 def test_members_change_in_some_runs() -> None:
     """... and clients are served by those who are members then: each run ends with that."""
-    seeds = [seed for seed in range(60) if Simulation(seed).plan.spares][:6]
+    seeds = [seed for seed in range(60) if Simulation(seed).plan.spare_count][:6]
     reports = [play(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6
     assert sum(report.probes["members changed"] for report in reports) > 5

@@ -26,4 +26,4 @@ def test_who_dismisses_a_peer_and_wants_it_again_is_linked_both_ways() -> None:
 
 def is_quiet(sim: Simulation) -> bool:
     """Whether its nodes all start with a cluster."""
-    return sim.plan.size == 3 and not sim.plan.spares and not sim.plan.latest_start_ms
+    return sim.plan.size == 3 and not sim.plan.spare_count and not sim.plan.bootstrap_window_ms

@@ -15,7 +15,12 @@ from raftkv.sim.run import Simulation
 from raftkv.sim.world.plan import SimulationPlan
 
 QUIET = SimulationPlan(
-    duration_ms=3_000.0, outage_ms=200.0, timeout_ms=1_000.0, clients=1, keys=1, think_ms=100.0
+    duration_ms=3_000.0,
+    outage_ms=200.0,
+    request_timeout_ms=1_000.0,
+    client_count=1,
+    key_count=1,
+    think_ms=100.0,
 )
 
 
@@ -26,7 +31,9 @@ QUIET = SimulationPlan(
 def test_only_members_that_cannot_repair_their_data_are_replaced(
     fault: str, repairs: bool, replacements: int
 ) -> None:
-    done = play_and_report(Simulation(0, plan=replace(QUIET, faults=((fault, 5.0),), repairs=repairs)))
+    done = play_and_report(
+        Simulation(0, plan=replace(QUIET, fault_rates=((fault, 5.0),), repairs_corruption=repairs))
+    )
     assert done.failure is None, done.trace
     assert done.probes[f"fault {fault}"]
     assert done.probes["member replaced after the faults"] == replacements
@@ -44,5 +51,5 @@ def test_an_ailment_in_a_sharded_store_is_noticed(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.deep
 def test_a_small_archive_may_not_warn_without_a_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Archive, "_evicted_change_age_ms", 1_000)
-    plan = HistoryPlan(duration_ms=2_000.0, size=1, archives=(SETTINGS_ARCHIVE_BYTES,))
+    plan = HistoryPlan(duration_ms=2_000.0, node_count=1, archive_limits_bytes=(SETTINGS_ARCHIVE_BYTES,))
     assert "lacks space for its history" in str(play_and_report(HistorySimulation(0, plan=plan)).failure)

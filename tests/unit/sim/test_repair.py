@@ -24,13 +24,13 @@ def test_a_scenario(name: str) -> None:
 def play_with_repairs(seed: int) -> SimulationReport:
     """A random run in which bits flip often. In every other one, nodes also scrub their files."""
     plan = draw_base_plan(Random(f"repairs of {seed}"))
-    faults = {**dict(plan.faults), "flipped_bit": 6_000 / plan.duration_ms}
+    faults = {**dict(plan.fault_rates), "flipped_bit": 6_000 / plan.duration_ms}
     plan = replace(
         plan,
         size=max(3, plan.size),
-        faults=tuple(faults.items()),
-        repairs=True,
-        scrub_ms=plan.duration_ms / 5 * (seed % 2),
+        fault_rates=tuple(faults.items()),
+        repairs_corruption=True,
+        scrub_interval_ms=plan.duration_ms / 5 * (seed % 2),
     )
     return play_and_report(Simulation(seed, consensus=("raft", "paxos", "mixed")[seed % 3], plan=plan))
 

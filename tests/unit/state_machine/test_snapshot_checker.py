@@ -22,7 +22,7 @@ def surveyed(chunks: list[bytes]) -> SnapshotChecker:
 def test_it_says_what_there_is() -> None:
     machine = sample()
     survey = surveyed(chunks_of(machine))
-    assert (survey.revision, survey.keys) == (machine.store.revision, 3_001)
+    assert (survey.revision, survey.key_count) == (machine.store.revision, 3_001)
 
 
 def without_a_row(chunks: list[bytes]) -> list[bytes]:

@@ -59,7 +59,7 @@ def test_a_backup_says_what_it_is() -> None:
     content = backup_of(machine().export())
     summary, survey = checked(files_with(content))
     assert (summary.source, summary.meta, summary.size_bytes) == (OLD, META, len(content))
-    assert (survey.keys, survey.revision) == (2_500, 2_500)
+    assert (survey.key_count, survey.revision) == (2_500, 2_500)
     other, _ = checked(files_with(backup_of(machine(2_499).export())))
     assert other.digest != summary.digest
 
