@@ -249,8 +249,8 @@ class _ShardedStoreDownloader:
         groups = sorted(table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
         if groups[0].cluster_id != self._initial_cluster_id:
             raise BackupError(
-                f"no backup was made, because the cluster at {self._initial_endpoint} isn't a group of its store: "
-                "it was removed or replaced, or was restored and is waiting for raftkv shards confirm"
+                f"no backup was made, because the cluster at {self._initial_endpoint} isn't a group of its "
+                "store: it was removed or replaced, or was restored and is waiting for raftkv shards confirm"
             )
         return {group.name: self._get_group_reader(group.cluster_id, group.urls) for group in groups}
 

@@ -2,9 +2,9 @@
 
 A *batch* is the list of commands in one log entry. The cost of applying a command is measured in *steps* of
 one to two microseconds (``state_machine/commands/cost.py``). Once a batch has cost more than
-``postpone_threshold_steps``, the state machine *postpones* its remaining commands: it skips them, and they must be
-replicated again. To avoid that, the queue estimates each command's cost from earlier batches, and fills a
-batch only with commands that it expects to be applied.
+``postpone_threshold_steps``, the state machine *postpones* its remaining commands: it skips them, and they
+must be replicated again. To avoid that, the queue estimates each command's cost from earlier batches, and
+fills a batch only with commands that it expects to be applied.
 
 The estimates are local to this node. A wrong estimate affects performance, but not correctness.
 """

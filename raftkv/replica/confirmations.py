@@ -9,7 +9,8 @@ that index.
 - The leader is queried too, which makes it send any entries that it has deferred for idle followers
   (``wake_followers``).
 - A member confirms an index once the entry is both applied *and* durable on its own disk. After a restart, it
-  serves no stale (local) reads until it has reapplied that entry (``FollowerHandler._maybe_mark_up_to_date``).
+  serves no stale (local) reads until it has reapplied that entry
+  (``FollowerHandler._maybe_mark_up_to_date``).
 - A request waits for all members of the latest committed membership and of any later membership in the log,
   so it stops waiting for a member once that member's removal commits. A node that learns of its removal
   serves no stale reads until it applies an entry that adds it back (``Replica._update_is_member``).

@@ -362,7 +362,10 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
         owner = owner or header.owner
         check_owner(path, header.owner, owner)
         if next_batch is not None and header.first_batch_number != next_batch:
-            problem = f"begins with batch {header.first_batch_number}, but the previous segment ends at {next_batch - 1}"
+            problem = (
+                f"begins with batch {header.first_batch_number}, but the previous segment "
+                f"ends at {next_batch - 1}"
+            )
             raise corruption_error(path, 0, problem)
         scan = SegmentScan(path, data, header, is_last=path == paths[-1])
         yield scan

@@ -216,8 +216,8 @@ class Wal:
         return FatalNodeError(
             f"{path}: {description} was deleted, moved or replaced while the node ran. The node stops, and "
             "may have lost writes that it has acknowledged. If it was moved, move it back. If not, it is "
-            f"lost. {format_member_replacement_advice(self._owner.node_id)}. If this is the only member, restore a "
-            "backup instead",
+            f"lost. {format_member_replacement_advice(self._owner.node_id)}. If this is the only member, "
+            "restore a backup instead",
             EXIT_CORRUPT,
         )
 

@@ -81,8 +81,8 @@ class TcpAcceptor:
                 # Serve IPv4 with a separate socket. A dual-stack socket would report clients as
                 # ::ffff:a.b.c.d, which --trusted-proxy wouldn't match.
                 self._listening_sockets.append(
-                    _create_listening_socket(socket.AF_INET, ("0.0.0.0", self.port))
-                )  # noqa: S104
+                    _create_listening_socket(socket.AF_INET, ("0.0.0.0", self.port))  # noqa: S104
+                )
         except OSError:
             for listener in self._listening_sockets:
                 listener.close()

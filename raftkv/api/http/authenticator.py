@@ -50,7 +50,7 @@ _MAX_CACHED_CREDENTIALS = 10_000
 # characters, so a header can't match such an entry.
 _COMMON_NAME_PREFIX = "\0"
 _NODE_CERTIFICATE_KEY = "\0\0"
-_ETCD_TOKEN_PREFIX = "\n"
+_ETCD_LOGIN_PREFIX = "\n"
 
 
 class RequestAuthenticator:
@@ -61,7 +61,7 @@ class RequestAuthenticator:
         self._credential_verifier = Authenticator(database.accounts)
 
         # Keyed by the ``Authorization`` header value, ``_COMMON_NAME_PREFIX`` plus a certificate's common
-        # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_TOKEN_PREFIX`` plus a token that was sent to etcd's API.
+        # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_LOGIN_PREFIX`` plus a token that was sent to etcd's API.
         self._database_cache: dict[str, UserDatabase] = {}
 
     def _get_cached_database(self, headers: MultiMapping[str]) -> UserDatabase | None:
@@ -226,13 +226,14 @@ class RequestAuthenticator:
         """
         login_tokens = self.database.etcd_tokens
         is_login_token = token.startswith(ETCD_LOGIN_PREFIX)
-        # ``validate_and_touch_token`` returns whether the token is known and unexpired, and resets its idle timer.
+        # ``validate_and_touch_token`` returns whether the token is known and unexpired, and resets its idle
+        # timer.
         if is_login_token and not login_tokens.validate_and_touch_token(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)
             if not login_tokens.validate_and_touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        cache_key = _ETCD_TOKEN_PREFIX + token
+        cache_key = _ETCD_LOGIN_PREFIX + token
         database = self._database_cache.get(cache_key)
         if database is None:
             session = (

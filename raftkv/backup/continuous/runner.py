@@ -448,7 +448,8 @@ class ContinuousBackup:
             if table.cluster_id not in self._groups:
                 return (
                     f"{table.endpoint} now belongs to another cluster ({table.cluster_id}, not "
-                    f"{self._home_cluster_id}). If it was restored or recreated, restart this command with a new path"
+                    f"{self._home_cluster_id}). If it was restored or recreated, restart this command with "
+                    "a new path"
                 )
         return None
 

@@ -116,7 +116,10 @@ def render_summary(nodes: Sequence[ObservedNode]) -> Text:
     # During a membership change, there are two voter sets, and each needs a majority.
     voter_sets = leader.voter_sets or [members]
     spare_voters = min(_count_voters_beyond_majority(voters, connected) for voters in voter_sets)
-    text = f"Leader {leader.name}, term {leader.get_reported_int('term')}. {len(connected)} of {len(members)} nodes up. "
+    text = (
+        f"Leader {leader.name}, term {leader.get_reported_int('term')}. "
+        f"{len(connected)} of {len(members)} nodes up. "
+    )
     advice = f" Start or reconnect {', '.join(sorted(disconnected))}." if disconnected else ""
     if spare_voters < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")

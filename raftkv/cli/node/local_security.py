@@ -50,7 +50,10 @@ def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup
         token_path.write_text(f"{token_hex(32)}\n", "ascii")
     serve_options = [f"--root-token-file={token_path}"]
     env_paths = {CA_VARIABLE: ca.path, TOKEN_FILE_VARIABLE: token_path}
-    curl_options = f' --cacert {_quote_absolute_path(ca.path)} -H "Authorization: Bearer $(cat {_quote_absolute_path(token_path)})"'
+    curl_options = (
+        f' --cacert {_quote_absolute_path(ca.path)} -H "Authorization: Bearer $(cat '
+        f'{_quote_absolute_path(token_path)})"'
+    )
     cli_options = f" --ca {_quote_absolute_path(ca.path)} --token-file {_quote_absolute_path(token_path)}"
     if client_cert_auth:
         _, certificate, key = ca.issue_user_cert("client")

@@ -70,7 +70,8 @@ class BaseLock:
         # The lease is set from the start of an acquisition, but the token only once it has succeeded.
         self._kept_lease: AsyncKeptLease | None = None
         self._fencing_token: int | None = None
-        # Set by ``leader.campaign_until_stopped``, so that all acquisitions of one campaign share a retry state.
+        # Set by ``leader.campaign_until_stopped``, so that all acquisitions of one campaign share a retry
+        # state.
         self._campaign_retry_state: RetryState | None = None
         self._entry_key = b""
         # Why the lock was last lost, or "" if it wasn't.

@@ -248,7 +248,8 @@ class ShardLocator:
     def admit_key_request(self, key: bytes) -> None:
         """Check that this group serves ``key``, and count the request in the shard's load."""
         shards = self._machine.shards
-        # Internal keys start with a zero byte. ``shard_of_stored_key`` returns None for those that are in no shard.
+        # Internal keys start with a zero byte. ``shard_of_stored_key`` returns None for those that are in no
+        # shard.
         shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_stored_key(key)
         if shards is None or shard is None:
             return
@@ -311,7 +312,7 @@ class ShardLocator:
         """Count a batch's commands in the load of the shard that they all belong to."""
         if not commands:
             return
-        with suppress(MultipleShardsError):
+        with suppress(MultipleShardsError, IndexError):
             shard = shards.shard_of_command(commands[0])
             # Commands without a shard count towards shard 0.
             self.load_tracker.request_counts[shard or 0] += len(commands)
@@ -394,7 +395,8 @@ class ShardLocator:
         Return None if there are no such keys.
         """
         shards = self.shards
-        # ``may_have_rows`` indicates leftovers of an earlier move, and ``last_chunk_number`` a partially imported copy.
+        # ``may_have_rows`` indicates leftovers of an earlier move, and ``last_chunk_number`` a partially
+        # imported copy.
         if shards is None or not any(
             (local_shard.may_have_rows or local_shard.last_chunk_number) and not is_serving
             for local_shard, is_serving in zip(shards.local_shards, shards.serves_shard, strict=True)

@@ -144,7 +144,7 @@ class RestoreConfirmation:
         self._connect = connect
         self._change_table = change_table
         self._ancestor_cluster_ids = ancestors
-        self._replace = replace
+        self._replaces_old_groups = replace
 
     async def commit_new_table(
         self, addresses: Mapping[str, Sequence[str]], deadline: float
@@ -170,7 +170,7 @@ class RestoreConfirmation:
             return ConfirmationResult(old_table, incomplete_shards=[])
         try:
             reports = await self._adopt_clusters(old_table, clusters, deadline)
-            if self._replace:
+            if self._replaces_old_groups:
                 await self._fence_old_incarnations(old_table, new_groups, deadline)
             table = await self._change_table(
                 lambda current: self._build_new_table(current, old_table, clusters, reports), deadline
@@ -188,7 +188,10 @@ class RestoreConfirmation:
             if owner.group in shards_by_group and not shards_by_group[owner.group][shard].has_complete_copy
         ]
         logger.warning(
-            "Restore confirmed", groups=new_groups, replace=self._replace, incomplete_shards=incomplete
+            "Restore confirmed",
+            groups=new_groups,
+            replace=self._replaces_old_groups,
+            incomplete_shards=incomplete,
         )
         return ConfirmationResult(table, incomplete)
 
@@ -214,13 +217,13 @@ class RestoreConfirmation:
                 if table.home in addresses:
                     raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
                 del group_urls[table.home]
-                if is_home_restored and not self._replace:
+                if is_home_restored and not self._replaces_old_groups:
                     has_new_addresses = set(home.urls).isdisjoint(table_urls[table.home])
                     if has_new_addresses:
                         _require_group_addresses([name for name in group_urls if name not in addresses])
             # The clusters being replaced may still be running, and may know of groups that are in no backup.
             candidate_urls = list(group_urls.values())
-            if self._replace and is_home_restored:
+            if self._replaces_old_groups and is_home_restored:
                 candidate_urls.extend(table_urls.values())
             unprobed = [
                 urls
@@ -244,7 +247,7 @@ class RestoreConfirmation:
         clusters = {name: clusters_by_urls[urls] for name, urls in group_urls.items()}
 
         # A removed group's own copy of the table still lists it, and may be the copy that was selected.
-        if self._replace and is_home_restored:
+        if self._replaces_old_groups and is_home_restored:
             clusters = {name: cluster for name, cluster in clusters.items() if not cluster.is_removed}
         return table, {table.home: home, **clusters}
 
@@ -288,7 +291,7 @@ class RestoreConfirmation:
         for name, cluster in clusters.items():
             if reason := self._find_rejection_reason(old_table, name, cluster, home_id):
                 raise ChangeRefused(f"nothing was changed: the cluster at {','.join(cluster.urls)} {reason}")
-        if new_groups and not self._replace:
+        if new_groups and not self._replaces_old_groups:
             if live := [name for name in clusters if name not in new_groups]:
                 raise ChangeRefused(
                     f"nothing was changed: {', '.join(new_groups)} would serve together with "
@@ -342,7 +345,7 @@ class RestoreConfirmation:
 
     def _choose_store_id(self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]) -> str:
         """Return the old store's id if it is replaced. A separate store takes its home cluster's id."""
-        return old_table.store_id if self._replace else clusters[old_table.home].state.cluster_id
+        return old_table.store_id if self._replaces_old_groups else clusters[old_table.home].state.cluster_id
 
     async def _adopt_clusters(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
@@ -406,7 +409,7 @@ class RestoreConfirmation:
         if not is_home_restored and current_ids != _collect_cluster_ids(old_table.groups):
             raise ChangeRefused("the groups were changed concurrently")
 
-        fenced = _list_fenced_cluster_ids(old_table, clusters) if self._replace else ()
+        fenced = _list_fenced_cluster_ids(old_table, clusters) if self._replaces_old_groups else ()
 
         if not is_home_restored:
             # The shard owners and the pending group removals are still valid.

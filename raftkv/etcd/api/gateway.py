@@ -4,7 +4,8 @@ Each message of a stream is sent as one line in exactly one HTTP chunk, or as on
 rely on this framing.
 
 A call sets two flags on its connection, which select the timeouts in ``connection_limits.py``: ``is_watcher``
-marks a long-running stream, and ``has_pausable_streams`` keeps the connection open even if the client stops reading.
+marks a long-running stream, and ``has_pausable_streams`` keeps the connection open even if the client stops
+reading.
 """
 
 from __future__ import annotations

@@ -69,6 +69,6 @@ class ClusterConflictMonitor:
         self._stops_on_conflict = False
         other_cluster = f"cluster {hello.cluster_id} (according to {hello.node_id} at {hello.client_url})"
 
-        # ``write_conflict_marker`` writes a marker file that prevents restarts, and returns the error to stop with.
-        # The write blocks the event loop on purpose: the node must not serve requests meanwhile.
+        # ``write_conflict_marker`` writes a marker file that prevents restarts, and returns the error to stop
+        # with. The write blocks the event loop on purpose: the node must not serve requests meanwhile.
         self._on_conflict(write_conflict_marker(self._files, self._config.data_dir, other_cluster))

@@ -171,7 +171,8 @@ class ResponseChecker:
         except CompactedError as compacted:
             if revision >= compacted.oldest_revision:
                 raise InvariantViolation(
-                    f"a read at {revision} fails as compacted, but revision {compacted.oldest_revision} is retained"
+                    f"a read at {revision} fails as compacted, but revision {compacted.oldest_revision} is "
+                    "retained"
                 ) from None
             self._world.probes["history compacted"] += 1
             return

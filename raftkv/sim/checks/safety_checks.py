@@ -179,8 +179,8 @@ class SafetyChecker:
         durable.unconfirmed_writes = []
         durable.snapshot_index = snapshot.index if snapshot else Index(0)
 
-        # ``log_restart_index`` is the lowest snapshot index that a later startup may use: the start of the log
-        # on disk. This replaces any estimate made by ``DurableState.record_interrupted_startup``.
+        # ``log_restart_index`` is the lowest snapshot index that a later startup may use: the start of the
+        # log on disk. This replaces any estimate made by ``DurableState.record_interrupted_startup``.
         durable.log_restart_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)

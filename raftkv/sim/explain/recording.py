@@ -186,7 +186,8 @@ def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
         case messages.PreVoteReply() | messages.RequestVoteReply():
             candidate_log = nodes[envelope.receiver].log
             voter_log = nodes[envelope.sender].log
-            # ``is_candidate_up_to_date`` tests whether the given log end is at least as recent as the voter's.
+            # ``is_candidate_up_to_date`` tests whether the given log end is at least as recent as the
+            # voter's.
             is_behind = not voter_log.is_candidate_up_to_date(
                 candidate_log.last_index, candidate_log.last_term
             )

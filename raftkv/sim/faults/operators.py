@@ -42,8 +42,8 @@ class MemberReplacer:
     """A simulated operator that replaces one member at a time, even after fault injection has stopped.
 
     ``server.joins`` (the equivalent of ``--join``) marks the phase: False while the old member is being
-    removed, and True while the new member is being added. ``server.has_replaced_disk`` marks a server whose *disk*
-    was replaced, until it is a voter again.
+    removed, and True while the new member is being added. ``server.has_replaced_disk`` marks a server whose
+    *disk* was replaced, until it is a voter again.
     """
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:

@@ -49,7 +49,7 @@ class _FaultyArchiveFile(ArchiveFile):
     @property
     def _db(self) -> apsw.Connection:
         if self._disk.injected_error is not None:
-            raise self._disk.error()
+            raise self._disk.injected_error()
         return super()._db
 
     @contextmanager

@@ -571,7 +571,7 @@ class SimServer:
 
 
 class SimFrontEnd:
-    """A stub front end that serves no protocol. It only maintains ``SimServer.is_open_to_clients`` for the clients."""
+    """A stub front end that serves no protocol. It only maintains ``SimServer.is_open_to_clients``."""
 
     def __init__(self, server: SimServer) -> None:
         self._server = server

@@ -126,9 +126,9 @@ class Prepare(OfMove, frozen=True, tag=3):
 class Import(OfMove, frozen=True, tag=4):
     """On the target: store one chunk of the shard, which was read at the source's ``revision``.
 
-    ``number`` identifies the copy of the shard, and this chunk's position in it (``moves.make_chunk_number``).
-    ``rows`` is None in the first chunk after all rows were sent. Leases without keys are only sent from that
-    chunk onward.
+    ``number`` identifies the copy of the shard, and this chunk's position in it
+    (``moves.make_chunk_number``). ``rows`` is None in the first chunk after all rows were sent. Leases
+    without keys are only sent from that chunk onward.
     """
 
     number: _Revision

@@ -107,7 +107,8 @@ class LocalShard(NamedTuple):
     # Whether the group may store keys of the shard, other than those of a copy that is being imported. They
     # must be deleted (``steps.Sweep``) before a new copy can be imported.
     may_have_rows: bool = False
-    # The number of the last chunk imported from the source group (see ``moves.make_chunk_number``), or 0 if none.
+    # The number of the last chunk imported from the source group (see ``moves.make_chunk_number``), or 0 if
+    # none.
     last_chunk_number: int = 0
     # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
     frozen_revision: int = 0
@@ -332,11 +333,14 @@ class GroupShardState:
                 return f"group {self.group_name} was removed from the store. Use the nodes of another group"
             case GroupStatus.REPLACED:
                 return (
-                    f"this cluster was group {self.group_name}, and a restored one has replaced it. Use the nodes "
-                    "of that one, and stop these"
+                    f"this cluster was group {self.group_name}, and a restored one has replaced it. Use the "
+                    "nodes of that one, and stop these"
                 )
             case _ if self.membership.home_incarnation:
-                return f"group {self.group_name} waits for the home cluster to confirm it. All groups must be running"
+                return (
+                    f"group {self.group_name} waits for the home cluster to confirm it. All "
+                    "groups must be running"
+                )
             case _:
                 return (
                     f"group {self.group_name} was restored, and serves nothing until you run raftkv shards "

@@ -375,7 +375,9 @@ def test_a_running_callback_finishes_before_python_shuts_down(url: str) -> None:
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("ending/")
         calls, began, ending = [], threading.Event(), threading.Event()
-        raftkv.client.sync.view.join_tasks_briefly = lambda tasks: (ending.set(), threads.join_tasks_briefly(tasks))
+        raftkv.client.sync.view.join_tasks_briefly = lambda tasks: (
+            ending.set(), threads.join_tasks_briefly(tasks)
+        )
 
         @view.on_change
         def outlast_the_program(items):

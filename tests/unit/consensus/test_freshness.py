@@ -1,5 +1,5 @@
-"""``ConsensusNode.up_to_date_at_ms``: since when a stale read may be out of date. It may be too old, never too
-young.
+"""``ConsensusNode.up_to_date_at_ms``: since when a stale read may be out of date. It may be too old, never
+too young.
 """
 
 from __future__ import annotations
