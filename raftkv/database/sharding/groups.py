@@ -9,8 +9,7 @@ metadata.
 the local group or to a node of another group.
 
 A call is sent as a method name and positional arguments, and the other group may run an earlier release.
-Method names, argument order and result fields are therefore a wire format, and must stay compatible. That is
-why terse names such as ``keep``, ``rest`` and ``left`` remain.
+The names in ``_RPC_METHODS``, and the order of arguments and result fields, are therefore a wire format.
 """
 
 from __future__ import annotations
@@ -353,6 +352,28 @@ class GroupRpcHandler:
         return GroupStatus.MEMBER
 
 
+# The callable methods, by the name that is sent. These names are part of the protocol: never change them.
+_RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
+    "state": GroupRpcHandler.state,
+    "table": GroupRpcHandler.table,
+    "is_empty": GroupRpcHandler.is_empty,
+    "steps": GroupRpcHandler.steps,
+    "pinned": GroupRpcHandler.pinned,
+    "pins": GroupRpcHandler.pins,
+    "rows": GroupRpcHandler.rows,
+    "changes": GroupRpcHandler.changes,
+    "freeze": GroupRpcHandler.freeze,
+    "rest": GroupRpcHandler.rest,
+    "left": GroupRpcHandler.left,
+    "accounts": GroupRpcHandler.accounts,
+    "accounts_version": GroupRpcHandler.accounts_version,
+    "keep": GroupRpcHandler.keep,
+    "report": GroupRpcHandler.report,
+    "fence": GroupRpcHandler.fence,
+}
+_WIRE_NAMES = {method: name for name, method in _RPC_METHODS.items()}
+
+
 def _make_rpc_stub(
     method: Callable[Concatenate[GroupRpcHandler, P], Awaitable[T]],
     decode_result: Callable[[Any], T] | None = None,
@@ -361,10 +382,11 @@ def _make_rpc_stub(
 
     ``decode_result`` restores the types of the result, which arrives as plain lists and numbers.
     """
+    wire_name = _WIRE_NAMES[method]
 
     async def call(client: GroupClient, /, *arguments: P.args, **options: P.kwargs) -> T:
         deadline = cast(float, options["deadline"])
-        result = await client._channel.call(method.__name__, *arguments, deadline=deadline)
+        result = await client._channel.call(wire_name, *arguments, deadline=deadline)
         return cast(T, result) if decode_result is None else decode_result(result)
 
     return call
@@ -404,12 +426,6 @@ class GroupClient:
     keep = _make_rpc_stub(GroupRpcHandler.keep)
     report = _make_rpc_stub(GroupRpcHandler.report, GroupStatus)
     fence = _make_rpc_stub(GroupRpcHandler.fence)
-
-
-# The handler exposes exactly the methods that ``GroupClient`` has stubs for.
-_RPC_METHODS = {
-    name: getattr(GroupRpcHandler, name) for name in vars(GroupClient) if not name.startswith("_")
-}
 
 
 def _read_account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.sharding.groups import GroupClient, GroupRpcHandler, GroupState
+from raftkv.database.sharding.groups import _RPC_METHODS, GroupClient, GroupState
 from raftkv.errors import BadRequest
 from raftkv.state_machine.engine.sharding.copying import ShardChunk, ShardMetadataPage
 from raftkv.state_machine.engine.shards import GroupStatus
@@ -23,8 +23,8 @@ RELEASED = {
     "pinned": "shards",
     "rows": "shards after",
     "changes": "shards since",
-    "freeze": "home lot since copied_ms",
-    "rest": "lot copied_ms after",
+    "freeze": "home shard_epochs since copy_started_ms",
+    "rest": "shard_epochs copy_started_ms after",
     "left": "shards after",
     "accounts": "",
     "accounts_version": "",
@@ -49,11 +49,11 @@ class Recorder:
 @pytest.mark.parametrize("name", RELEASED)
 def test_a_method_takes_the_released_arguments(name: str) -> None:
     """They can't be passed by name, because only their position is sent."""
-    _, *arguments, deadline = inspect.signature(getattr(GroupRpcHandler, name)).parameters.values()
+    _, *arguments, deadline = inspect.signature(_RPC_METHODS[name]).parameters.values()
     assert [each.name for each in arguments] == RELEASED[name].split()
     assert all(each.kind is each.POSITIONAL_ONLY for each in arguments)
     assert deadline.name == "deadline"
-    assert hasattr(GroupClient, name)
+    assert hasattr(GroupClient, _RPC_METHODS[name].__name__)
 
 
 def test_results_have_the_released_fields() -> None:
