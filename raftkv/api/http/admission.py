@@ -29,7 +29,7 @@ from raftkv.database.authorized import UserDatabase
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 
-# How long a status request (``reports_status``) waits for the accounts to catch up.
+# How long a status request (``shows_state``) waits for the accounts to catch up.
 _STATUS_TIMEOUT_S = 0.5
 
 
@@ -92,7 +92,7 @@ class AdmissionController:
         """Authenticate a request, and return a view of the database with the user's permissions.
 
         If this node may have missed account changes, it first catches up, for at most ``timeout_s``. A
-        request for node or cluster status (``reports_status``) waits only briefly, and needs no quorum unless
+        request for node or cluster status (``shows_state``) waits only briefly, and needs no quorum unless
         its credentials require an account lookup (decision 119).
 
         While ``accounts.allows_anonymous`` is true, this returns the unrestricted database, so callers may

@@ -212,7 +212,7 @@ class SafetyChecker:
             raise InvariantViolation(
                 f"repair: {name} continues in {startup.hard_state} after {durable.hard_state}"
             )
-        # ``log_end_before_repair`` is where the node believes that its log ended before the corruption.
+        # ``lost_end`` is where the node believes that its log ended before the corruption.
         known_end = max(get_log_end(entries), startup.lost_end)
         if known_end < min(get_log_end(state.entries) for state in possible_states):
             raise InvariantViolation(
