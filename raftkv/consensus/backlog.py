@@ -41,14 +41,15 @@ class ProposalBacklog:
             # Only a faulty node sends an oversized batch.
             if len(batch) > MAX_ENTRY_BYTES:
                 continue
-            # Each ``slice`` call returns just the entry at ``index``.
-            is_appended = any(
-                log.slice(index, 0, index)[0].data == batch for index in progress.forwarded_indexes
+            is_in_log = any(
+                # ``slice`` returns its first entry regardless of ``max_bytes``.
+                log.slice(index, max_bytes=0, stop=index)[0].data == batch
+                for index in progress.forwarded_indexes
             )
-            if is_appended or (sender, batch) in leader.backlog:
+            if is_in_log or (sender, batch) in leader.backlog:
                 continue
             if not self._count_free_slots(leader, sender):
-                oldest_batch = next(queued for proposer, queued in leader.backlog if proposer == sender)
+                oldest_batch = next(queued for node, queued in leader.backlog if node == sender)
                 leader.backlog.remove((sender, oldest_batch))
             leader.backlog.append((sender, batch))
             self.flush_to_log(leader)
@@ -84,5 +85,5 @@ class ProposalBacklog:
 
     def _count_free_slots(self, leader: Leader, sender: NodeId) -> int:
         """Return how many more batches from ``sender`` may be queued."""
-        queued_count = sum(1 for proposer, _ in leader.backlog if proposer == sender)
+        queued_count = sum(1 for node, _ in leader.backlog if node == sender)
         return self._state.limits.max_backlog_batches - queued_count

@@ -45,20 +45,19 @@ ZERO_TIMESTAMP = ClusterTimestamp(Term(0), 0)
 class LeaderClock:
     """A leader's source of cluster time for one term. ``now_ms`` is always the node's monotonic time."""
 
-    # The cluster time at ``last_progress_at_ms``, before subtracting ``stopped_duration_ms``.
+    # The cluster time at ``last_able_to_commit_at_ms``, before subtracting ``stopped_duration_ms``.
     base_time_ms: float
 
-    # The most that the clock advances between two calls to ``record_progress``.
+    # The most that the clock advances between two calls to ``record_able_to_commit`` (rule 1).
     max_progress_gap_ms: float
 
-    # When this leader was last able to commit. Initially infinite, so that the clock doesn't advance until
-    # the first call to ``record_progress``.
+    # Initially infinite, so that the clock doesn't advance until the first call to ``record_able_to_commit``.
     last_progress_at_ms: float = float("inf")
 
     # The cluster time at which the clock stops, if any. Set while the leader is behind in applying entries.
     stop_time_ms: int | None = None
 
-    # The total time that the clock has spent waiting at earlier stop times.
+    # The total time that the clock has spent stopped at earlier limits.
     stopped_duration_ms: int = 0
 
     def time_at(self, now_ms: float) -> int:
@@ -67,18 +66,18 @@ class LeaderClock:
         unlimited_ms = int(self.base_time_ms + elapsed_ms) - self.stopped_duration_ms
         return unlimited_ms if self.stop_time_ms is None else min(unlimited_ms, self.stop_time_ms)
 
-    def set_stop_time(self, now_ms: float, stop_time_ms: int | None) -> None:
-        """Stop the clock at cluster time ``stop_time_ms``, or immediately if that time has passed.
+    def set_stop_time(self, now_ms: float, limit_ms: int | None) -> None:
+        """Stop the clock at cluster time ``limit_ms``, or immediately if that time has passed.
 
         None lets the clock run again, without jumping ahead. For example, if it stopped at 1,000 and would
         have reached 1,300 by now, it resumes at 1,000, and ``stopped_duration_ms`` grows by 300.
         """
         reached_ms = self.time_at(now_ms)
-        # Clear the old stop time to measure how long it has held the clock back, and discount that time.
+        # Clear the old limit to measure how long it has held the clock back, and discount that time.
         self.stop_time_ms = None
         unlimited_ms = self.time_at(now_ms)
         self.stopped_duration_ms += unlimited_ms - reached_ms
-        self.stop_time_ms = None if stop_time_ms is None else max(stop_time_ms, reached_ms)
+        self.stop_time_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 
     def record_progress(self, now_ms: float) -> None:
         """Record that the leader committed a write at ``now_ms``, or was idle and confirmed by a quorum."""

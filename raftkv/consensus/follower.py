@@ -96,9 +96,10 @@ class FollowerHandler:
     def _maybe_mark_up_to_date(self, leader_commit: Index) -> None:
         """Set ``up_to_date_at_ms`` to now if we have everything that the leader has committed.
 
-        That timestamp bounds the age of stale reads. The commit index must point to an entry from the current
-        term, because a new leader learns what is committed only with its own first commit. After a restart of
-        the whole cluster, no node knows of any commits until then.
+        That timestamp bounds the age of *stale reads*, which are served without asking the leader. The commit
+        index must point to an entry from the current term, because a new leader learns what is committed only
+        with its own first commit. After a restart of the whole cluster, no node knows of any commits until
+        then.
         """
         state = self._state
         if state.commit_index < leader_commit or state.log.term_at(state.commit_index) != state.current_term:

@@ -31,7 +31,7 @@ class HealthTracker:
     def __init__(self, timing: RaftTiming) -> None:
         self._disk_timeout_ms = timing.disk_timeout_ms
 
-        # The caller's reasons, such as a nearly full disk, by the name of the component that reported them.
+        # The caller's reasons, such as a nearly full disk. A *source* names the reporting component.
         self._unhealthy_reasons: dict[str, str] = {}
 
         # The start time of each write that isn't durable yet, oldest first. The consensus node updates this.

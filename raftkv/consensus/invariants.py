@@ -14,9 +14,9 @@ from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import Entry, Index, InvariantViolation, NodeId, Term
 
 
-def check_election_safety(leaders: Mapping[Term, NodeId], leader: NodeId, term: Term) -> None:
-    """Check that a term has at most one leader. ``leaders`` has all leaders seen so far, by term."""
-    recorded_leader = leaders.get(term, leader)
+def check_election_safety(leaders_by_term: Mapping[Term, NodeId], leader: NodeId, term: Term) -> None:
+    """Check that a term has at most one leader, given all the leaders seen so far."""
+    recorded_leader = leaders_by_term.get(term, leader)
     if recorded_leader != leader:
         raise InvariantViolation(f"election safety: both {recorded_leader} and {leader} lead term {term}")
 
@@ -81,4 +81,4 @@ def check_durability(committed: Entry, durable_logs: Collection[Sequence[Entry]]
 
 def _entry_at(log: Log, index: int) -> Entry:
     """Return the entry at ``index``. A slice includes its first entry even with a byte limit of 0."""
-    return log.slice(index, 0, index)[0]  # type: ignore[arg-type]
+    return log.slice(index, max_bytes=0, stop=index)[0]  # type: ignore[arg-type]

@@ -26,7 +26,7 @@ it doesn't matter how late the response is sent.
 Events that might seem to end a grant early:
 
 - *The connection breaks*, and the voter schedules a fast election. The grant still holds, because it is
-  independent of roles, connections and terms (``RaftState.vote_lease_expires_ms``). This is the cost of
+  independent of roles, connections and terms (``RaftState.vote_lease_expires_at_ms``). This is the cost of
   leases: failover, which otherwise takes milliseconds, takes ``lease_ms`` longer.
 - *The voter restarts* and forgets its grant. For ``lease_ms`` after startup, every node behaves as if it had
   granted a lease. This uses the node's current setting, so before you restart a node with a shorter lease,
@@ -66,20 +66,20 @@ def on_lease_grant(state: RaftState, leader: Leader, progress: Progress, grant: 
     The grant is ignored if a quorum has already replied to its heartbeat round, because that round's start
     time is no longer known.
     """
-    for round_number, round_started_ms in leader.unconfirmed_rounds:
+    for round_number, round_started_at_ms in leader.unconfirmed_rounds:
         if round_number == grant.round:
-            start_ms = lease_start_ms(round_started_ms, state.now_ms)
-            expires_ms = start_ms + drift_adjusted_lease_ms(grant.lease_ms, state.timing)
-            progress.vote_lease_expires_ms = max(progress.vote_lease_expires_ms, expires_ms)
+            started_at_ms = lease_start_ms(round_started_at_ms, state.now_ms)
+            expires_at_ms = started_at_ms + drift_adjusted_lease_ms(grant.lease_ms, state.timing)
+            progress.vote_lease_expires_ms = max(progress.vote_lease_expires_ms, expires_at_ms)
 
 
-def lease_start_ms(round_started_ms: float, received_ms: float) -> float:
+def lease_start_ms(round_started_at_ms: float, received_at_ms: float) -> float:
     """Return the start of a grant on the leader's clock, which is the start of its heartbeat round.
 
-    Using ``received_ms`` would be unsafe, because a grant may arrive long after the follower issued it. A
+    Using ``received_at_ms`` would be unsafe, because a grant may arrive long after the follower issued it. A
     mutant in ``tools/mutants/leases.py`` replaces this function to check that tests catch that mistake.
     """
-    return round_started_ms
+    return round_started_at_ms
 
 
 def drift_adjusted_lease_ms(lease_ms: float, timing: RaftTiming) -> float:

@@ -120,15 +120,20 @@ def decode_membership(data: bytes) -> Membership:
             case ["learner", name, ("promote" | "stay") as mode]:
                 learners.append(Learner(check_id(name), promote=mode == "promote"))
             case ["learner", name, ("promote" | "force" | "stay") as mode, replaces]:
-                promote = mode != "stay"
-                is_forced = mode == "force"
-                learners.append(Learner(check_id(name), promote, check_id(replaces), is_forced))
+                learners.append(
+                    Learner(
+                        check_id(name),
+                        promote=mode != "stay",
+                        replaces=check_id(replaces),
+                        is_forced=mode == "force",
+                    )
+                )
             case ["address", name, address]:
                 addresses.append((check_id(name), check_address(address)))
-            case ["run", name, directory, number, raw_id, *memory] if _are_numbers(number, *memory):
+            case ["run", name, directory_id, number, raw_id, *memory] if _are_numbers(number, *memory):
                 incarnation_id = "" if raw_id == "-" else check_id(raw_id)
                 memory_bytes = int(memory[0]) if memory else 0
-                incarnation = Incarnation(check_id(directory), int(number), incarnation_id, memory_bytes)
+                incarnation = Incarnation(check_id(directory_id), int(number), incarnation_id, memory_bytes)
                 incarnations.append((check_id(name), incarnation))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
                 cluster_ids = _check_ids(ids)
@@ -184,15 +189,13 @@ class MembershipHistory:
 
     __slots__ = ("_history", "current")
 
-    def __init__(
-        self, membership: Membership, start_index: Index, later_entries: Iterable[Entry] = ()
-    ) -> None:
-        """Start with ``membership`` at ``start_index``, followed by those in ``later_entries``."""
+    def __init__(self, initial: Membership, start_index: Index, later_entries: Iterable[Entry] = ()) -> None:
+        """Start with ``initial`` at ``start_index``, followed by the memberships in ``later_entries``."""
         # Oldest first, and never empty.
-        self._history = [IndexedMembership(start_index, membership)]
+        self._history = [IndexedMembership(start_index, initial)]
 
         # The last membership in ``_history``, cached because every message needs it.
-        self.current = membership
+        self.current = initial
         self.add_entries(later_entries)
 
     @property
@@ -275,7 +278,7 @@ class ChangeRejected(Exception):
 
 
 def apply_change(current: Membership, change: MembershipChange, *, force: bool = False) -> Membership:
-    """Return the membership that results from ``change``, or raise ChangeRejected.
+    """Return the membership that results from ``change``, or raise ``ChangeRejectedError``.
 
     ``current`` must not be joint. The result equals ``current`` if the change has no effect. ``force`` only
     affects an ``AddLearner`` that replaces a voter, whose mode becomes ``force`` instead of ``promote``.

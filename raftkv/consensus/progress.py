@@ -262,23 +262,22 @@ class Progress:
                 break
             self.inflight.popleft()
             self.inflight_bytes -= size_bytes
-        advanced = match_index > self.match_index
+        has_advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
-        if self.mode is not ReplicationMode.REPLICATE and (advanced or match_index == self.next_index - 1):
+        if self.mode is not ReplicationMode.REPLICATE and (
+            has_advanced or match_index == self.next_index - 1
+        ):
             # The probe or snapshot succeeded, so pipelining can start.
             self.mode = ReplicationMode.REPLICATE
             self.is_probe_inflight = False
             self.next_index = Index(self.match_index + 1)
         self.next_index = max(self.next_index, Index(self.match_index + 1))
-        return advanced
+        return has_advanced
 
-    def prune_forwarded_indexes(self, boundary: Index) -> None:
-        """Stop tracking forwarded entries that the follower knows to be committed, or that are compacted.
-
-        ``boundary`` is the index of the last compacted entry.
-        """
+    def prune_forwarded_indexes(self, last_compacted_index: Index) -> None:
+        """Stop tracking forwarded entries that the follower knows to be committed, or that are compacted."""
         follower_commit_index = min(self.match_index, self.sent_commit_index)
-        prune_through = max(follower_commit_index, boundary)
+        prune_through = max(follower_commit_index, last_compacted_index)
         while self.forwarded_indexes and self.forwarded_indexes[0] <= prune_through:
             self.forwarded_indexes.popleft()
 

@@ -38,7 +38,7 @@ class MembershipChangeReply:
     reply: ChangeMembersReply
 
 
-# The placeholder for ``Ready.mark`` if there is no write.
+# The placeholder for ``Ready.write_mark`` if there is no write.
 _NO_MARK = WriteMark(Term(0), Index(0), 0)
 
 
@@ -52,13 +52,13 @@ class Ready(Struct):
     2. Make ``write`` durable. Writes must complete in order.
     3. Send ``promises`` only once this Ready's write *and every earlier write* are durable. If no write is
        outstanding, send them immediately.
-    4. If there was a write, then call ``ConsensusNode.on_persisted(mark)``, which returns whether another
-       turn is needed.
+    4. If there was a write, then call ``ConsensusNode.on_persisted(write_mark)``, which returns whether
+       another turn is needed.
     5. If ``installed_snapshot`` is set, replace the state machine with that snapshot, which covers all
        earlier entries.
     6. Apply ``committed`` in log order. There is no need to wait for the local disk, because these entries
        are durable on a majority.
-    7. Serve each of ``reads`` once its index is applied.
+    7. Serve the reads of each of ``read_grants`` once its index is applied.
     8. Send each of ``snapshot_targets`` a snapshot that covers at least the compacted entries, and call
        ``ConsensusNode.on_snapshot_send_done`` when the transfer ends.
     9. If ``membership`` is set, the membership has changed, so connect to its members. The change may be
@@ -68,7 +68,8 @@ class Ready(Struct):
     messages: tuple[Envelope, ...] = ()
     write: StorageWrite | None = None
 
-    # Messages that vouch for durable state, such as votes and acknowledgements of entries.
+    # Messages of any type that vouch for durable state, such as votes and acknowledgements of entries. The
+    # Paxos ``Promise`` message is only one of them.
     promises: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, including how far the log is durable once it completes.

@@ -46,8 +46,8 @@ class StepDownPolicy:
             leader.has_tried_transfer = False
             return False
         leader.unhealthy_since_ms = min(leader.unhealthy_since_ms, now_ms)
-        grace_ends_ms = leader.unhealthy_since_ms + timing.election_timeout_min_ms
-        is_due = now_ms >= max(grace_ends_ms, leader.transfer_retry_due_ms)
+        grace_ends_at_ms = leader.unhealthy_since_ms + timing.election_timeout_min_ms
+        is_due = now_ms >= max(grace_ends_at_ms, leader.transfer_retry_due_ms)
         if leader.transfer is not None or not is_due or not self._has_healthy_quorum(leader):
             return False
         is_stalled = state.health.is_disk_stalled(now_ms)

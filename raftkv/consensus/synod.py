@@ -65,13 +65,13 @@ class Acceptor(Generic[Value]):
         return True
 
 
-def select_value_to_propose(promises: Iterable[AcceptedProposal[Value] | None], value: Value) -> Value:
-    """Return the value to propose in phase 2: the accepted value with the highest ballot, else ``value``.
+def select_value_to_propose(promises: Iterable[AcceptedProposal[Value] | None], own_value: Value) -> Value:
+    """Return the value for phase 2: the accepted value with the highest ballot, or else ``own_value``.
 
     ``promises`` holds the proposal that each acceptor of a majority had accepted when it promised, if any.
     """
     proposals = [accepted for accepted in promises if accepted is not None]
-    return max(proposals, key=lambda accepted: accepted.ballot).value if proposals else value
+    return max(proposals, key=lambda accepted: accepted.ballot).value if proposals else own_value
 
 
 @dataclass(slots=True)
@@ -83,12 +83,14 @@ class PaxosLearner(Generic[Value]):
     def record_acceptance(self, acceptor: str, accepted: AcceptedProposal[Value]) -> None:
         self._acceptors_by_proposal.setdefault(accepted, set()).add(acceptor)
 
-    def chosen_value(self, groups: Collection[Collection[str]]) -> Value | None:
-        """Return the value that a majority of each of ``groups`` has accepted in one ballot, if any.
+    def chosen_value(self, voter_sets: Collection[Collection[str]]) -> Value | None:
+        """Return the value that a majority of every voter set has accepted in one ballot, if any.
 
-        ``groups`` holds the voter sets: two during a membership change, otherwise one.
+        There are two voter sets during a membership change, and otherwise one.
         """
         for accepted, acceptors in self._acceptors_by_proposal.items():
-            if all(len(acceptors.intersection(group)) >= majority_size(len(group)) for group in groups):
+            if all(
+                len(acceptors.intersection(voters)) >= majority_size(len(voters)) for voters in voter_sets
+            ):
                 return accepted.value
         return None

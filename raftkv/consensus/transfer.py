@@ -106,8 +106,8 @@ class LeaderTransferHandler:
     def _choose_target(self, leader: Leader, *, must_be_healthier: bool = False) -> NodeId | None:
         """Return the best transfer target among the reachable voters, or None if none is eligible.
 
-        Healthy voters with the most complete log are preferred. ``must_be_healthier`` excludes voters with a
-        slow disk and, unless our own disk is slow, those with any other reason not to lead.
+        Healthy voters with the most complete log are preferred. With ``must_be_healthier``, voters with a
+        slow disk are excluded. So are voters with any other problem, unless this node's own disk is slow.
         """
         state = self._state
 
@@ -154,10 +154,10 @@ class LeaderTransferHandler:
             leader.transfer = None
 
     def end_turn(self, leader: Leader) -> None:
-        """Send ``TimeoutNow`` once the target has the whole log.
+        """Send ``TimeoutNow`` if a transfer is in progress and its target has the whole log.
 
-        Called at the end of each *turn*, when the node has handled a set of inputs. The message is resent
-        every heartbeat interval, in case it was lost.
+        Called whenever the node has handled a set of inputs. The message is resent every heartbeat interval,
+        in case it was lost.
         """
         state = self._state
         transfer = leader.transfer
