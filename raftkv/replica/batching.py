@@ -135,11 +135,11 @@ class CommandQueue:
         """
         max_count = self._limits.max_batch_commands
         renewal_slots = min(len(self._lease_renewals), (max_count + 1) // 2)
-        commands = self._pop_regular_commands(max_count - renewal_slots)
-        total_bytes = sum([len(command.data) for command in commands])
+        regular_commands = self._pop_regular_commands(max_count - renewal_slots)
+        total_bytes = sum([len(command.data) for command in regular_commands])
         renewals: list[PendingCommand] = []
         while self._lease_renewals:
-            count = len(commands) + len(renewals)
+            count = len(regular_commands) + len(renewals)
             if count >= max_count:
                 break
             renewal_bytes = len(self._lease_renewals[0].data)
@@ -148,7 +148,7 @@ class CommandQueue:
             total_bytes += renewal_bytes
             renewals.append(self._lease_renewals.popleft())
         self.size_bytes -= total_bytes
-        return renewals + commands
+        return renewals + regular_commands
 
     def _pop_regular_commands(self, max_count: int) -> list[PendingCommand]:
         """Pop the commands that fit in ``_FULL_BATCH_STEPS``, plus the oldest command that doesn't fit.
@@ -167,8 +167,8 @@ class CommandQueue:
         total_steps = 0
         for _ in range(min(len(queue), max_count)):
             command = queue.popleft()
-            estimate = self._steps_by_cost_class.get(command.cost_class, 0)
-            fits_step_budget = total_steps + estimate < _FULL_BATCH_STEPS
+            estimated_steps = self._steps_by_cost_class.get(command.cost_class, 0)
+            fits_step_budget = total_steps + estimated_steps < _FULL_BATCH_STEPS
             if overflow is not None and not fits_step_budget:
                 skipped.append(command)
                 continue
@@ -178,7 +178,7 @@ class CommandQueue:
                 break
             total_bytes += len(command.data)
             if fits_step_budget:
-                total_steps += estimate
+                total_steps += estimated_steps
                 selected.append(command)
             else:
                 overflow = command
@@ -195,12 +195,12 @@ class CommandQueue:
         """Return all queued commands, including lease renewals."""
         return [*self._lease_renewals, *self._regular_commands]
 
-    def remove_matching(self, matches: Callable[[Waiter], bool]) -> list[PendingCommand]:
+    def remove_matching(self, predicate: Callable[[Waiter], bool]) -> list[PendingCommand]:
         """Remove and return the matching commands, which will not be proposed."""
-        removed = [command for command in self.list_commands() if matches(command)]
-        self._lease_renewals = deque([command for command in self._lease_renewals if not matches(command)])
+        removed = [command for command in self.list_commands() if predicate(command)]
+        self._lease_renewals = deque([command for command in self._lease_renewals if not predicate(command)])
         self._regular_commands = deque(
-            [command for command in self._regular_commands if not matches(command)]
+            [command for command in self._regular_commands if not predicate(command)]
         )
         self.size_bytes -= sum([len(command.data) for command in removed])
         return removed

@@ -43,19 +43,18 @@ class PendingConfirmations:
 
     A request's result is the sorted list of members that haven't confirmed, so an empty list means success.
 
-    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
+    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, applies committed
     entries, and calls ``after_apply``.
     """
 
-    def __init__(self, node: ConsensusNode, shared: TrackerContext, *, resend_ms: float) -> None:
+    def __init__(self, node: ConsensusNode, context: TrackerContext, *, resend_ms: float) -> None:
         self._node = node
-        self._shared = shared
+        self._shared = context
         self._resend_interval_ms = resend_ms
         # Sorted by ``required_index``.
         self._requests: deque[_ConfirmationRequest] = deque()
         # The highest index that each member has confirmed.
         self._confirmed_by_member: dict[NodeId, Index] = {}
-        # The highest index in the queries sent so far.
         self._queried_index = Index(0)
         # When to repeat the queries, and when to check for expired requests; inf means never.
         self._resend_due_ms = inf
@@ -98,20 +97,20 @@ class PendingConfirmations:
     def end_turn(self, applied: Index, now_ms: float) -> None:
         """Reply to peers, complete confirmed or expired requests, and query lagging members."""
         self._applied_index_at_end_turn = applied
-        local_index = min(applied, self._node.durable_index)
-        self._reply_to_peers(local_index)
+        locally_confirmed_index = min(applied, self._node.durable_index)
+        self._reply_to_peers(locally_confirmed_index)
         if not self._requests:
             return
-        self._confirmed_by_member[self._node.node_id] = local_index
-        confirmed = self._get_confirmed_indexes()
-        confirmed_by_all = min(confirmed.values())
+        self._confirmed_by_member[self._node.node_id] = locally_confirmed_index
+        confirmed_indexes = self._get_confirmed_indexes()
+        confirmed_by_all = min(confirmed_indexes.values())
         completions = self._shared.completions
         while self._requests and self._requests[0].required_index <= confirmed_by_all:
             completions.append((self._requests.popleft().ticket, []))
         if now_ms >= self._expiry_due_ms:
             completions += self.pop_expired(now_ms)
         if self._requests:
-            self._query_lagging_members_if_due(confirmed, now_ms)
+            self._query_lagging_members_if_due(confirmed_indexes, now_ms)
         else:
             self._confirmed_by_member.clear()
             self._queried_index = Index(0)
@@ -119,13 +118,13 @@ class PendingConfirmations:
             self._expiry_due_ms = inf
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
-        """Return whether another turn is needed, to process the entries applied since ``end_turn``."""
+        """Return whether another turn is needed, to process the entries applied since ``before_ready``."""
         return applied != self._applied_index_at_end_turn and self.is_active
 
     def fail_all(self, error: type[RaftkvError], detail: str) -> None:
         """Complete all requests at shutdown.
 
-        They report their unconfirmed members instead of ``error``, because the writes are already applied.
+        They report their unconfirmed members instead of an error, because the writes are already applied.
         """
         self._shared.completions += self.pop_expired()
 
@@ -134,14 +133,14 @@ class PendingConfirmations:
 
         Return (ticket, unconfirmed members) for each.
         """
-        confirmed = self._get_confirmed_indexes()
+        confirmed_indexes = self._get_confirmed_indexes()
         expired = [request for request in self._requests if request.deadline_ms <= until_ms]
         self._requests = deque(request for request in self._requests if request.deadline_ms > until_ms)
         self._expiry_due_ms = min((request.deadline_ms for request in self._requests), default=inf)
         return [
             (
                 request.ticket,
-                [member for member, index in confirmed.items() if index < request.required_index],
+                [member for member, index in confirmed_indexes.items() if index < request.required_index],
             )
             for request in expired
         ]
@@ -152,7 +151,7 @@ class PendingConfirmations:
         members.add(self._node.node_id)
         return {member: self._confirmed_by_member.get(member, Index(0)) for member in sorted(members)}
 
-    def _query_lagging_members_if_due(self, confirmed: dict[NodeId, Index], now_ms: float) -> None:
+    def _query_lagging_members_if_due(self, confirmed_indexes: dict[NodeId, Index], now_ms: float) -> None:
         """Query the members that haven't confirmed the newest request.
 
         Queries are sent when the required index grows, and repeated periodically in case a message was lost.
@@ -162,21 +161,23 @@ class PendingConfirmations:
             return
         self._queried_index = last_index
         self._resend_due_ms = now_ms + self._resend_interval_ms
-        for member, index in confirmed.items():
+        for member, index in confirmed_indexes.items():
             if index < last_index and member != self._node.node_id:
                 first_index = max(self._requests[0].required_index, Index(index + 1))
                 self._node.send(member, AppliedIndexRequest(first_index, last_index))
 
-    def _reply_to_peers(self, local_index: Index) -> None:
+    def _reply_to_peers(self, locally_confirmed_index: Index) -> None:
         """Report progress within each queried range. A query stays open until its last index is reached.
 
         For example, a peer queries 10 to 15. At index 12, this node replies 12, and keeps 13 to 15 open.
         """
         for sender, query in list(self._peer_queries.items()):
-            if local_index < query.first:
+            if locally_confirmed_index < query.first:
                 continue
-            self._node.send(sender, AppliedIndexReply(local_index))
-            if local_index < query.last:
-                self._peer_queries[sender] = AppliedIndexRequest(Index(local_index + 1), query.last)
+            self._node.send(sender, AppliedIndexReply(locally_confirmed_index))
+            if locally_confirmed_index < query.last:
+                self._peer_queries[sender] = AppliedIndexRequest(
+                    Index(locally_confirmed_index + 1), query.last
+                )
             else:
                 del self._peer_queries[sender]

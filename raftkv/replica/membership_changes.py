@@ -2,7 +2,7 @@
 
 This node forwards each request to the leader, and resends it if the reply times out, the leader replies BUSY,
 or the leader changes. Resending is safe because membership changes are idempotent. Each attempt has its own
-*context*, a correlation id that the reply echoes.
+id, which the reply echoes in its ``context`` field.
 
 If the leader replies ACCEPTED, the request completes when this node applies the entry that the leader
 appended for it. If that entry enters joint consensus, the request also waits for the entry that leaves joint
@@ -33,6 +33,8 @@ _NEVER = inf
 
 @dataclass(slots=True)
 class _ChangeRequest:
+    """A client's request for a membership change, and its progress."""
+
     # The caller's opaque handle, which is returned with the result.
     ticket: Any
     change: MembershipChange
@@ -40,12 +42,12 @@ class _ChangeRequest:
     force: bool
     deadline_ms: float
 
-    # The leader and term of the last send attempt; None before the first attempt.
+    # Where the last attempt went. None before the first attempt, and after a leader change.
     sent_to: tuple[NodeId | None, Term] | None = None
 
     resend_due_ms: float = _IMMEDIATELY
 
-    # The contexts of the attempts still awaiting a reply, which may never arrive.
+    # The attempts still awaiting a reply, which may never arrive.
     inflight_contexts: set[int] = field(default_factory=set)
 
     # The reason in the leader's latest BUSY reply.
@@ -79,18 +81,18 @@ class _ChangeRequest:
 class PendingMembershipChanges:
     """The ``RequestTracker`` for membership changes.
 
-    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
+    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, applies committed
     entries, and calls ``after_apply``.
 
-    ``first_context`` must be greater than any context that this node has used before.
+    ``next_attempt_id`` must be greater than any attempt id that this node has used before.
     """
 
     def __init__(
-        self, node: ConsensusNode, shared: TrackerContext, first_context: int, *, resend_ms: float
+        self, node: ConsensusNode, context: TrackerContext, next_attempt_id: int, *, resend_ms: float
     ) -> None:
         self._node = node
-        self._shared = shared
-        self._next_context = first_context
+        self._shared = context
+        self._next_context = next_attempt_id
         self._resend_interval_ms = resend_ms
         self._requests: list[_ChangeRequest] = []
 
@@ -140,12 +142,12 @@ class PendingMembershipChanges:
             self._complete(request, error(detail, outcome=request.failure_outcome))
 
     def handle_replies(self, replies: Iterable[MembershipChangeReply]) -> None:
-        """Match the leader's replies to pending requests by context."""
+        """Match the leader's replies to pending requests by attempt id."""
         for change_reply in replies:
-            context = change_reply.reply.context
+            attempt_id = change_reply.reply.context
             for request in list(self._requests):
-                if context in request.inflight_contexts:
-                    request.inflight_contexts.discard(context)
+                if attempt_id in request.inflight_contexts:
+                    request.inflight_contexts.discard(attempt_id)
                     if not request.is_awaiting_apply:
                         self._handle_reply(request, change_reply.reply, change_reply.term)
 
@@ -185,12 +187,12 @@ class PendingMembershipChanges:
         request.resend_due_ms = _NEVER
         if request.is_awaiting_apply:
             return
-        context = self._next_context
-        if self._node.change_members(context, request.change, force=request.force):
+        attempt_id = self._next_context
+        if self._node.change_members(attempt_id, request.change, force=request.force):
             self._next_context += 1
-            request.inflight_contexts.add(context)
+            request.inflight_contexts.add(attempt_id)
 
-        # Record the attempt even if there was no leader to send to: ``end_turn`` then detects the leader
+        # Record the attempt even if there was no leader to send to: ``before_ready`` then detects the leader
         # change, and resends immediately.
         request.sent_to = leader_and_term
         request.resend_due_ms = now_ms + self._resend_interval_ms

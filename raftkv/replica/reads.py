@@ -62,27 +62,27 @@ class ReadGroup:
 class PendingReads:
     """The ``RequestTracker`` for either ReadIndex reads or lease reads.
 
-    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
+    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, applies committed
     entries, and calls ``after_apply``.
 
-    ``first_id`` must be greater than any read id used before a restart, and must differ between the two
+    ``next_read_id`` must be greater than any read id used before a restart, and must differ between the two
     instances modulo ``READ_ID_STRIDE``.
     """
 
     def __init__(
         self,
         node: ConsensusNode,
-        shared: TrackerContext,
-        first_id: int,
+        context: TrackerContext,
+        next_read_id: int,
         *,
         by_lease: bool,
         limits: ReplicaLimits,
     ) -> None:
         self._node = node
-        self._shared = shared
+        self._shared = context
         self._by_lease = by_lease
         self._limits = limits
-        self._next_read_id = first_id
+        self._next_read_id = next_read_id
         self._leader_and_term: LeaderAndTerm = (None, 0)
 
         # Lower bound on the earliest deadline of any read.
@@ -100,8 +100,8 @@ class PendingReads:
         # Granted reads, waiting for their read index to be applied.
         self.granted: list[tuple[Index, list[Waiter]]] = []
 
-        # (read index, time of the request) of recent grants. Once the index is applied, ``read_confirmed_ms``
-        # advances to that time. If the deque overflows, it merely advances later.
+        # (read index, time of the request) of recent grants. Once the index is applied,
+        # ``proven_up_to_date_at_ms`` advances to that time. If the deque overflows, it merely advances later.
         self._unapplied_grants: deque[tuple[Index, float]] = deque(maxlen=16)
 
         # Every write acknowledged before this time is applied locally.
@@ -202,11 +202,11 @@ class PendingReads:
         for grant in ready.reads:
             self._handle_grant(grant)
         while self._unapplied_grants:
-            read_index, sent_ms = self._unapplied_grants[0]
+            read_index, sent_at_ms = self._unapplied_grants[0]
             if read_index > applied:
                 break
             self._unapplied_grants.popleft()
-            self.read_confirmed_ms = max(self.read_confirmed_ms, sent_ms)
+            self.read_confirmed_ms = max(self.read_confirmed_ms, sent_at_ms)
         if self.granted:
             for waiter in pop_ready_waiters(self.granted, applied):
                 self._shared.completions.append((waiter.ticket, None))
@@ -246,11 +246,11 @@ class PendingReads:
         self._expiry_due_ms = min(deadlines, default=inf)
 
     def _fail_matching(
-        self, waiters: list[Waiter], matches: Callable[[Waiter], bool], error: RaftkvError
+        self, waiters: list[Waiter], predicate: Callable[[Waiter], bool], error: RaftkvError
     ) -> None:
         """Remove the matching reads from ``waiters``, and complete them with ``error``."""
-        self._shared.completions += [(waiter.ticket, error) for waiter in waiters if matches(waiter)]
-        waiters[:] = [waiter for waiter in waiters if not matches(waiter)]
+        self._shared.completions += [(waiter.ticket, error) for waiter in waiters if predicate(waiter)]
+        waiters[:] = [waiter for waiter in waiters if not predicate(waiter)]
 
 
 def pop_ready_waiters(granted: list[tuple[Index, list[Waiter]]], applied: Index) -> list[Waiter]:

@@ -1,7 +1,7 @@
 """The interface between a replica and its request trackers, one for each kind of request.
 
 A *turn* is one iteration of the replica's loop. After the turn's input has arrived, the replica calls
-``end_turn``, takes the consensus node's output (a ``Ready``), applies committed entries, and calls
+``before_ready``, takes the consensus node's output (a ``Ready``), applies committed entries, and calls
 ``after_apply``.
 
 Only active trackers are called, so an unused kind of request costs nothing (decision 128). A tracker
@@ -21,7 +21,7 @@ from raftkv.replica.pending import Completion
 
 
 class RequestTracker(Protocol):
-    """Tracks the pending requests of one kind. ``applied`` is the replica's last applied index."""
+    """Tracks the pending requests of one kind."""
 
     @property
     def is_active(self) -> bool:

@@ -38,7 +38,7 @@ class _TransferRequest:
     # The leader when the request arrived or, if none was known, when the request was sent.
     original_leader: NodeId | None
 
-    # Matches a rejection to this request. Consensus messages call it ``context``.
+    # Echoed as ``TransferRejected.context`` if the leader rejects the request.
     correlation_id: int
 
     # The leader that the request was sent to, and its term; None until sent.
@@ -48,17 +48,16 @@ class _TransferRequest:
 class PendingTransfers:
     """The ``RequestTracker`` for leadership transfers.
 
-    In each *turn* (iteration of the replica's loop), the replica calls ``end_turn``, applies committed
-    entries, and calls ``after_apply``.
+    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, takes the consensus
+    node's output (a ``Ready``), applies committed entries, and calls ``after_apply``.
 
-    The requests' correlation ids count up from ``last_correlation_id + 1``. They must be unique across
-    restarts of this node.
+    Request ids count up from ``last_request_id + 1``. They must be unique across restarts of this node.
     """
 
-    def __init__(self, node: ConsensusNode, shared: TrackerContext, last_correlation_id: int) -> None:
+    def __init__(self, node: ConsensusNode, context: TrackerContext, last_request_id: int) -> None:
         self._node = node
-        self._shared = shared
-        self._last_correlation_id = last_correlation_id
+        self._shared = context
+        self._last_correlation_id = last_request_id
         self._requests: list[_TransferRequest] = []
 
         # The earliest deadline of any request.
@@ -94,10 +93,10 @@ class PendingTransfers:
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
         """Fail the requests that the leader rejected. Return False, meaning that no extra turn is needed."""
-        reasons = {rejection.context: rejection.reason for rejection in ready.transfer_rejections}
+        reasons_by_id = {rejection.context: rejection.reason for rejection in ready.transfer_rejections}
         results: list[tuple[_TransferRequest, _TransferResult | None]] = []
         for request in self._requests:
-            reason = reasons.get(request.correlation_id)
+            reason = reasons_by_id.get(request.correlation_id)
             error = None if reason is None else _make_rejection_error(request, reason)
             results.append((request, error))
         self._deliver_results(results)
@@ -109,7 +108,7 @@ class PendingTransfers:
         )
 
     def _deliver_results(self, results: list[tuple[_TransferRequest, _TransferResult | None]]) -> None:
-        """Complete the requests that have a result, and keep the rest. ``results`` lists every request."""
+        """Complete the finished requests. ``results`` lists every request, with None if still pending."""
         self._requests = []
         for request, result in results:
             if result is None:
