@@ -33,7 +33,7 @@ class KeySpan(NamedTuple):
 
 
 class KeylessCommandError(Exception):
-    """Raised when ``spans`` is called on a ``Keyless`` command.
+    """Raised when ``spans`` is called on a ``KeylessCommand``.
 
     Only administrators may send such commands directly, except for lease commands, which have their own
     permission checks.
@@ -94,7 +94,12 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class Keyless(CommandStruct, frozen=True):
-    """Base class for commands that have no key spans."""
+    """Base class for commands that declare no key spans.
+
+    Such a command can still name a key. The key of ``GrantLease`` only selects a shard, and isn't accessed.
+    ``PurgeKeyHistory`` needs an administrator, whatever its key. The user and idempotency wrappers must be
+    unwrapped to get their command's spans.
+    """
 
     def spans(self) -> Iterator[KeySpan]:
         raise KeylessCommandError

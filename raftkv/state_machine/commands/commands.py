@@ -3,15 +3,16 @@
 A command is a ``CommandStruct`` with a tag. It is encoded when it is proposed, and remains opaque bytes until
 the state machine decodes it. ``operations.py``, ``etcd.py`` and ``steps.py`` define further commands. Adding
 a command requires a new feature level (``features.py``). A command's ``spans`` are the key ranges that it
-accesses; a ``Keyless`` command declares none.
+accesses; a ``KeylessCommand`` declares none.
 
-A node combines the commands that its clients send at about the same time into a *batch*, which becomes one
-log entry (``LoggedBatch``, not to be confused with the ``Batch`` command). The node may have to submit a
-batch to several leaders, because it can't know whether an earlier leader committed it. The log can therefore
-contain duplicates, which ``AppliedBatches`` detects by their ``BatchId``:
+A node combines the commands that its clients send in one *turn* (one iteration of the driver's loop) into a
+*batch*, which becomes one log entry (``LoggedBatch``, not to be confused with a ``BatchCommand``). The node
+may have to submit a batch to several leaders, because it can't know whether an earlier leader committed it.
+The log can therefore contain duplicates, which ``AppliedBatches`` detects by their ``BatchId``:
 
-- ``node`` and ``incarnation`` (the node's startup counter) identify the batch's creator. Once a batch is
-  applied, batches from earlier incarnations of the same node are dropped.
+- ``node`` and ``incarnation`` (the node's startup counter) identify the batch's creator. In production,
+  ``node`` is the id of the node's data directory, not the node's name. Once a batch is applied, batches with
+  the same ``node`` and an earlier incarnation are dropped.
 - ``seq`` numbers the batches of an incarnation, starting at 1.
 - ``low_watermark`` declares that the creator has applied or abandoned every batch with a lower ``seq``. Such
   batches are dropped if they appear later, so only sequence numbers at or above the watermark are tracked.
@@ -49,7 +50,8 @@ T = TypeVar("T")
 class Grant(Keyless, frozen=True, tag=12):
     """Create a lease with the id ``lease``, or with the next free id if ``lease`` is 0.
 
-    In a sharded store, ``key`` is one of the keys that will use the lease, and selects the lease's shard.
+    In a sharded store, ``key`` is one of the keys that will use the lease, and selects the lease's shard. The
+    command doesn't access that key, so it has no key span.
     """
 
     lease: Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
@@ -87,6 +89,8 @@ class Trim(Keyless, frozen=True, tag=21):
 class Purge(Keyless, frozen=True, tag=22):
     """Erase the old versions of a key from the nodes' archives, and trim all in-memory history.
 
+    The command has no key span, because it needs an administrator rather than a permission for ``key``.
+
     A purge consumes a revision that contains no changes. A non-empty ``prefix`` also purges all keys with
     that prefix. Only releases up to 0.2.0 set ``prefix``; the field remains so that their logs can be
     replayed.
@@ -107,7 +111,7 @@ class Custom(Keyless, frozen=True, tag=64):
 
 
 BatchableCommand = Operation | Grant | KeepAlive | Revoke | Compact | Tick | Custom
-"""The commands allowed in a ``Batch``."""
+"""The commands allowed in a ``BatchCommand``."""
 
 
 class Batch(CommandStruct, frozen=True, tag=10):
@@ -139,8 +143,8 @@ UserCommand = BatchableCommand | Batch | Etcd | Purge
 class Once(Keyless, frozen=True, tag=11):
     """Apply ``command`` at most once per user-supplied idempotency key.
 
-    ``fingerprint`` identifies the request, to detect reuse of the key for a different request. See
-    ``state_machine/idempotency/keys.py``.
+    ``fingerprint`` identifies the request, to detect reuse of the idempotency key for a different request.
+    See ``state_machine/idempotency/keys.py``.
     """
 
     idempotency_key: str
@@ -151,8 +155,8 @@ class Once(Keyless, frozen=True, tag=11):
 class OnceForClient(Keyless, frozen=True, tag=16):
     """Apply ``command`` at most once, as write number ``seq`` of ``client``.
 
-    ``low`` is the sequence number of the client's oldest pending write. See
-    ``state_machine/idempotency/numbered_keys.py``.
+    This is a *numbered write*. ``low`` is the client's low watermark: the sequence number of its oldest
+    pending write. See ``state_machine/idempotency/numbered_keys.py``.
     """
 
     client: str
@@ -198,8 +202,8 @@ class FromHome(Keyless, frozen=True, tag=17):
     step: ShardingStep
 
     def describe(self) -> dict[str, Any]:
-        step = self.step.describe()
-        return {**step, "op": f"shards_{self.step.op}", "home": self.home}
+        step_fields = self.step.describe()
+        return {**step_fields, "op": f"shards_{self.step.op}", "home": self.home}
 
 
 Command = UserCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
@@ -271,18 +275,22 @@ def _decode(decoder: Decoder[T], data: bytes | memoryview) -> T:
 
 
 class BatchId(NamedTuple):
-    """A batch's unique id (decision 2). ``low_watermark`` is the creator's oldest in-flight ``seq``."""
+    """A batch's unique id (decision 2)."""
 
+    # The id of the creator's data directory, or its node id if the replica wasn't given a directory id.
     node: str
+    # The creator's startup counter.
     incarnation: int
     seq: int
+    # The creator's oldest in-flight ``seq``.
     low_watermark: int
 
 
 class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
     """The log format of a batch.
 
-    ``wall_ms`` is the wall-clock time of the batch's creation, or 0 if unknown (``archive/clock.py``).
+    ``node`` through ``low_watermark`` are the fields of its ``BatchId``. ``wall_ms`` is the wall-clock time
+    of the batch's creation, or 0 if unknown (``archive/clock.py``).
     """
 
     version: Literal[3]
@@ -290,7 +298,7 @@ class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
     incarnation: int
     seq: int
     low_watermark: int
-    # The work budget of each command (``cost.py``).
+    # The work budget of each command, in steps (``cost.py``).
     work_limit: int
     # Each command is encoded separately, so that a malformed command doesn't invalidate the others.
     commands: list[memoryview]
@@ -307,7 +315,10 @@ _batch_decoder = Decoder(LoggedBatch)
 def encode_batch(
     batch_id: BatchId, commands: Sequence[bytes], work_limit: int = MAX_WORK, wall_ms: int = 0
 ) -> bytes:
-    """Encode a batch in the ``LoggedBatch`` format. ``wall_ms`` is omitted if it is 0 or out of range."""
+    """Encode a batch as a MessagePack array with the fields of ``LoggedBatch``.
+
+    ``wall_ms`` is omitted if it is 0 or out of range.
+    """
     optional_fields = (wall_ms,) if 0 < wall_ms < _MAX_WALL_MS else ()
     return _encode((BATCH_VERSION, *batch_id, work_limit, commands, *optional_fields))
 
@@ -331,7 +342,7 @@ class _NodeSession:
 
 
 class AppliedBatches:
-    """The session table: tracks the applied batches of each node, so that duplicates are skipped.
+    """Tracks the applied batches in one *session* per ``BatchId.node``, so that duplicates are skipped.
 
     For example, with a low watermark of 5 and the applied sequence numbers {5, 7}, batch 4 is obsolete,
     batches 5 and 7 are duplicates, and batches 6 and 8 are new.
@@ -379,16 +390,17 @@ class AppliedBatches:
         """Restore a row from ``export_rows``. Raises ``ValueError`` if it is invalid or out of order."""
         match values:
             case [str(node), int(incarnation), int(low_watermark), bytes(packed)] if len(packed) % 8 == 0:
-                applied = unpack(f"<{len(packed) // 8}Q", packed)
+                applied_seqs = unpack(f"<{len(packed) // 8}Q", packed)
             case _:
                 raise ValueError("not a session")
         # The ``int()`` patterns above also match bools.
         if type(incarnation) is not int or type(low_watermark) is not int or low_watermark < 1:
             raise ValueError("a session has an invalid incarnation or low watermark")
-        if applied and (
-            applied[0] < low_watermark or any(earlier >= later for earlier, later in pairwise(applied))
+        if applied_seqs and (
+            applied_seqs[0] < low_watermark
+            or any(earlier >= later for earlier, later in pairwise(applied_seqs))
         ):
             raise ValueError("a session's sequence numbers are out of order or below its low watermark")
         if self._sessions and node <= next(reversed(self._sessions)):
             raise ValueError("sessions are out of order")
-        self._sessions[node] = _NodeSession(incarnation, low_watermark, set(applied))
+        self._sessions[node] = _NodeSession(incarnation, low_watermark, set(applied_seqs))

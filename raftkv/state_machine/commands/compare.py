@@ -61,26 +61,26 @@ def range_satisfies(
     # Every row in the range exists, so all rows would give the same answer.
     first_row_decides = target == CompareTarget.EXISTS
     max_visits = budget.remaining_steps // ROW_VISIT_COST
-    visited = 0
+    visited_count = 0
     read_bytes = 0
     read_steps = 0
     for page in pages:
         read_steps_before = read_steps
         for _, row in page:
-            visited += 1
+            visited_count += 1
             if reads_values:
                 read_bytes += len(row)
                 read_steps = read_cost(read_bytes)
             # Visits and steps can be added, because a visit costs one step.
-            if visited + read_steps > max_visits:
+            if visited_count + read_steps > max_visits:
                 raise budget.exhaust()
             holds = relation(get_target(row), operand)
             if not holds or first_row_decides:
-                budget.spend(visited * ROW_VISIT_COST + read_steps)
+                budget.spend(visited_count * ROW_VISIT_COST + read_steps)
                 return holds
         # The budget is charged only at the end, so report this page's steps for the decision to yield.
         yield from budget.maybe_yield(SCAN_ROWS + read_steps - read_steps_before)
-    budget.spend(visited * ROW_VISIT_COST + read_steps)
-    if visited == 0:
+    budget.spend(visited_count * ROW_VISIT_COST + read_steps)
+    if visited_count == 0:
         return row_satisfies(None, compare)
     return True

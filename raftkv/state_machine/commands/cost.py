@@ -4,9 +4,9 @@ Every cost and ``limit`` here is a number of *steps*, a unit of work that takes 
 are charged for operations, for *rows* (stored keys) visited or changed, and for bytes read or written. The
 cost depends only on the command and the store, so every node computes the same number.
 
-Each log entry carries the limit of the node that created it, which allows the limit to differ between
-releases. The costs below are part of the state machine's behavior: changing any of them requires a new
-feature level (``features.py``).
+The *work limit* is the size of each command's budget. A log entry carries the limit of the node that created
+it, so the limit may differ between releases. The costs below are part of the state machine's behavior:
+changing any of them requires a new feature level (``features.py``).
 
 A command that exceeds its budget is aborted immediately, and changes nothing. A long-running command is a
 generator that yields after each *slice* of a few milliseconds, so that it doesn't block the node
@@ -39,8 +39,7 @@ RANGE_COST = 150
 ROW_VISIT_COST = 1
 # Extra cost of returning or deleting a visited row of a range or lease.
 ROW_FETCH_COST = 2
-# Further cost per row deleted from a range. A leased row adds ``GRANT_COST``, as its lease may be removed
-# too.
+# Further cost per row deleted from a range. A leased row adds ``GRANT_COST``: its lease may go too.
 ROW_DELETE_COST = 3
 # Writing one KiB of a value, which also passes through the network and the disk.
 WRITE_KIB_COST = 3
@@ -55,7 +54,7 @@ SCAN_ROWS = 32
 MAX_READ_BYTES = 8 << 20
 DELETE_PAGE_KEYS = 1_000  # keys per page of a range deletion
 
-# Iterables for ``yield from``, which are cheaper than a generator.
+# The results of ``maybe_yield``. For ``yield from``, a tuple is cheaper than a generator.
 _YIELD_ONCE = (None,)
 _DONT_YIELD = ()
 
@@ -110,12 +109,14 @@ class WorkBudget:
 def format_budget_error(limit: int, needed: int = 0) -> str:
     """Return the error message for a command that exceeds ``limit``. ``needed`` is 0 if unknown.
 
-    Other operations in the same ``Batch`` may still have been applied. The message is stored for retries,
-    which makes it part of the replicated state (see ``results.py``).
+    Other operations in the same ``BatchCommand`` may still have been applied. The message is stored for
+    retries, which makes it part of the replicated state (see ``results.py``).
     """
-    needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
+    comparison_phrase = (
+        f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
+    )
     return (
-        f"the operation needs {needs} {limit} steps, which is enough to delete "
+        f"the operation needs {comparison_phrase} {limit} steps, which is enough to delete "
         f"{format_deletion_limits(limit)}; more can be deleted in pages. It was not applied. {BUDGET_ADVICE}"
     )
 
@@ -123,8 +124,8 @@ def format_budget_error(limit: int, needed: int = 0) -> str:
 def postpone_threshold_steps(limit: int) -> int:
     """Return the cost above which a log entry's remaining commands are postponed to a later entry.
 
-    This lets other clients' writes overtake expensive commands. The threshold is a quarter of ``SHORT_WORK``,
-    or of ``limit`` if that is smaller.
+    This lets other clients' writes overtake expensive commands. The threshold is a quarter of
+    ``SHORT_COMMAND_STEPS``, or of ``limit`` if that is smaller.
     """
     return min(limit, SHORT_WORK) // 4
 

@@ -1,6 +1,7 @@
 """The commands behind the etcd-compatible API, and behind imports from etcd.
 
-They are always wrapped in ``commands.Etcd``, so their tags don't collide with the tags of other commands.
+They are always wrapped in ``commands.EtcdEnvelope``, so their tags don't collide with the tags of other
+commands.
 
 For a key operation, ``spans`` yields the key ranges that it accesses, and ``min_cost`` is a lower bound on
 the work that it needs (``cost.py``). ``with_previous`` is etcd's ``prev_kv``: the result includes the
@@ -24,7 +25,7 @@ from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MI
 
 # Maximum nesting depth of transactions.
 MAX_DEPTH = 32
-# Wildcard import id, used to finish an import whose process is no longer running.
+# Matches any import. Used to finish an import whose process is no longer running.
 ANY_IMPORT = -1
 _MAX_PART_ITEMS = 20_000
 
@@ -191,7 +192,7 @@ class CompactImport(CommandStruct, frozen=True, tag=4):
 
 
 class FollowImport(CommandStruct, frozen=True, tag=5):
-    """Record that the initial copy is complete, which starts ``ImportPhase.FOLLOWING``."""
+    """Record that the initial copy is complete. Later parts mirror etcd's new changes."""
 
 
 class FinishImport(CommandStruct, frozen=True, tag=6):

@@ -1,6 +1,6 @@
 """The interface of a replicated state machine.
 
-The machine applies *batches*: each batch is one log entry, and contains a list of commands.
+The state machine applies *batches*: each batch is one log entry, and contains a list of commands.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ class ApplyResult:
     """The result of applying a batch."""
 
     batch_id: BatchId
-    # One result per command, or None if the batch was skipped as a duplicate or as obsolete.
+    # One result per command, or None if the batch was skipped as a duplicate or as obsolete (see
+    # ``AppliedBatches``).
     results: Sequence[Any] | None
     # The batch's total cost in steps, the unit of work in ``cost.py``. Puts and deletes without a lease or
     # TTL aren't counted.

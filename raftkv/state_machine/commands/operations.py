@@ -1,8 +1,8 @@
 """Key operations: put, delete, get, range reads and deletions, increment, claim and transactions.
 
-An operation can be a standalone command, or part of a transaction or ``Batch``. Its ``spans`` are the keys
-that it reads and writes. Its ``cost`` is the work that it needs regardless of the store's contents, in the
-unit *steps* (``cost.py``). A ``lease`` or ``ttl_ms`` of 0 means none.
+An operation can be a standalone command, or part of a transaction or ``BatchCommand``. Its ``spans`` are the
+keys that it reads and writes. Its ``cost`` is the fixed work that it needs regardless of the store's
+contents, in the unit *steps* (``cost.py``). A ``lease`` or ``ttl_ms`` of 0 means none.
 
 To add an operation, define it here, add it to ``Operation``, and assign it a level in ``features.py``. mypy
 then reports every place that must handle it.
@@ -23,11 +23,10 @@ from raftkv.state_machine.store.store import prefix_end
 
 # Maximum nesting depth of transactions.
 MAX_DEPTH = 8
-# Maximum result of an ``Increment``.
 MAX_NUMBER = (1 << 63) - 1
 # Maximum number of keys that one operation returns.
 MAX_RANGE_KEYS = 10_000
-# See ``Claim`` for the following constants.
+# The key names and the size limit that ``Claim`` uses. Its docstring has an example.
 CLAIM_SUFFIX = b"/claim"
 WAITER_PREFIX = b"waiting/"
 RECEIPT_PREFIX = b"handed/"

@@ -53,7 +53,7 @@ class DeleteResult(_ResultStruct, frozen=True, tag=2):
 
 
 class ConditionNotMet(_ResultStruct, frozen=True, tag=3):
-    """The condition didn't hold. Nothing was changed."""
+    """The result of a write whose ``Condition`` didn't hold. Nothing was changed."""
 
     # The key's mod_revision, or 0 if the key doesn't exist.
     mod_revision: int
@@ -87,7 +87,7 @@ class RejectionCode(StrEnum):
     TOO_MANY_CLIENTS = "too_many_clients"
     # The client has released the idempotency key, so its stored result is gone.
     KEY_RELEASED = "key_released"
-    # This group doesn't serve the shard.
+    # In a sharded store, this cluster doesn't serve the command's shard.
     MOVED = "moved"
     CROSS_SHARD = "cross_shard"
     # A sharding step isn't valid in the current state.
@@ -146,7 +146,7 @@ class BatchResult(_ResultStruct, frozen=True, tag=10):
 
 
 class LeaseResult(_ResultStruct, frozen=True, tag=11):
-    """The result of ``Grant`` and ``KeepAlive``."""
+    """The result of ``GrantLease`` and ``KeepAlive``."""
 
     lease: int
     ttl_ms: int
@@ -167,7 +167,7 @@ class CompactResult(_ResultStruct, frozen=True, tag=13):
 
 
 class EmptyResult(_ResultStruct, frozen=True, tag=14):
-    """The result of commands without output, such as ``Level`` and ``Tick``.
+    """The result of commands without output, such as ``RaiseFeatureLevel`` and ``Tick``.
 
     Also stored for retries in place of an oversized result.
     """
@@ -191,7 +191,8 @@ class EtcdResult(_ResultStruct, frozen=True, tag=16):
     """The result of an etcd key operation."""
 
     revision: int
-    # The items that were read, replaced or deleted. A tuple, unless the result is large.
+    # The items that were read, replaced or deleted. A small result has a tuple, and a large result has a
+    # ``RangeCollector``, which decodes them lazily.
     items: KeyItemPairs = ()
     # The number of keys in the range.
     count: int = 0
@@ -236,7 +237,7 @@ _ResultWithReads = OperationResult | BatchResult
 
 
 def count_read_bytes(result: object) -> int:
-    """Return the size of the keys and values read by an operation or ``Batch``; 0 for any other result."""
+    """Return the size of the keys and values read by an operation or ``BatchCommand``; otherwise 0."""
     if not isinstance(result, _ResultWithReads):
         return 0
     match result:

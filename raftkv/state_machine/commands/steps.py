@@ -2,12 +2,13 @@
 
 Each *group* is a Raft cluster that serves some of the shards. The first group, the *home cluster*, has the
 table of shard owners and sends the steps. Restoring a group from a backup creates a new *incarnation* of it,
-with a new cluster id. Each step is wrapped in ``commands.FromHome``, which identifies the incarnation of the
-home cluster that sent it.
+with a new cluster id. Each step is wrapped in ``commands.ShardingCommand``, which identifies the incarnation
+of the home cluster that sent it.
 
-A move copies a shard from a *source* group to a *target* group: ``Prepare``, ``Import``, ``Freeze``, and then
-either ``Activate`` and ``Drop``, or ``Refuse`` and ``Thaw``. Each move of a shard has a higher *epoch* than
-the previous move. See ``state_machine/engine/shards.py`` for the protocol.
+A move copies a shard from a *source* group to a *target* group: ``PrepareShard``, ``ImportShardChunk``,
+``FreezeShard``, and then either ``ActivateShard`` and ``DropShard``, or ``AbortMove`` and ``UnfreezeShard``.
+Each move of a shard has a higher *epoch* than the previous move. See ``state_machine/engine/shards.py`` for
+the protocol.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from raftkv.state_machine.commands.base import CommandStruct
 from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_NATIVE_ID, MAX_TTL_MS
 from raftkv.state_machine.store.ring import SHARDS
 
-# Maximum number of keys or leases that one ``Sweep`` removes.
+# Maximum number of keys or leases that one ``SweepShard`` removes.
 MAX_SWEEP_ITEMS = 1_000
 
 _LeaseId = Annotated[int, Meta(ge=0, le=MAX_NATIVE_ID)]
@@ -57,7 +58,7 @@ class Begin(CommandStruct, frozen=True, tag=1):
 class Join(CommandStruct, frozen=True, tag=2):
     """Join a sharded store as a group that owns no shards yet. The cluster must not contain any keys.
 
-    The group serves nothing until it has applied ``Confirm``.
+    The group serves nothing until it has applied ``ConfirmGroup``.
     """
 
     # The group's name.
@@ -82,7 +83,10 @@ class Confirm(CommandStruct, frozen=True, tag=11):
 
 
 class Follow(CommandStruct, frozen=True, tag=12):
-    """Switch this group's home cluster from ``former`` to the sender. ``former`` is "" after a restore."""
+    """Switch this group's home cluster from ``former`` to the sender.
+
+    ``former`` is a cluster id, or "" if this group was restored and has no home cluster yet.
+    """
 
     store_id: str
     former: str
@@ -90,7 +94,10 @@ class Follow(CommandStruct, frozen=True, tag=12):
 
 
 class Leave(CommandStruct, frozen=True, tag=13):
-    """Record that this group was removed from its store. ``changed_at`` is checked as in ``Confirm``."""
+    """Record that this group was removed from its store.
+
+    ``changed_at`` is a revision, and is checked as in ``ConfirmGroup``.
+    """
 
     changed_at: int
 
@@ -127,8 +134,10 @@ class Import(OfMove, frozen=True, tag=4):
     """On the target: store one chunk of the shard, which was read at the source's ``revision``.
 
     ``number`` identifies the copy of the shard, and this chunk's position in it
-    (``moves.make_chunk_number``). ``rows`` is None in the first chunk after all rows were sent. Leases
-    without keys are only sent from that chunk onward.
+    (``moves.make_chunk_number``).
+
+    One chunk has ``rows`` of None, which marks that all rows have been sent. Leases without keys are only
+    sent from that chunk onward.
     """
 
     number: _Revision
@@ -151,9 +160,9 @@ class Freeze(OfMove, frozen=True, tag=5):
 class Activate(OfMove, frozen=True, tag=6):
     """On the target: start serving the shard, if all of its chunks were imported."""
 
-    # The ``Import.number`` that the last imported chunk must have.
+    # The ``ImportShardChunk.number`` that the last imported chunk must have.
     pieces: int
-    # The source's revision and cluster time when it applied ``Freeze``.
+    # The source's revision (``frozen_at``) and cluster time (``frozen_ms``) when it applied ``FreezeShard``.
     frozen_at: _Revision
     frozen_ms: _TimeMs
     # The source's next lease id.
@@ -165,7 +174,7 @@ class Refuse(OfMove, frozen=True, tag=7):
 
 
 class Thaw(OfMove, frozen=True, tag=8):
-    """On the source: resume serving the shard, because the target has applied ``Refuse``."""
+    """On the source: resume serving the shard, because the target has applied ``AbortMove``."""
 
 
 class Drop(OfMove, frozen=True, tag=9):

@@ -64,11 +64,11 @@ class CustomChunkDecoder:
                 tag == _CHUNK_TAG and remaining >= 0 and time_ms >= 0
             ):
                 if self._remaining_bytes is None:
-                    expected = remaining
+                    expected_remaining = remaining
                 else:
-                    expected = self._remaining_bytes - len(payload)
+                    expected_remaining = self._remaining_bytes - len(payload)
                 # Only the last chunk may have an empty payload.
-                if remaining == expected and (payload or not remaining):
+                if remaining == expected_remaining and (payload or not remaining):
                     self._remaining_bytes = remaining
                     self.time_ms = time_ms
                     data = payload.encode() if isinstance(payload, str) else payload

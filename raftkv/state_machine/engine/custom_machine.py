@@ -160,7 +160,7 @@ class CustomStateUnsupported(Exception):
 
 
 class KeysOnlyMachine(KvMachine):
-    """A state machine for tools that read a node's data.
+    """A state machine that refuses custom state, for tools that read a node's data.
 
     Raises ``CustomStateUnsupported`` on a custom command or snapshot, rather than silently dropping that
     state.
@@ -174,6 +174,8 @@ class KeysOnlyMachine(KvMachine):
 
 
 class _KeysOnlyRestorer(StateRestorer[KvMachine]):
+    """Raises ``CustomStateUnsupported`` if the snapshot starts with custom state."""
+
     _is_first_chunk = True
 
     def feed(self, chunk: bytes) -> None:

@@ -99,6 +99,8 @@ def _only_changes_accounts(operation: Operation) -> bool:
 
 @dataclass(slots=True)
 class EtcdLoginSession:
+    """The login behind an access token of the etcd API."""
+
     user: str
     # A digest of the stored password hash, so that a password change invalidates the login.
     password_digest: bytes

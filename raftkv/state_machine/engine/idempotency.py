@@ -4,9 +4,9 @@ The first execution stores its result, and retries receive the stored result. Th
 results are in ``state_machine/idempotency/``.
 
 An idempotency key is either a string chosen by the user, or a *numbered key*: a client id and a sequence
-number. A *numbered write* (``OnceForClient``) is a command with such a key. Keys are *scoped* to their user,
-so that different users' keys don't collide. A *fingerprint* identifies the request, to detect the reuse of a
-key for a different request.
+number. A *numbered write* (``SequencedCommand``) is a command with such a key. Keys are *scoped* to their
+user, so that different users' keys don't collide. A *fingerprint* identifies the request, to detect the reuse
+of a key for a different request.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.state_machine.store.store import PlainWrite
 
-# The result of a ``Batch`` that accesses no shard is stored under this shard.
+# The result of a ``BatchCommand`` that accesses no shard is stored under this shard.
 _FALLBACK_BATCH_SHARD = 0
 
 
@@ -41,7 +41,7 @@ def execute_new_numbered_writes(
     writes: Iterable[OnceForClient],
     put_all: Callable[[list[PlainWrite]], list[Result]],
 ) -> list[Result]:
-    """Execute a prefix of one client's ``writes`` in bulk, and return the results for that prefix.
+    """Execute one client's leading ``writes`` in bulk, and return one result per executed write.
 
     This is a fast path with the same effect as calling ``execute_once`` on each write. It stops before the
     first write that is a retry or needs other special handling. Every write must wrap a put or delete that
@@ -87,19 +87,20 @@ def execute_once(
 ) -> Sliced[Result]:
     """Execute ``command`` and store its result, or return the stored result if this is a retry.
 
-    In a sharded store, a client's batch is split into one ``Batch`` per shard, all with the same key. Each of
-    them is executed once (``state_machine/idempotency/stored_result.py``).
+    In a sharded store, a client's batch request is split into one ``BatchCommand`` per shard, all with the
+    same key. Each of them is executed once (``state_machine/idempotency/stored_result.py``).
     """
     # The two tables have the same methods, but different key types.
     table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
     scoped_key = table.scope_key(state.current_user, key)
+    # None means that the key is new, and was admitted.
     stored: StoredResult | RejectionReason | None = table.admit_write(scoped_key, state.time_ms)
     revision = state.store.revision
     if isinstance(stored, RejectionReason):
         return RejectedResult(*stored, revision)
 
     shard = None if state.shards is None else state.shards.shard_of_command(command)
-    # Set only for a ``Batch`` in a sharded store.
+    # Set only for a ``BatchCommand`` in a sharded store.
     batch_shard: int | None = None
     if state.shards is not None and isinstance(command, Batch):
         batch_shard = _FALLBACK_BATCH_SHARD if shard is None else shard

@@ -6,8 +6,8 @@ raises an exception: a malformed entry is ignored, and a malformed command gets 
 
 ``_execute_all`` sends each command down one of three paths:
 
-- A *plain write*, which is a put or delete without a condition, lease or TTL, is applied in bulk with its
-  neighbors (``_apply_plain_writes``).
+- A *plain write*, which is a put or delete without a condition, lease or TTL, is applied in bulk with
+  adjacent plain writes. Together they form a *run* (``_apply_plain_writes``).
 - A put or delete with only a condition is applied on its own (``_apply_unleased_write``).
 - Any other command goes to its handler (``_dispatch``) with a ``WorkBudget``, and is rejected if it exceeds
   that budget. Work is counted in *steps*. Once an entry has used too many steps, its remaining commands of
@@ -15,9 +15,9 @@ raises an exception: a malformed entry is ignored, and a malformed command gets 
 
 Other terms:
 
-- An entry's payload is a ``LoggedBatch``, identified by a ``BatchId``. The ``Batch`` command is unrelated: it
+- An entry's payload is a ``LoggedBatch``, identified by a ``BatchId``. A ``BatchCommand`` is unrelated: it
   groups the operations of one client request.
-- A *numbered write* (``OnceForClient``) has a client id and a sequence number as its idempotency key.
+- A *numbered write* (``SequencedCommand``) has a client id and a sequence number as its idempotency key.
 - Methods that return ``Sliced`` are generators. They yield between *slices* of a few milliseconds, so that a
   long command doesn't block the node (``state_machine/store/slices.py``).
 - ``time_ms`` is *cluster time*, the replicated clock by which leases expire. ``entry_wall_ms`` is Unix time.
@@ -147,7 +147,8 @@ class KvMachine(MachineState):
         self.history_listener: HistoryListener | None = None
         # Buckets of the old store after a snapshot was installed. They are freed incrementally.
         self._buckets_to_free: list[Bucket] = []
-        # Restricts which commands may execute: the running import if any, otherwise the shard state if any.
+        # Can veto commands through its ``rejection_reason``. It is the running etcd import if there is one,
+        # otherwise the shard state. None if there is neither, which allows every command.
         self._command_guard: GroupShardState | ImportState | None = None
         # The current entry's per-command work limit, and the steps spent on the entry so far.
         self._command_work_limit = 0
@@ -188,7 +189,10 @@ class KvMachine(MachineState):
         return run_to_completion(self.apply_in_slices(time_ms, data))
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
-        """Apply a log entry. Return None if it is malformed; a duplicate has ``results`` of None."""
+        """Apply a log entry, or return None if it is malformed.
+
+        A duplicate entry only advances time and expires leases. Its ``ApplyResult.results`` is None.
+        """
         try:
             logged = decode_batch(data)
         except ValueError:
@@ -250,9 +254,10 @@ class KvMachine(MachineState):
     def _advance_time_and_expire_leases(self, time_ms: int) -> Sliced[None]:
         """Advance cluster time, and remove expired leases together with their keys.
 
-        Expiry stops once it has used half of the entry's steps. Later entries remove the remaining expired
-        leases, which can still be renewed until then. A lease is always removed as a whole, so a lease with
-        thousands of keys can overshoot enough to postpone this entry's expensive commands.
+        Expiry stops once it has used half of the steps after which the entry's commands are postponed. Later
+        entries remove the remaining expired leases, which can still be renewed until then. A lease is always
+        removed as a whole, so a lease with thousands of keys can overshoot enough to postpone this entry's
+        expensive commands.
         """
         self.time_ms = time_ms
         self.store.history.time_ms = time_ms
@@ -282,12 +287,13 @@ class KvMachine(MachineState):
             self._entry_steps += revocation_cost(keys)
         if deletions:
             yield from store.commit_in_slices(deletions)
-            # The store lists the leases that have lost their last key. This lease is removed right below.
+            # No cleanup is needed for the lease that just lost its keys, because it is removed next.
             store.emptied_leases.clear()
         self.leases.remove(lease_id)
         return len(deletions)
 
     def _update_command_guard(self) -> None:
+        """Recompute ``_command_guard``, because an import or the shard state may have changed."""
         self._command_guard = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
     # -- the main loop -------------------------------------------------------------------------------------
@@ -295,16 +301,17 @@ class KvMachine(MachineState):
     def _execute_all(
         self, commands: _Commands, shared_budget: WorkBudget | None = None
     ) -> Sliced[list[Result]]:
-        """Execute the commands of a log entry, or of a ``Batch`` command, which passes its ``shared_budget``.
+        """Execute the commands of a log entry, or of a ``BatchCommand``, which passes its ``shared_budget``.
 
-        For speed, adjacent plain writes from one user are executed in bulk, as a *run*. The effect is the
-        same as executing them one by one. For example, ``[Put, Put, Delete, Txn, Put]`` takes three
-        iterations: a run of three writes, the transaction, and a run of one write.
+        For speed, adjacent plain writes from one user are executed in bulk, as a run. The effect is the same
+        as executing them one by one. For example, ``[Put, Put, Delete, Txn, Put]`` takes three iterations: a
+        run of three writes, the transaction, and a run of one write.
 
         The writes of a run either have no idempotency keys, or are all numbered writes from one client.
         """
         results: list[Result] = []
-        # The user of commands without an ``AsUser`` wrapper: the user of the enclosing ``Batch``, if any.
+        # The user of commands without a ``UserCommand`` wrapper: the user of the enclosing ``BatchCommand``,
+        # if any.
         outer_user = self.current_user
         # Every command produces one result, so the result count is the position of the next command.
         while (position := len(results)) < len(commands):
@@ -332,8 +339,8 @@ class KvMachine(MachineState):
             ):
                 results += run_results
             elif has_user_wrapper and is_unleased_write(unwrapped):
-                # A conditional write inside ``AsUser``. Execute it unwrapped, because the wrapper would need
-                # a budget, and could be postponed.
+                # A conditional write inside ``UserCommand``. Execute it unwrapped, because the wrapper would
+                # need a budget, and could be postponed.
                 results.append((yield from self._execute(unwrapped, shared_budget)))
             else:
                 steps_before = self._entry_steps
@@ -386,7 +393,7 @@ class KvMachine(MachineState):
         yield first
         for position in range(start + 1, len(commands)):
             command = commands[position]
-            # Numbered writes never occur inside a ``Batch``, so there is no outer user to inherit.
+            # Numbered writes never occur inside a ``BatchCommand``, so there is no outer user to inherit.
             user = NO_USER
             if type(command) is AsUser:
                 user = command.user
@@ -420,7 +427,7 @@ class KvMachine(MachineState):
     # -- single commands -----------------------------------------------------------------------------------
 
     def _execute(self, command: Command, shared_budget: WorkBudget | None = None) -> Sliced[Result]:
-        """Execute one command. ``shared_budget`` belongs to the enclosing ``Batch`` command, if any."""
+        """Execute one command. ``shared_budget`` belongs to the enclosing ``BatchCommand``, if any."""
         if isinstance(command, _PutOrDelete) and is_unleased_write(command):
             result = self._apply_unleased_write(command)
         elif shared_budget is None:
@@ -451,7 +458,7 @@ class KvMachine(MachineState):
         return result
 
     def _execute_subcommand(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
-        """Execute one command of a ``Batch``. Small gets take a fast path, as there may be thousands."""
+        """Execute one command of a ``BatchCommand``. Small gets, which may be many, take a fast path."""
         if type(command) is Get:
             row = self.store.get_row(command.key)
             if row is None:
@@ -477,13 +484,13 @@ class KvMachine(MachineState):
 
     def _remove_empty_implicit_leases(self) -> Sliced[None]:
         """Remove implicit leases (created for a single key's TTL) whose key is no longer attached."""
-        emptied = self.store.emptied_leases
+        emptied_lease_ids = self.store.emptied_leases
         key_counts = self.store.leased_keys.key_counts
-        for slice_index, lease_ids in enumerate(batched(emptied, self.store.rows_per_slice)):
+        for slice_index, lease_ids in enumerate(batched(emptied_lease_ids, self.store.rows_per_slice)):
             if slice_index > 0:
                 yield
             self.leases.remove_implicit([lease for lease in lease_ids if lease not in key_counts])
-        emptied.clear()
+        emptied_lease_ids.clear()
 
     # -- command handlers ----------------------------------------------------------------------------------
 
@@ -541,10 +548,10 @@ class KvMachine(MachineState):
     def _execute_batch_command(
         self, commands: Sequence[BatchableCommand], budget: WorkBudget
     ) -> Sliced[Result]:
-        """Execute the commands of a ``Batch``.
+        """Execute the commands of a ``BatchCommand``.
 
-        ``PLAIN_COST`` is charged up front for every command, so plain commands still execute even if other
-        commands exhaust the budget.
+        ``PLAIN_COST`` is charged up front for every command, so plain writes and small gets still execute
+        even if other commands exhaust the budget.
         """
         try:
             budget.spend(PLAIN_COST * len(commands))
@@ -556,8 +563,8 @@ class KvMachine(MachineState):
     def _revoke_lease(self, lease_id: int) -> Sliced[Result]:
         if self.leases.get(lease_id) is None:
             return no_such_lease_result(lease_id, self.store.revision)
-        deleted = yield from self._delete_lease_and_keys(lease_id)
-        return RevokeResult(deleted, self.store.revision)
+        deleted_count = yield from self._delete_lease_and_keys(lease_id)
+        return RevokeResult(deleted_count, self.store.revision)
 
     def _upgrade_feature_level(self, level: int) -> Result:
         # Stop the node: later entries may contain commands that this release would skip, which would make its
@@ -608,7 +615,7 @@ class KvMachine(MachineState):
         - in a sharded store, where groups compare revisions to find the newer copy of the accounts;
         - at revision 0, because the first row needs revision 1, which is etcd's initial revision.
         """
-        # An account change is a transaction whose last operation is the marker ``ACCOUNTS_CHANGED``.
+        # An account change is a transaction whose last operation is ``ACCOUNTS_CHANGED_MARKER``.
         changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
 
@@ -616,7 +623,7 @@ class KvMachine(MachineState):
         return self._build_rejection(RejectionCode.TOO_COSTLY, format_budget_error(self._command_work_limit))
 
     def _compact(self, command: Compact | Trim) -> Result:
-        """Discard old in-memory history. Unlike ``Trim``, ``Compact`` also covers the on-disk history."""
+        """Discard old in-memory history. Only ``Compact`` also covers the on-disk history."""
         history = self.store.history
         current_revision = self.store.revision
         if command.revision > current_revision:
@@ -637,8 +644,8 @@ class KvMachine(MachineState):
             self.history_listener.on_purge(key, prefix)
         return EmptyResult(self.store.revision)
 
-    def _build_rejection(self, reason: RejectionCode, detail: str) -> RejectedResult:
-        return RejectedResult(reason, detail, self.store.revision)
+    def _build_rejection(self, code: RejectionCode, detail: str) -> RejectedResult:
+        return RejectedResult(code, detail, self.store.revision)
 
 
 def _decode_or_malformed(command: memoryview) -> Command | MalformedResult:

@@ -69,20 +69,24 @@ class TxnOverlay:
     def iter_pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[ScanPage]:
         """Return an iterator over pages of the ``(key, row)`` pairs in a range, in key order.
 
-        Each page covers up to ``SCAN_ROWS`` rows including deleted rows, so a page can be empty.
+        Each page covers up to ``SCAN_PAGE_ROWS`` rows including deleted rows, so a page can be empty.
         """
-        stored = self._store.rows(start, end, reverse=reverse)
+        stored_rows = self._store.rows(start, end, reverse=reverse)
         changes = self.rows
         if not changes:
-            return batched(stored, SCAN_ROWS)
-        created = [
+            return batched(stored_rows, SCAN_ROWS)
+        created_rows = [
             (key, row)
             for key, row in self.written_rows.items()
             if start <= key and (end is None or key < end) and self._store.get_row(key) is None
         ]
 
         # Avoid ``merge`` if possible, because it runs Python code for every row.
-        merged = merge(stored, sorted(created, reverse=reverse), reverse=reverse) if created else stored
+        merged = (
+            merge(stored_rows, sorted(created_rows, reverse=reverse), reverse=reverse)
+            if created_rows
+            else stored_rows
+        )
         # Substitute the overlay's version of each row, and drop deleted rows.
         return (
             [(key, row) for key, base_row in page if (row := changes.get(key, base_row)) is not None]

@@ -1,4 +1,4 @@
-"""Execution of read-only operations that bypasses the log, but gives the same results as the log would."""
+"""Execution of read-only operations without a log entry. The results are the same as with one."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ def execute_read(
     machine: KvMachine, operation: ReadOperation, max_bytes: int
 ) -> OperationResult | FailureResult:
     """Execute ``operation`` on the current state. Reject it if it would return more than ``max_bytes``."""
-    work = WorkBudget(machine.work_limit)
-    work.remaining_bytes = max_bytes
+    budget = WorkBudget(machine.work_limit)
+    budget.remaining_bytes = max_bytes
     try:
         return run_to_completion(
-            TxnExecutor(machine.store, machine.leases, machine.time_ms, work).execute(operation)
+            TxnExecutor(machine.store, machine.leases, machine.time_ms, budget).execute(operation)
         )
     except TxnFailed as failure:
         return failure.result
     except BudgetExceeded:
         return RejectedResult(
-            RejectionCode.TOO_COSTLY, format_budget_error(work.limit), machine.store.revision
+            RejectionCode.TOO_COSTLY, format_budget_error(budget.limit), machine.store.revision
         )

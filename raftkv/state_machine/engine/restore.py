@@ -13,7 +13,7 @@ writes. The conversion ensures that nothing a client remembers takes on a differ
 The state of a custom state machine is copied unchanged.
 
 A snapshot's chunks are in this order: custom state, header, etcd state, sessions, leases, results stored for
-retries, history, keys. The header has the number of rows in each section (``snapshot.py``).
+retries, history, keys. The header has the number of *records* in each section (``snapshot.py``).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from raftkv.state_machine.store.row import MAX_REVISION
 # The number of revisions to skip if the clock-based revision isn't ahead of the known revision.
 _FALLBACK_REVISION_SKIP = 1_000_000_000
 
-# A chunk is a flat array, in which each lease, stored result, client or change takes this many values.
+# A chunk is a flat array. Each lease, stored result, client or change takes this many values in it.
 _VALUES_PER_ROW = 4
 # The longest array that is decoded. It has headroom, because a chunk can slightly exceed ``CHUNK_VALUES``.
 _MAX_CHUNK_VALUES = 2 * CHUNK_VALUES
@@ -67,11 +67,11 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
         yield chunk
     old_header = decode_state_header(chunk)
     revision = max(old_header.revision, min_revision)
-    skipped = revision - old_header.revision
+    skipped_revisions = revision - old_header.revision
     if revision > MAX_REVISION:
-        raise ValueError(f"revision {old_header.revision} can't be raised by {skipped}")
+        raise ValueError(f"revision {old_header.revision} can't be raised by {skipped_revisions}")
     # Lease ids skip no further than the largest id that a client may choose, so that they can't run out.
-    next_lease_after_skip = min(old_header.next_lease_id + skipped, MAX_CHOSEN_ID)
+    next_lease_after_skip = min(old_header.next_lease_id + skipped_revisions, MAX_CHOSEN_ID)
     new_header = old_header._replace(
         version=VERSION_WITHOUT_ETCD,
         feature_level=FEATURE_LEVEL,
@@ -91,8 +91,8 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     _discard(islice(remaining_chunks, etcd_chunk_count + old_header.session_count))
 
     # Keep the leases and the stored results.
-    kept_row_count = old_header.lease_count + old_header.idempotency_key_count + old_header.client_count
-    yield from _take_row_chunks(remaining_chunks, kept_row_count)
+    kept_record_count = old_header.lease_count + old_header.idempotency_key_count + old_header.client_count
+    yield from _take_row_chunks(remaining_chunks, kept_record_count)
 
     # Drop the history, whose chunks each start with a timestamp, and keep the keys that follow it.
     _discard(_take_row_chunks(remaining_chunks, old_header.change_count, leading_values=1))
@@ -104,13 +104,15 @@ def _discard(chunks: Iterator[bytes]) -> None:
         pass
 
 
-def _take_row_chunks(chunks: Iterator[bytes], row_count: int, *, leading_values: int = 0) -> Iterator[bytes]:
-    """Yield chunks until ``row_count`` rows have been consumed.
+def _take_row_chunks(
+    chunks: Iterator[bytes], record_count: int, *, leading_values: int = 0
+) -> Iterator[bytes]:
+    """Yield chunks until ``record_count`` records have been consumed.
 
-    ``leading_values`` is the number of extra values that precede the rows in each chunk.
+    ``leading_values`` is the number of extra values that precede the records in each chunk.
     """
-    while row_count > 0:
+    while record_count > 0:
         chunk = next(chunks)
         yield chunk
         values = unpack_chunk(chunk, _MAX_CHUNK_VALUES)
-        row_count -= (len(values) - leading_values) // _VALUES_PER_ROW
+        record_count -= (len(values) - leading_values) // _VALUES_PER_ROW

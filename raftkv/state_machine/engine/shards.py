@@ -7,19 +7,20 @@ only a routing hint: a group's own log is the authority on which shards it serve
 A shard moves from a source group to a target group in steps, each of which is a command in one group's log.
 The steps change the shard's ``ShardStage`` in the two groups::
 
-    step       applied by   source stage   target stage
-    Prepare    target       SERVING        STAGING
-    Import     target       SERVING        STAGING        (once per chunk)
-    Freeze     source       FROZEN         STAGING        (then the last chunks are imported)
-    Activate   target       FROZEN         SERVING
-    Drop       source       NONE           SERVING
+    step               applied by   source stage   target stage
+    PrepareShard       target       SERVING        STAGING
+    ImportShardChunk   target       SERVING        STAGING        (once per chunk)
+    FreezeShard        source       FROZEN         STAGING        (then the last chunks are imported)
+    ActivateShard      target       FROZEN         SERVING
+    DropShard          source       NONE           SERVING
 
-If ``Refuse`` reaches the target before ``Activate``, the move is aborted, and ``Thaw`` returns the source to
-SERVING. Every move has a higher *epoch* than the previous move, so delayed, duplicated and reordered steps
-are safe.
+If ``AbortMove`` reaches the target before ``ActivateShard``, the move is aborted, and ``UnfreezeShard``
+returns the source to SERVING. Every move has a higher *epoch* than the previous move, so delayed, duplicated
+and reordered steps are safe.
 
 Two groups never serve the same shard: the source stops before the target is activated, and resumes only after
-the target has applied ``Refuse``. ``tests/unit/state_machine/test_sharding.py`` tries every order of steps.
+the target has applied ``AbortMove``. ``tests/unit/state_machine/test_sharding.py`` tries every order of
+steps.
 
 A group serves no shards until the home cluster has confirmed it as a member (``GroupStatus``). Each step
 carries the home cluster's *incarnation*: its cluster id, which changes when it is restored from a backup. A
@@ -104,11 +105,11 @@ class LocalShard(NamedTuple):
     departure_revision: int = 0
     # This group's revision when the shard arrived.
     arrival_revision: int = 0
-    # Whether the group may store keys of the shard, other than those of a copy that is being imported. They
-    # must be deleted (``steps.Sweep``) before a new copy can be imported.
+    # Whether the group may have keys from serving the shard, or from an abandoned copy. Keys of the copy in
+    # progress don't count. The old keys must be deleted (``steps.SweepShard``) before a new copy can be
+    # imported.
     may_have_rows: bool = False
-    # The number of the last chunk imported from the source group (see ``moves.make_chunk_number``), or 0 if
-    # none.
+    # The number of the last imported chunk (``moves.make_chunk_number``), or 0 if none.
     last_chunk_number: int = 0
     # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
     frozen_revision: int = 0
@@ -121,30 +122,32 @@ class LocalShard(NamedTuple):
         return self.stage in (ShardStage.SERVING, ShardStage.FROZEN)
 
 
-def apply_move_step(shard: LocalShard, step: type[steps.OfMove], epoch: int) -> LocalShard | None:
+def apply_move_step(shard_state: LocalShard, step: type[steps.OfMove], epoch: int) -> LocalShard | None:
     """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed."""
-    is_same_move = epoch == shard.epoch
-    is_newer_move = epoch > shard.epoch
-    is_serving = shard.stage is ShardStage.SERVING
-    is_staging = shard.stage is ShardStage.STAGING
-    is_frozen = shard.stage is ShardStage.FROZEN
-    # ``Prepare`` and ``Refuse`` abandon any unfinished copy, whose chunks become leftover rows.
-    has_leftover_rows = shard.may_have_rows or shard.last_chunk_number > 0
+    is_same_move = epoch == shard_state.epoch
+    is_newer_move = epoch > shard_state.epoch
+    is_serving = shard_state.stage is ShardStage.SERVING
+    is_staging = shard_state.stage is ShardStage.STAGING
+    is_frozen = shard_state.stage is ShardStage.FROZEN
+    # ``PrepareShard`` and ``AbortMove`` abandon any unfinished copy, whose chunks become leftover rows.
+    has_leftover_rows = shard_state.may_have_rows or shard_state.last_chunk_number > 0
     match step:
         case steps.Prepare if is_newer_move and not is_serving:
             return LocalShard(ShardStage.STAGING, epoch, may_have_rows=has_leftover_rows)
         case steps.Freeze if is_newer_move and is_serving:
-            return shard._replace(stage=ShardStage.FROZEN, epoch=epoch)
-        case steps.Activate if is_same_move and is_staging and not shard.may_have_rows:
+            return shard_state._replace(stage=ShardStage.FROZEN, epoch=epoch)
+        case steps.Activate if is_same_move and is_staging and not shard_state.may_have_rows:
             return LocalShard(ShardStage.SERVING, epoch, may_have_rows=True)
         case steps.Refuse if (is_same_move and is_staging) or (is_newer_move and not is_serving):
             return LocalShard(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_rows)
         case steps.Thaw if (is_same_move and is_frozen) or (is_newer_move and is_serving):
-            # If the epoch is newer, the move was aborted before ``Freeze`` arrived. Adopting the epoch
-            # ensures that a delayed ``Freeze`` is rejected.
-            return shard._replace(stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_at_ms=0)
+            # If the epoch is newer, the move was aborted before ``FreezeShard`` arrived. Adopting the epoch
+            # ensures that a delayed ``FreezeShard`` is rejected.
+            return shard_state._replace(
+                stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_at_ms=0
+            )
         case steps.Drop if (is_same_move or is_newer_move) and is_frozen:
-            return shard._replace(stage=ShardStage.NONE, may_have_rows=True)
+            return shard_state._replace(stage=ShardStage.NONE, may_have_rows=True)
         case _:
             return None
 
@@ -232,8 +235,8 @@ class GroupShardState:
     ) -> RejectionReason | None:
         """Return why this group can't execute ``command``, or None if sharding doesn't prevent it.
 
-        With ``has_idempotency_key``, the command's result will be stored for retries. A ``Batch`` is then
-        checked as a whole, because otherwise the rejection of one of its commands would be stored, and
+        With ``has_idempotency_key``, the command's result will be stored for retries. A ``BatchCommand`` is
+        then checked as a whole, because otherwise the rejection of one of its commands would be stored, and
         replayed to every retry.
         """
         # Fast path for the most common command. A key with a leading NUL may be internal, so it is excluded.
@@ -248,7 +251,6 @@ class GroupShardState:
             case AsUser():
                 return self.rejection_reason(command.command)
             case Once() | OnceForClient():
-                # These wrappers add an idempotency key.
                 return self.rejection_reason(command.command, has_idempotency_key=True)
         try:
             shard = self.shard_of_command(command)
@@ -261,7 +263,7 @@ class GroupShardState:
     def shard_of_command(self, command: Command) -> int | None:
         """Return the shard that ``command`` accesses, or None if it accesses no client data.
 
-        Raises ``MultipleShardsError`` if the command isn't confined to one shard.
+        Raises ``CrossShardError`` if the command isn't confined to one shard.
         """
         match command:
             case Grant(lease=0):
@@ -288,7 +290,7 @@ class GroupShardState:
     def shard_of_spans(self, spans: Iterable[KeySpan]) -> int | None:
         """Return the shard that contains all ``spans``, or None if they cover no client data.
 
-        Raises ``MultipleShardsError`` if they aren't confined to one shard.
+        Raises ``CrossShardError`` if they aren't confined to one shard.
         """
         common_shard: int | None = None
         # The first key or lease, for the error message.
@@ -376,9 +378,10 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     As in Redis, a key's shard is the hash of its *tag*: the part in braces, or else the whole key. All keys
     with the prefix ``{user:7}/`` are thus in one shard, but keys with the prefix ``user:7/`` are not.
 
-    An ``end`` of None means no upper bound. Raises ``MultipleShardsError`` if the range may span shards.
+    An ``end`` of None means no upper bound. Raises ``CrossShardError`` if the range may span shards.
     """
-    # This maps the keys of a lock, an election or a service to its name, which determines their shard.
+    # Locks, elections and services are stored under reserved keys, but sharded by their names. Convert a
+    # range of such keys to a range of names.
     effective_range = to_ordinary_key_range(start, end)
     if effective_range is None:
         # The range starts among the reserved keys, which begin with NUL and sort below ``FIRST_KEY``.

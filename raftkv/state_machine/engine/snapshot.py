@@ -8,16 +8,19 @@ metadata, packed into bytes (``state_machine/store/row.py``). The sections and t
 - etcd API state: ``EtcdState.export_values``. If that is empty, the section is omitted, and the format
   version is 3 instead of 4.
 - Sessions, which detect duplicate log entries: ``node, incarnation, low_watermark, applied_seqs`` (see
-  ``AppliedBatches``). One chunk per node, sorted by name. ``applied_seqs`` holds sorted, 8-byte little-endian
-  numbers.
+  ``AppliedBatches``). One chunk per session, sorted by ``node``. ``applied_seqs`` holds sorted, 8-byte
+  little-endian numbers.
 - Leases, sorted by id: ``id, ttl_ms, expires_ms, origin``. ``origin`` says how the lease was created, and by
   which user.
 - User-supplied idempotency keys, oldest first: ``idempotency_key, time_ms, fingerprint, result``.
 - Clients that use sequence numbers as idempotency keys, least recently used first:
   ``client, used_ms, low_watermark, results``. ``results`` is an encoded msgpack array of the records
   ``seq, time_ms, fingerprint, result``.
-- History, oldest first: ``revision, key, new_row, old_row``, after a start time (see ``_chunk_history``).
+- History, oldest first: ``revision, key, new_row, old_row``, after a start time (see
+  ``_split_history_into_chunks``).
 - Keys, sorted: ``key, row``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` records per chunk.
+
+All sections but the keys are called *metadata*.
 
 Chunks must be restored exactly as they were exported. The storage layer detects corruption with checksums.
 The validation here ensures that some log could have produced the restored state, and that a chunk can't
@@ -62,7 +65,7 @@ VERSION_WITHOUT_ETCD = 3
 _MAX_HEADER_VALUES = 64
 # Section names appear in error messages.
 _ETCD_SECTION = "etcd API records"
-# In the *metadata* sections (all but the keys), a chunk is complete once it reaches either of these limits.
+# In the metadata sections, a chunk is complete once it reaches either of these limits.
 CHUNK_VALUES = 1_024
 _CHUNK_BYTES = 64 << 10
 # The number of values in the record of a session, a lease, an idempotency key, a client or a change.
@@ -164,7 +167,7 @@ def _export_metadata(
     """Return header fields, and the chunks for the leases, idempotency keys, clients and history."""
     leases = machine.leases.iter_snapshot()
     idempotency_keys = machine.idempotency_keys.export_rows()
-    blocks = history.export_blocks()
+    history_blocks = history.export_blocks()
     clients = machine.numbered_keys.export_rows()
     header_fields = {
         "feature_level": machine.feature_level,
@@ -179,13 +182,13 @@ def _export_metadata(
         "client_count": len(clients),
     }
     lease_records = ((lease_id, lease.ttl_ms, lease.expires_ms, lease.origin) for lease_id, lease in leases)
-    result_records = ((name, *stored_result) for name, stored_result in idempotency_keys)
+    result_records = ((key, *stored_result) for key, stored_result in idempotency_keys)
     client_records = map(pack_client_row, clients)
     return header_fields, chain(
         _chunk_records(lease_records),
         _chunk_records(result_records),
         _chunk_records(client_records),
-        _chunk_history(blocks),
+        _chunk_history(history_blocks),
     )
 
 
@@ -249,17 +252,17 @@ class StateRestorer(Generic[Machine]):
         self._expected_counts: dict[str, int] = {}
         # Records still to be read, per section.
         self._remaining_counts: dict[str, int] = {}
-        # The loader for the next chunk. None once the restore has failed or finished.
+        # None once the restore has failed or finished.
         self._next_handler: Callable[[bytes], None] | None = self._load_header
 
     def feed(self, chunk: bytes) -> None:
         """Consume the next chunk, ignoring empty chunks. The cost depends only on the chunk's size."""
         if not chunk:
             return
-        handler = self._pop_next_handler()
-        handler(chunk)
+        loader = self._pop_next_handler()
+        loader(chunk)
         incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
-        # Once all sections are complete, the handler for keys rejects any surplus chunk.
+        # Once all sections are complete, the loader for keys rejects any surplus chunk.
         self._next_handler = self._handler_for_section(next(incomplete_sections, "keys"))
 
     def finish(self) -> Machine:
@@ -274,12 +277,12 @@ class StateRestorer(Generic[Machine]):
         return self._install(self._state)
 
     def _pop_next_handler(self) -> Callable[[bytes], None]:
-        """Return the next handler and clear it, so that the restore can't continue if the handler fails."""
-        handler = self._next_handler
-        if handler is None:
+        """Return the next loader and clear it, so that the restore can't continue if the loader fails."""
+        loader = self._next_handler
+        if loader is None:
             raise ValueError("an earlier chunk was invalid, or the restore is finished")
         self._next_handler = None
-        return handler
+        return loader
 
     def _handler_for_section(self, section: str) -> Callable[[bytes], None]:
         return {
@@ -434,7 +437,7 @@ class StateRestorer(Generic[Machine]):
         self._last_key = keys[-1]
 
     def _share_rows_with_history(self, keys: list[bytes], rows: list[bytes]) -> list[bytes]:
-        """Return ``rows``, reusing equal objects from the history to save memory, as the exporter did."""
+        """Return ``rows``, reusing equal objects from the history to save memory, as a live store does."""
         history_rows = self._latest_history_rows
         if history_rows.keys().isdisjoint(keys):
             return rows
@@ -442,6 +445,7 @@ class StateRestorer(Generic[Machine]):
         return [history_row if history_row == row else row for history_row, row in pairs]
 
     def _handle_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
+        """Add the rows to the new store. ``SnapshotChecker`` overrides this to only inspect them."""
         self._state.store.load_sorted_rows(keys, rows)
 
     def _decode_and_count_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:

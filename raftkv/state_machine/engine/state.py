@@ -52,8 +52,8 @@ class MachineState:
     def is_lease_visible(self, lease_id: int, lease_state: Lease) -> bool:
         """Return whether a lease is visible to readers.
 
-        An implicit lease (created for one key with a TTL) is only visible while it has a key. Both thus
-        appear and disappear atomically, even if reads interleave with a long-running command.
+        An implicit lease (created for one key with a TTL) is only visible while it has a key. The lease and
+        its key thus appear and disappear atomically, even if reads interleave with a long-running command.
         """
         return not lease_state.is_implicit or lease_id in self.store.leased_keys.key_counts
 

@@ -3,8 +3,9 @@
 The timeline is replicated state, so all members agree on it, no matter how much history each of them retains
 (docs/decisions/82-history-and-undo.md). It relates three kinds of time, all in milliseconds:
 
-- *Wall time* is what the nodes' clocks show. A log entry's timestamp is a wall time (``archive/clock.py``). A
-  *rewind* occurs when the clocks are set back.
+- *Wall time* is what the nodes' clocks show. A log entry's *timestamp* is a wall time (``archive/clock.py``).
+  A *rewind* occurs when the clocks are set back. A timestamp *lags* if it is more than ``SKEW_TOLERANCE_MS``
+  behind the predicted time.
 - *History time* is wall time plus the sum of all rewinds so far. It never decreases, and changes are dated
   with it.
 - *Cluster time* counts how long the cluster has had a leader. It predicts the next timestamp, which makes
@@ -66,13 +67,13 @@ class Timeline:
     start_after_revision: int = 0
     # The earliest point in time that can be read.
     start_ms: int = 0
-    # Whether ``start_ms`` is still unknown. The next timestamped log entry sets it.
+    # Whether ``start_history_ms`` is still unknown. The next timestamped log entry sets it.
     is_start_time_unknown: bool = False
     # The revision up to which a client has compacted the history. Earlier revisions can't be read by number.
     compacted_revision: int = 0
     # The revision of the last purge, which erases a key's old versions from the history.
     purged_revision: int = 0
-    # The time of the last timestamped log entry, or 0 if there has been none.
+    # The history time of the last timestamped log entry, or 0 if there has been none.
     last_entry_ms: int = 0
     # The cluster time of that entry.
     last_entry_cluster_ms: int = 0

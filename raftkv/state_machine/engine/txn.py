@@ -276,12 +276,12 @@ class TxnExecutor:
         row = self._read_row_and_charge(key)
         revision = self._store.revision + 1
         item = _NO_ITEM if row is None else unpack_item(row)
-        digits = item.value if row is not None else b"0"
-        if len(digits) > MAX_DIGITS or not digits.removeprefix(b"-").isdigit():
+        decimal_text = item.value if row is not None else b"0"
+        if len(decimal_text) > MAX_DIGITS or not decimal_text.removeprefix(b"-").isdigit():
             raise TxnFailed(
                 self._build_rejection(RejectionCode.NOT_A_NUMBER, "the stored value isn't an integer")
             )
-        value = int(digits) + delta
+        value = int(decimal_text) + delta
         if abs(value) > MAX_NUMBER:
             raise TxnFailed(
                 self._build_rejection(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits")
@@ -463,6 +463,7 @@ class TxnExecutor:
     def _add_lease(
         self, ttl_ms: int, *, is_implicit: bool = False, lease: int = 0, key: bytes | None = None
     ) -> int:
+        """Add a lease to the table and return its id. ``lease`` and ``key`` are as in ``grant_lease``."""
         user = self._user
         leases_per_user = self._leases.count_by_user
         if not leases_per_user.has_capacity(user, MAX_LEASES):
@@ -496,8 +497,8 @@ class TxnExecutor:
             detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
             raise TxnFailed(self._build_rejection(RejectionCode.ANSWER_TOO_LARGE, detail))
 
-    def _build_rejection(self, reason: RejectionCode, detail: str) -> RejectedResult:
-        return RejectedResult(reason, detail, self._store.revision)
+    def _build_rejection(self, code: RejectionCode, detail: str) -> RejectedResult:
+        return RejectedResult(code, detail, self._store.revision)
 
     def _check_condition(self, key: bytes, condition: Condition | None) -> None:
         if condition is not None:

@@ -21,13 +21,12 @@ from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, forma
 RETENTION_MS = 3_600_000
 # Enough for about 120,000 keys of 32 characters with small results.
 MAX_BYTES = 32 << 20
-# One call of ``_evict_expired`` removes at most this many keys.
 _EVICTION_BATCH_SIZE = 1_000
 # Separates the user from the key in a scoped key. Keys are printable, so they can't contain it.
 _USER_SEPARATOR = "\n"
 
 
-def resolve_scoped_key(table: Container[str], shares: FairShareQuota, user: str, key: str) -> str:
+def resolve_scoped_key(table: Container[str], quota: FairShareQuota, user: str, key: str) -> str:
     """Return the scoped key under which ``user``'s key is, or will be, stored in ``table``.
 
     Authentication may be enabled or disabled between a request and its retry, so a key without a user and the
@@ -37,8 +36,8 @@ def resolve_scoped_key(table: Container[str], shares: FairShareQuota, user: str,
     scoped_key = _make_scoped_key(user, key)
     if scoped_key in table:
         return scoped_key
-    # ``NO_USER`` means that authentication is disabled. ``shares`` knows which users have keys in the table.
-    fallback_users = shares.users() if user == NO_USER else [NO_USER]
+    # ``NO_USER`` means that authentication is disabled. Then try every user that has keys in the table.
+    fallback_users = quota.users() if user == NO_USER else [NO_USER]
     for fallback_user in fallback_users:
         if (fallback_key := _make_scoped_key(fallback_user, key)) in table:
             return fallback_key
@@ -133,7 +132,7 @@ class IdempotencyTable:
         return result
 
     def _evict_expired(self, time_ms: int) -> None:
-        """Remove a batch of expired keys. The batch is large enough for eviction to outpace insertion."""
+        """Remove a limited number of expired keys. The limit is high enough to outpace insertion."""
         for _ in range(_EVICTION_BATCH_SIZE):
             oldest = next(iter(self._results.values()), None)
             if oldest is None or oldest.time_ms + RETENTION_MS > time_ms:

@@ -5,7 +5,8 @@ has the response.
 
 A numbered key has the form ``client:ID:SEQ:LOW``: the client's random id, the write's sequence number, and
 the client's *low watermark*. All writes below the watermark are *settled*, meaning that the client has
-received their responses or abandoned them.
+received their responses or abandoned them. The table stores a *session* for each client: its watermark, and
+the results of its unsettled writes.
 
 For example, ``client:ID:7:5`` is write 7 of a client that may still retry writes 5 and 6. The table discards
 the results of writes 1 to 4, and rejects any delayed duplicates of them, however late they arrive.
@@ -41,7 +42,6 @@ MAX_RETRY_MS = RETENTION_MS // 2
 MAX_CLIENTS = 50_000
 # The maximum total size of all clients' stored results.
 MAX_BYTES = 32 << 20
-# One call of ``_evict_idle_clients`` removes at most this many clients.
 _EVICTION_BATCH_SIZE = 100
 # The stored result of a *plain* put or delete (without a condition, lease or TTL) is smaller than this.
 _MAX_PLAIN_RESULT_BYTES = 300
@@ -109,9 +109,9 @@ class _ClientSession:
 
     __slots__ = ("last_used_ms", "low_watermark", "results", "user")
 
-    def __init__(self, user: str, last_used_ms: int, low_watermark: int) -> None:
+    def __init__(self, user: str, last_used_at_ms: int, low_watermark: int) -> None:
         self.user = user
-        self.last_used_ms = last_used_ms
+        self.last_used_ms = last_used_at_ms
         self.low_watermark = low_watermark
         self.results: dict[int, StoredResult] = {}
 
@@ -178,7 +178,7 @@ class NumberedKeyTable:
 
         This is a fast path for ``admit_write``, with the same side effects. It stops at the first write that
         needs the regular path, and admits nothing for an unknown client. The caller must apply the returned
-        writes, and then call ``add_new_results``.
+        writes, and then call ``add_results_in_bulk``.
         """
         self._evict_idle_clients(time_ms)
         new_writes: dict[int, OnceForClient] = {}
@@ -208,7 +208,7 @@ class NumberedKeyTable:
         return list(new_writes.values())
 
     def add_new_results(self, scoped_client: str, results: Mapping[int, StoredResult]) -> None:
-        """Store the results, keyed by sequence number, of the writes that ``admit_new_writes`` returned."""
+        """Store the results, by sequence number, of the writes that ``admit_writes_in_bulk`` returned."""
         session = self._sessions[scoped_client]
         session.results.update(results)
         self._bytes_by_user.add(session.user, sum([result.size_bytes for result in results.values()]))
@@ -232,12 +232,12 @@ class NumberedKeyTable:
         self._store_result(session, key.seq, result)
 
     def _get_or_create_session(
-        self, scoped_client: str, last_used_ms: int, low_watermark: int
+        self, scoped_client: str, last_used_at_ms: int, low_watermark: int
     ) -> _ClientSession:
         """Return a client's session. The other arguments are only used to initialize a new session."""
         session = self._sessions.get(scoped_client)
         if session is None:
-            session = _ClientSession(user_of_scoped_key(scoped_client), last_used_ms, low_watermark)
+            session = _ClientSession(user_of_scoped_key(scoped_client), last_used_at_ms, low_watermark)
             self._sessions[scoped_client] = session
             self._client_count_by_user.add(session.user, 1)
         return session
@@ -251,7 +251,7 @@ class NumberedKeyTable:
         self._bytes_by_user.add(session.user, result.size_bytes)
 
     def _evict_idle_clients(self, time_ms: int) -> None:
-        """Remove a batch of clients that have been idle for at least ``RETENTION_MS``."""
+        """Remove a limited number of clients that have been idle for at least ``RETENTION_MS``."""
         for _ in range(_EVICTION_BATCH_SIZE):
             session = next(iter(self._sessions.values()), None)
             if session is None or session.last_used_ms + RETENTION_MS > time_ms:
@@ -270,35 +270,35 @@ class NumberedKeyTable:
             for scoped_client, session in self._sessions.items()
         ]
 
-    def restore_row(self, row: ClientRow) -> None:
-        """Add a row from ``export_rows``. Rows must be restored in order. Raises ValueError if invalid."""
-        if row.client in self._sessions or row.low_watermark < 1 or row.last_used_ms < 0:
+    def restore_row(self, record: ClientRow) -> None:
+        """Add a record from ``export_sessions``, in the order of the export. Raises ValueError if invalid."""
+        if record.client in self._sessions or record.low_watermark < 1 or record.last_used_ms < 0:
             raise ValueError("a client entry is a duplicate, or has invalid numbers")
-        session = self._get_or_create_session(row.client, row.last_used_ms, row.low_watermark)
-        for seq, result in row.results:
-            if seq in session.results or seq < row.low_watermark:
+        session = self._get_or_create_session(record.client, record.last_used_ms, record.low_watermark)
+        for seq, result in record.results:
+            if seq in session.results or seq < record.low_watermark:
                 raise ValueError("a client entry has invalid writes")
             self._store_result(session, seq, result)
 
-    def merge_row(self, row: ClientRow) -> None:
+    def merge_row(self, record: ClientRow) -> None:
         """Merge a session that arrived with a moved shard into any local session, and mark it as active."""
-        session = self._get_or_create_session(row.client, row.last_used_ms, row.low_watermark)
-        session.last_used_ms = row.last_used_ms
-        self._sessions.move_to_end(row.client)
-        self._advance_low_watermark(session, row.low_watermark)
-        for seq, result in row.results:
+        session = self._get_or_create_session(record.client, record.last_used_ms, record.low_watermark)
+        session.last_used_ms = record.last_used_ms
+        self._sessions.move_to_end(record.client)
+        self._advance_low_watermark(session, record.low_watermark)
+        for seq, result in record.results:
             if seq >= session.low_watermark:
                 self._store_result(session, seq, result)
 
 
-def pack_client_row(row: ClientRow) -> tuple[str, int, int, bytes]:
-    """Encode ``row`` in its snapshot format."""
-    flat_results = [value for seq, result in row.results for value in (seq, *result)]
-    return row.client, row.last_used_ms, row.low_watermark, msgpack.packb(flat_results)
+def pack_client_row(record: ClientRow) -> tuple[str, int, int, bytes]:
+    """Encode a session in its snapshot format."""
+    flat_results = [value for seq, result in record.results for value in (seq, *result)]
+    return record.client, record.last_used_ms, record.low_watermark, msgpack.packb(flat_results)
 
 
 def unpack_client_row(values: Sequence[Any]) -> ClientRow:
-    """Decode the output of ``pack_client_row``. Raises ValueError if it is invalid."""
+    """Decode the output of ``pack_client_session``. Raises ValueError if it is invalid."""
     # The guard excludes booleans, which ``int(...)`` also matches.
     match values:
         case [str(client), int(used_ms), int(low), bytes(packed)] if type(used_ms) is type(low) is int:
@@ -307,9 +307,9 @@ def unpack_client_row(values: Sequence[Any]) -> ClientRow:
             raise ValueError("not a client entry")
     try:
         max_values = _VALUES_PER_RESULT * MAX_SEQ_WINDOW
-        flat = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
+        flat_results = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
         # Zipping an iterator with itself groups consecutive values: (seq, time, fingerprint, result).
-        fields_per_result = zip(*[flat] * _VALUES_PER_RESULT, strict=True)
+        fields_per_result = zip(*[flat_results] * _VALUES_PER_RESULT, strict=True)
         results = [_decode_stored_result(fields) for fields in fields_per_result]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"a client entry can't be decoded: {error}") from None

@@ -6,7 +6,7 @@ field ``fingerprint_and_shards`` therefore holds the 16-byte fingerprint, follow
     suffix     meaning
     0 bytes    The result predates sharding, or belongs to no shard.
     1 byte     The number of the result's shard.
-    32 bytes   A bitmask of the shards in which a batch has been applied (see ``_StoredBatch``).
+    32 bytes   A bitmask of the shards in which a batch has been applied (see ``_ShardedBatchResult``).
 
 A *batch* is a request with many independent operations. It is applied shard by shard. Every shard uses the
 key and fingerprint of the whole batch, because any shard may move before a retry
@@ -177,7 +177,9 @@ class _StoredBatch(NamedTuple):
         added_mask = other.shard_mask & ~self.shard_mask
         if not added_mask:
             return self
-        merged = _StoredBatch(self.shard_mask | added_mask, max(self.revision, other.revision), None)
+        merged = _StoredBatch(
+            self.shard_mask | added_mask, max(self.revision, other.revision), shard_results=None
+        )
         if self.shard_results is None or other.shard_results is None:
             return merged
         results = self.shard_results.copy()

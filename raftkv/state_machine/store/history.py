@@ -42,7 +42,6 @@ _FREE_BATCH_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
 _FREE_COST_PER_CHANGE_BYTES = 2 << 10
 _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
-# The maximum length of ``ChangeHistory.last_compacted_changes``.
 _MAX_LAST_COMPACTED = 10_000
 # The memory overhead of one change, in addition to its key and new row.
 _CHANGE_OVERHEAD_BYTES = 80
@@ -136,30 +135,30 @@ class ChangeHistory:
         """Append ``changes``, which must be in revision order, and not older than the last change."""
         # This is a hot loop, so it works on local copies of the attributes.
         block = self._last_block
-        free_bytes = self._block_bytes_left
+        bytes_left = self._block_bytes_left
         checksum = self.checksum
         last_deletions = self._last_deletions
         for change in changes:
             revision, key, _, new_row = change
             # A full block still accepts the remaining changes of its last revision.
-            if free_bytes <= 0 and block[-1][0] != revision:
-                self._block_bytes_left = free_bytes
+            if bytes_left <= 0 and block[-1][0] != revision:
+                self._block_bytes_left = bytes_left
                 self.checksum = checksum
                 self._rotate_block(revision)
                 block = self._last_block
-                free_bytes = self._block_bytes_left
+                bytes_left = self._block_bytes_left
             block.append(change)
             if new_row is None:
-                free_bytes -= len(key) + _CHANGE_OVERHEAD_BYTES
+                bytes_left -= len(key) + _CHANGE_OVERHEAD_BYTES
                 # A row contains its revision. A deletion has no row, so mix in the revision's low 32 bits.
                 checksum = crc32(key, checksum ^ (revision & 0xFFFFFFFF))
                 if key in last_deletions:
                     self._earlier_deletions.setdefault(key, []).append(last_deletions[key])
                 last_deletions[key] = revision
             else:
-                free_bytes -= len(key) + len(new_row) + _CHANGE_OVERHEAD_BYTES
+                bytes_left -= len(key) + len(new_row) + _CHANGE_OVERHEAD_BYTES
                 checksum = crc32(new_row, crc32(key, checksum))
-        self._block_bytes_left = free_bytes
+        self._block_bytes_left = bytes_left
         self.checksum = checksum
 
     def extend_puts(self, changes: Sequence[Change]) -> None:
@@ -167,11 +166,11 @@ class ChangeHistory:
         if len(changes) >= _MIN_BULK_CHANGES:
             keys_and_rows = [part for _, key, _, new in changes for part in (key, new) if part is not None]
             added_bytes = sum(map(len, keys_and_rows)) + len(changes) * _CHANGE_OVERHEAD_BYTES
-            free_bytes = self._block_bytes_left - added_bytes
+            bytes_left = self._block_bytes_left - added_bytes
             # If the block fills up, fall back to ``extend``, which starts a new block.
-            if free_bytes > 0:
+            if bytes_left > 0:
                 self._last_block += changes
-                self._block_bytes_left = free_bytes
+                self._block_bytes_left = bytes_left
                 # One CRC over the joined parts equals the incremental CRC that ``extend`` computes.
                 self.checksum = crc32(b"".join(keys_and_rows), self.checksum)
                 return
@@ -257,7 +256,7 @@ class ChangeHistory:
         self._trim_first_block(revision)
 
     def _copy_changes_without_old_rows(self, revision: int) -> list[Change] | None:
-        """Return the changes at ``revision``, or None if there are more than ``_MAX_LAST_COMPACTED``."""
+        """Return the changes at ``revision``, or None if they exceed ``_MAX_LAST_COMPACTED_CHANGES``."""
         changes = takewhile(lambda change: change[0] == revision, self._iter_changes_from(revision))
         copies: list[Change] = [
             (revision, key, None, new_row) for _, key, _, new_row in islice(changes, _MAX_LAST_COMPACTED)
@@ -396,19 +395,19 @@ class ChangeHistory:
             old for _, changed_key, old, _ in self._iter_changes_from(revision + 1) if changed_key == key
         )
 
-    def _find_last_deletion(self, key: bytes, before: int) -> int:
-        """Return the last revision below ``before`` at which ``key`` was deleted, or 0 if there is none."""
-        if (last := self._last_deletions.get(key, 0)) < before:
+    def _find_last_deletion(self, key: bytes, before_revision: int) -> int:
+        """Return the revision of the key's last deletion below ``before_revision``, or 0 if there is none."""
+        if (last := self._last_deletions.get(key, 0)) < before_revision:
             return last
         earlier = self._earlier_deletions.get(key, ())
-        index = bisect_left(earlier, before)
+        index = bisect_left(earlier, before_revision)
         return earlier[index - 1] if index else 0
 
     def _find_row_before_change(self, revision: int, key: bytes) -> bytes | None:
         """Return the row that ``key`` had just before its change at ``revision``."""
-        for change_revision, changed_key, old, _ in self._iter_changes_from(revision):
+        for change_revision, changed_key, old_row, _ in self._iter_changes_from(revision):
             if changed_key == key and change_revision == revision:
-                return old
+                return old_row
             if change_revision > revision:
                 break
         raise KeyError(f"no change of {key!r} at {revision}")
@@ -428,11 +427,15 @@ class ChangeHistory:
         revision = 0
         # A block is closed when the next one starts. The last block has no such time, so the loop omits it.
         close_times_ms = self._start_times_ms[1:]
-        for block, size_bytes, closed_ms in zip(
+        for block, size_bytes, closed_at_ms in zip(
             self._blocks, self._block_sizes_bytes, close_times_ms, strict=False
         ):
             remaining_changes -= len(block)
-            if remaining_changes < keep_changes and closed_ms >= before_ms and remaining_bytes <= max_bytes:
+            if (
+                remaining_changes < keep_changes
+                and closed_at_ms >= before_ms
+                and remaining_bytes <= max_bytes
+            ):
                 break
             remaining_bytes -= size_bytes
             revision = _last_revision_in(block)
@@ -453,5 +456,5 @@ def _last_revision_in(block: list[Change]) -> int:
 
 
 def _change_size_bytes(change: Change) -> int:
-    _, key, _, new = change
-    return len(key) + (len(new) if new is not None else 0) + _CHANGE_OVERHEAD_BYTES
+    _, key, _, new_row = change
+    return len(key) + (len(new_row) if new_row is not None else 0) + _CHANGE_OVERHEAD_BYTES

@@ -8,12 +8,12 @@ For the same reason, leases are *paused* while their shard moves to another grou
 
 There may be 200,000 leases, so pausing and resuming a shard doesn't iterate over them. It only changes the
 shard's time offset, its *shift*. A lease's *row* (its encoded form) stores a *base expiry*, and the lease
-expires at base expiry + shift. Pausing shifts that time into the far future (``PAUSED_MS``)::
+expires at base expiry + shift. Pausing shifts that time into the far future::
 
-    time   event                base expiry   shift             expiry
-    100    grant with TTL 500   600           none              600
-    400    pause                600           PAUSED_MS - 400   PAUSED_MS + 200
-    900    resume               600           500               1,100
+    time   event                base expiry   shift                   expiry
+    100    grant with TTL 500   600           none                    600
+    400    pause                600           PAUSE_OFFSET_MS - 400   PAUSE_OFFSET_MS + 200
+    900    resume               600           500                     1,100
 
 Base expiries are only comparable among leases with the same shift. Each shifted shard therefore has its own
 *expiry index*, and all other leases share the *main* expiry index.
@@ -37,8 +37,8 @@ MAX_ETCD_TTL_MS = 9_000_000_000_000
 MAX_LEASES = 200_000
 # The shard number for leases in an unsharded store, and for leases that predate sharding.
 NO_SHARD = -1
-# The expiry time of a paused lease is PAUSED_MS plus its remaining time. For a paused lease without a shard,
-# it is exactly PAUSED_WITHOUT_SHARD_MS, and the full TTL remains.
+# The expiry time of a paused lease is PAUSE_OFFSET_MS plus its remaining time. For a paused lease without a
+# shard, it is exactly PAUSED_WITHOUT_SHARD_MS, and the full TTL remains.
 PAUSED_MS = 1 << 62
 PAUSED_WITHOUT_SHARD_MS = 1 << 63
 # A bound on the magnitude of real times, so a later expiry time means that the lease is paused. A time that
@@ -68,7 +68,7 @@ class Lease(NamedTuple):
     """The state of a lease, without its id."""
 
     ttl_ms: int
-    # A cluster time, unless the lease is paused: see ``PAUSED_MS``.
+    # A cluster time, unless the lease is paused: see ``PAUSE_OFFSET_MS``.
     expires_ms: int
     # Whether the lease was created for one key with a TTL. It is then removed with that key.
     is_implicit: bool
@@ -77,17 +77,17 @@ class Lease(NamedTuple):
 
     @property
     def origin(self) -> bool | tuple[bool, str]:
-        """``is_implicit`` and ``user``, combined into the single value that snapshots and moves store."""
+        """The lease's *origin*, ``is_implicit`` and ``user``, as the one value in snapshots and moves."""
         return self.is_implicit if self.user == NO_USER else (self.is_implicit, self.user)
 
     @staticmethod
-    def from_origin(ttl_ms: int, expires_ms: int, origin: Any) -> Lease:
-        """Build a lease from its times and its ``origin`` value. Raises ValueError if that is invalid."""
-        match origin:
+    def from_origin(ttl_ms: int, expires_at_ms: int, packed_origin: Any) -> Lease:
+        """Build a lease from a snapshot or a move. Raises ValueError if ``packed_origin`` is invalid."""
+        match packed_origin:
             case bool(is_implicit):
-                return Lease(ttl_ms, expires_ms, is_implicit)
+                return Lease(ttl_ms, expires_at_ms, is_implicit)
             case [bool(is_implicit), str(user)]:
-                return Lease(ttl_ms, expires_ms, is_implicit, user)
+                return Lease(ttl_ms, expires_at_ms, is_implicit, user)
             case _:
                 raise ValueError("not a lease")
 
@@ -201,7 +201,7 @@ class LeaseTable:
     def find_first_expired(self, time_ms: int) -> int | None:
         """Return the id of the earliest lease that has expired by ``time_ms``, or None.
 
-        This updates ``next_expiry_ms``, but doesn't remove the lease.
+        This updates ``next_expiry_at_ms``, but doesn't remove the lease.
         """
         # The earliest (expiry time, lease id) of each index.
         candidates = [self._advance_main_index(time_ms)]
@@ -215,16 +215,17 @@ class LeaseTable:
                 del self._next_expiry_ms_by_shard[shard]
                 continue
             base_expiry_ms, lease_id = earliest
-            expires_ms = base_expiry_ms + self._shifts_ms[shard]
-            self._next_expiry_ms_by_shard[shard] = expires_ms
-            candidates.append((expires_ms, lease_id))
+            expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
+            self._next_expiry_ms_by_shard[shard] = expires_at_ms
+            candidates.append((expires_at_ms, lease_id))
         self.next_expiry_ms, lease_id = min(candidates)
         return lease_id if self.next_expiry_ms <= time_ms else None
 
     def _advance_main_index(self, time_ms: int) -> tuple[float, int]:
-        """Move shifted leases off the front of the main index, and return its first (expiry time, lease id).
+        """Return the main index's first (expiry time, lease id), or (inf, ``_NO_LEASE``) if it is empty.
 
         A lease whose shard was shifted after it was indexed may only appear to have expired by ``time_ms``.
+        Such leases are first moved from the front of the main index to their shard's index.
         """
         while (earliest := _peek_earliest_expiry(self._main_expiry_index)) is not None:
             base_expiry_ms, lease_id = earliest
@@ -252,8 +253,8 @@ class LeaseTable:
 
         ``key_counts`` maps lease ids to their number of keys, and omits leases without keys.
         """
-        unused = self._ids_by_shard[shard].difference(key_counts)
-        return sorted(lease_id for lease_id in unused if self.shard_of_lease(lease_id) == shard)
+        ids_without_keys = self._ids_by_shard[shard].difference(key_counts)
+        return sorted(lease_id for lease_id in ids_without_keys if self.shard_of_lease(lease_id) == shard)
 
     def list_by_shard(self, shard: int) -> list[int]:
         """Return the sorted ids of the shard's leases."""
@@ -281,8 +282,8 @@ class LeaseTable:
         """Reset all leases to their full TTL, and pause them. This visits every lease."""
         for lease_id, lease in self.iter_snapshot():
             is_sharded = self.shard_of_lease(lease_id) != NO_SHARD
-            expires_ms = PAUSED_MS + lease.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
-            self._write_lease(lease_id, lease._replace(expires_ms=expires_ms))
+            expires_at_ms = PAUSED_MS + lease.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
+            self._write_lease(lease_id, lease._replace(expires_ms=expires_at_ms))
 
     def resume_shard(self, shard: int, time_ms: int) -> None:
         """Resume the shard's leases if they are paused. Their remaining time counts from ``time_ms``."""
@@ -296,37 +297,37 @@ class LeaseTable:
 
     # -- rows and expiry indexes ---------------------------------------------------------------------------
 
-    def _iter_leases(self, leases: OrderedRows, first_id: int) -> Iterator[tuple[int, Lease]]:
+    def _iter_leases(self, rows_by_id: OrderedRows, first_id: int) -> Iterator[tuple[int, Lease]]:
         shifts_ms = self._shifts_ms.copy()
         rows = (
             (int.from_bytes(key) - _UNSIGNED_BIAS, row)
-            for key, row in leases.iter_ascending(_encode_lease_id(first_id))
+            for key, row in rows_by_id.iter_ascending(_encode_lease_id(first_id))
         )
         return ((lease_id, self._unpack_lease(lease_id, row, shifts_ms)) for lease_id, row in rows)
 
     def _unpack_lease(self, lease_id: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
-        ttl_ms, expires_ms, is_implicit = _ROW.unpack_from(row)
+        ttl_ms, expires_at_ms, is_implicit = _ROW.unpack_from(row)
         if shifts_ms:
             shard = self.shard_of_lease(lease_id)
-            expires_ms += shifts_ms.get(shard, 0)
-            if shard == NO_SHARD and expires_ms > MAX_TIME_MS:
-                expires_ms = PAUSED_WITHOUT_SHARD_MS
-        return Lease(ttl_ms, expires_ms, is_implicit, _decode_user(row))
+            expires_at_ms += shifts_ms.get(shard, 0)
+            if shard == NO_SHARD and expires_at_ms > MAX_TIME_MS:
+                expires_at_ms = PAUSED_WITHOUT_SHARD_MS
+        return Lease(ttl_ms, expires_at_ms, is_implicit, _decode_user(row))
 
     def _write_lease(self, lease_id: int, lease: Lease) -> None:
         """Write a lease's row, and update the expiry indexes and the users' counts.
 
         Writing a paused lease pauses its shard.
         """
-        ttl_ms, expires_ms, is_implicit, user = lease
+        ttl_ms, expires_at_ms, is_implicit, user = lease
         shard = self.shard_of_lease(lease_id)
-        is_lease_paused = expires_ms > MAX_TIME_MS
+        is_lease_paused = expires_at_ms > MAX_TIME_MS
         if is_lease_paused:
             # ``shard_of_lease`` may be wrong here: a snapshot's leases are loaded before it is known whether
             # the store is sharded. The expiry time shows whether the lease has a shard.
-            if expires_ms == PAUSED_WITHOUT_SHARD_MS:
+            if expires_at_ms == PAUSED_WITHOUT_SHARD_MS:
                 shard = NO_SHARD
-                expires_ms = PAUSED_MS + ttl_ms
+                expires_at_ms = PAUSED_MS + ttl_ms
             else:
                 shard = lease_id % SHARDS
             # Any pause time will do for this lease, because the resulting shift is subtracted below.
@@ -335,7 +336,7 @@ class LeaseTable:
         else:
             # The shift applies if the shard has been paused and resumed.
             is_shifted = shard in self._shifts_ms and not self.is_paused(shard)
-        base_expiry_ms = expires_ms - self._shifts_ms[shard] if is_shifted else expires_ms
+        base_expiry_ms = expires_at_ms - self._shifts_ms[shard] if is_shifted else expires_at_ms
         key = _encode_lease_id(lease_id)
         new_row = _ROW.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
         bucket = self._rows_by_id.find_bucket(key)
@@ -361,11 +362,11 @@ class LeaseTable:
             self._update_next_expiry(shard, base_expiry_ms)
 
     def _update_next_expiry(self, shard: int, base_expiry_ms: int) -> None:
-        expires_ms = base_expiry_ms + self._shifts_ms[shard]
+        expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
         self._next_expiry_ms_by_shard[shard] = min(
-            expires_ms, self._next_expiry_ms_by_shard.get(shard, expires_ms)
+            expires_at_ms, self._next_expiry_ms_by_shard.get(shard, expires_at_ms)
         )
-        self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
+        self.next_expiry_ms = min(self.next_expiry_ms, expires_at_ms)
 
     def _remove_from_expiry_index(self, lease_id: int, expiry_key: bytes) -> None:
         if self._main_expiry_index.remove(expiry_key) is None:

@@ -11,9 +11,11 @@ from struct import Struct
 
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 
-# Packs (lease, is_end). With False, this is the prefix of the lease's index keys. With True, it sorts after
-# all of them.
+# Packs (lease id, ``_START`` or ``_END``). The start bound is the prefix of the lease's index keys, and the
+# end bound sorts after all of them.
 _pack_index_bound = Struct(">q?").pack
+_START = False
+_END = True
 # Extracts the attached key from an (index key, attached key) pair.
 _get_attached_key = itemgetter(1)
 
@@ -34,17 +36,17 @@ class LeasedKeyIndex:
         """
         if lease not in self.key_counts:
             return iter(())
-        prefix = _pack_index_bound(lease, False)
-        index_end = _pack_index_bound(lease, True) if end is None else prefix + end
+        prefix = _pack_index_bound(lease, _START)
+        index_end = _pack_index_bound(lease, _END) if end is None else prefix + end
         return map(_get_attached_key, self._keys.iter_ascending(prefix + start, index_end))
 
     def add(self, lease: int, key: bytes) -> None:
-        self._keys.add(_pack_index_bound(lease, False) + key, key)
+        self._keys.add(_pack_index_bound(lease, _START) + key, key)
         self.key_counts[lease] = self.key_counts.get(lease, 0) + 1
 
     def remove(self, lease: int, key: bytes) -> int:
         """Detach ``key`` from ``lease``, and return the lease's remaining number of keys."""
-        self._keys.remove(_pack_index_bound(lease, False) + key)
+        self._keys.remove(_pack_index_bound(lease, _START) + key)
         remaining = self.key_counts[lease] = self.key_counts[lease] - 1
         if not remaining:
             del self.key_counts[lease]

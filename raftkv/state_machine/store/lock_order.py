@@ -26,22 +26,22 @@ class LockOrderIndex:
         # The total size of each lock's entries, by prefix.
         self._bytes_by_prefix: dict[bytes, int] = {}
 
-    def on_row_replaced(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Update the index after the row (the packed value and metadata) of an internal key was replaced.
+    def on_row_replaced(self, key: bytes, old_row: bytes | None, new_row: bytes | None) -> None:
+        """Update the index after the row (the packed value and metadata) of a reserved key was replaced.
 
-        ``old`` and ``new`` are None if that row doesn't exist, or has no lease and so isn't a lock entry.
+        Pass None for a row that doesn't exist, or that has no lease and so isn't a lock entry.
         """
-        # The prefix ends with the NUL after the lock's name. Skip the NUL with which all internal keys start.
+        # The prefix ends with the NUL after the lock's name. Skip the NUL with which all reserved keys start.
         prefix = key[: key.find(b"\0", 1) + 1]
         size_bytes = self._bytes_by_prefix.pop(prefix, 0)
-        if old is not None:
-            create_revision, _, _, _ = unpack_header(old)
+        if old_row is not None:
+            create_revision, _, _, _ = unpack_header(old_row)
             self._keys.remove(prefix + _pack_revision(create_revision) + key)
-            size_bytes -= len(key) + len(old)
-        if new is not None:
-            create_revision, _, _, _ = unpack_header(new)
+            size_bytes -= len(key) + len(old_row)
+        if new_row is not None:
+            create_revision, _, _, _ = unpack_header(new_row)
             self._keys.add(prefix + _pack_revision(create_revision) + key, key)
-            size_bytes += len(key) + len(new)
+            size_bytes += len(key) + len(new_row)
         if size_bytes:
             self._bytes_by_prefix[prefix] = size_bytes
 

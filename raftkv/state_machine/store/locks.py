@@ -34,13 +34,14 @@ LOCK = b"\x00lock/"
 ELECTION = b"\x00election/"
 SERVICE = b"\x00service/"
 
-# How an entry shares its lock: ``EXCLUSIVE``, ``SHARED``, or a semaphore's size from 1 to ``MAX_LIMIT``.
+# How an entry shares its lock: ``EXCLUSIVE``, ``SHARED``, or a semaphore's size (1 to
+# ``MAX_SEMAPHORE_SIZE``).
 LockMode = int
 # A plain lock, or a writer.
 EXCLUSIVE = 0
 # A reader. Up to this many readers can hold a lock.
 SHARED = 250
-# The numbers of holders are small, because a waiter watches as many entries as it allows holders.
+# This and ``SHARED`` are small, because a waiter watches as many entries as it allows holders.
 MAX_LIMIT = 100
 
 
@@ -193,7 +194,7 @@ class LockQueue:
 
 
 def to_ordinary_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
-    """Return the range of ordinary keys that determines the permissions and the shard for ``[start, end)``.
+    """Return the range of ordinary (non-reserved) keys that decides a range's permissions and shard.
 
     - A range of ordinary keys, which start at ``FIRST_KEY``, maps to itself.
     - The entries of the lock ``x`` map to the single key ``x``.

@@ -154,17 +154,19 @@ class OrderedRows:
             return 0
         first_bucket = bisect_right(self._first_keys, start) - 1
         last_bucket = len(self._first_keys) - 1 if end is None else bisect_right(self._first_keys, end) - 1
-        before_last_bucket = sum(map(len, self._buckets[first_bucket:last_bucket]))
-        before_start = self._count_keys_below(start, first_bucket)
-        in_last_bucket = (
+        count_before_last_bucket = sum(map(len, self._buckets[first_bucket:last_bucket]))
+        count_before_start = self._count_keys_below(start, first_bucket)
+        count_in_last_bucket = (
             len(self._buckets[last_bucket]) if end is None else self._count_keys_below(end, last_bucket)
         )
-        return before_last_bucket - before_start + in_last_bucket
+        return count_before_last_bucket - count_before_start + count_in_last_bucket
 
-    def _count_keys_below(self, key: bytes, index: int) -> int:
-        """Count the keys below ``key`` in the bucket at ``index``, without sorting the bucket."""
-        bucket = self._buckets[index]
-        return bisect_left(list(bucket), key) if self._is_sorted[index] else sum(map(key.__gt__, bucket))
+    def _count_keys_below(self, key: bytes, bucket_index: int) -> int:
+        """Count a bucket's keys below ``key``, without sorting the bucket."""
+        bucket = self._buckets[bucket_index]
+        return (
+            bisect_left(list(bucket), key) if self._is_sorted[bucket_index] else sum(map(key.__gt__, bucket))
+        )
 
     def copy(self) -> OrderedRows:
         """Return an independent copy. This takes about 2 ms per 100,000 keys."""

@@ -18,7 +18,7 @@ from raftkv.state_machine.store.ordered import OrderedRows
 from raftkv.state_machine.store.row import FIRST_KEY, Item, to_client_key, unpack_item
 from raftkv.state_machine.store.store import Store, prefix_end
 
-# One call of ``catch_up`` processes at most this many changes, which takes a few milliseconds.
+# Processing this many changes takes a few milliseconds.
 CATCH_UP_CHANGES = 2_000
 # One call of ``read_page`` skips at most this many newer keys, which takes a few milliseconds.
 _MAX_SKIPPED_KEYS = 5_000
@@ -62,8 +62,8 @@ class RangeReader:
         self._is_hidden = is_hidden
         self._start = start
         self._end = end
-        # The position in the history: the last fully processed revision, and the number of processed changes
-        # in the next revision.
+        # The position in the history, which advances from ``revision``: the last fully processed revision,
+        # and the number of processed changes in the next revision.
         self._processed_revision = revision
         self._next_revision_offset = 0
         # For each key that has changed since ``revision``, its row at that revision, or ``_ABSENT``.
@@ -92,12 +92,12 @@ class RangeReader:
         old_rows = self._old_rows
         offset = self._next_revision_offset
         changes = self._store.history.changes_since(processed_revision, offset)
-        for visited, (revision, key, old, new) in enumerate(changes):
+        for visited_count, (revision, key, old_row, new_row) in enumerate(changes):
             if revision != processed_revision + 1:
                 # This is the first change of a later revision.
                 processed_revision = revision - 1
                 offset = 0
-            if visited == CATCH_UP_CHANGES:
+            if visited_count == CATCH_UP_CHANGES:
                 self._processed_revision = processed_revision
                 self._next_revision_offset = offset
                 return False
@@ -106,10 +106,10 @@ class RangeReader:
                 continue
             # Only a key's first change has its row at the reader's revision.
             if key not in old_rows.find_bucket(key):
-                old_rows.add(key, _ABSENT if old is None else old)
-            if old is None:
+                old_rows.add(key, _ABSENT if old_row is None else old_row)
+            if old_row is None:
                 self._key_count_delta += 1
-            if new is None:
+            if new_row is None:
                 self._key_count_delta -= 1
         self._processed_revision = self._store.revision
         self._next_revision_offset = 0
@@ -146,7 +146,7 @@ class RangeReader:
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
         size_bytes = 0
-        skipped = 0
+        skipped_count = 0
         next_bound: bytes | None = bound
         if bound is None:
             bound = self._end if reverse else self._start
@@ -156,8 +156,8 @@ class RangeReader:
             if row == _ABSENT:
                 # Appending NUL gives the smallest key after ``key``.
                 next_bound = key if reverse else key + b"\0"
-                skipped += 1
-                if skipped == _MAX_SKIPPED_KEYS:
+                skipped_count += 1
+                if skipped_count == _MAX_SKIPPED_KEYS:
                     return ListingPage(items, folders, next_bound, size_bytes, hit_skip_limit=True)
                 continue
             folder = extract_folder(key, prefix, delimiter) if delimiter else None

@@ -126,11 +126,13 @@ def unpack_item(row: bytes) -> Item:
     create_revision, mod_revision, version, length_field = unpack_header(row)
     if not length_field:
         return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
-    lease, start, content_type_field = _unpack_optional_fields(row, length_field)
+    lease, content_type_start, content_type_field = _unpack_optional_fields(row, length_field)
     if not content_type_field:
-        return new_tuple(Item, (row[start:], create_revision, mod_revision, version, None, lease))
-    value_start = start + content_type_field - 1
-    content_type = row[start:value_start].decode()
+        return new_tuple(
+            Item, (row[content_type_start:], create_revision, mod_revision, version, None, lease)
+        )
+    value_start = content_type_start + content_type_field - 1
+    content_type = row[content_type_start:value_start].decode()
     return new_tuple(Item, (row[value_start:], create_revision, mod_revision, version, content_type, lease))
 
 
@@ -174,13 +176,13 @@ def _unpack_optional_fields(row: bytes, length_field: int) -> tuple[int, int, in
     is no content type.
     """
     lease = 0
-    start = _HEADER_BYTES
+    offset = _HEADER_BYTES
     if length_field & _HAS_LEASE:
-        lease = _LEASE.unpack_from(row, start)[0]
-        start += _LEASE.size
+        lease = _LEASE.unpack_from(row, offset)[0]
+        offset += _LEASE.size
     if length_field & _HAS_SUB_REVISION:
-        start += _SUB_REVISION.size
-    return lease, start, length_field & _LENGTH_MASK
+        offset += _SUB_REVISION.size
+    return lease, offset, length_field & _LENGTH_MASK
 
 
 def unpack_mod_and_sub_revision(row: bytes) -> tuple[int, int]:
@@ -192,12 +194,12 @@ def unpack_mod_and_sub_revision(row: bytes) -> tuple[int, int]:
     return mod_revision, _SUB_REVISION.unpack_from(row, offset)[0]
 
 
-def check_row(row: bytes, revision: int) -> None:
-    """Raise ValueError unless ``row`` is valid in a store at ``revision``."""
+def check_row(row: bytes, store_revision: int) -> None:
+    """Raise ValueError unless ``row`` is valid in a store at ``store_revision``."""
     if len(row) < _HEADER_BYTES:
         raise ValueError("a row is too short")
     create_revision, mod_revision, version, length_field = unpack_header(row)
-    if not 0 < create_revision <= mod_revision <= revision:
+    if not 0 < create_revision <= mod_revision <= store_revision:
         raise ValueError("a row's revisions are out of order")
     revision_count = mod_revision - create_revision + 1
     # A key gains at most one version per revision. The exception is the revision that creates it, in which a
@@ -212,14 +214,14 @@ def check_row(row: bytes, revision: int) -> None:
     lease_flag = length_field & _HAS_LEASE
     if lease_flag and len(row) < _HEADER_BYTES + _LEASE.size:
         raise ValueError("a row is too short for its lease")
-    lease, start, content_type_field = _unpack_optional_fields(row, length_field)
+    lease, content_type_start, content_type_field = _unpack_optional_fields(row, length_field)
     if lease_flag and not lease:
         raise ValueError("a row has an invalid lease")
-    if len(row) < start:
+    if len(row) < content_type_start:
         raise ValueError("a row is too short for its sub-revision")
     if content_type_field:
         content_type_bytes = content_type_field - 1
-        encoded = row[start : start + content_type_bytes]
+        encoded = row[content_type_start : content_type_start + content_type_bytes]
         if len(encoded) != content_type_bytes:
             raise ValueError("a row ends within its content type")
         try:

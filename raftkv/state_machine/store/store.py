@@ -232,9 +232,9 @@ class Store:
     def commit(self, new_rows: NewRows) -> None:
         """Apply ``new_rows`` atomically at the next revision, which must already be their mod_revision."""
         self.revision += 1
-        applied = self._apply_changes(new_rows)
-        _retain_old_rows_in_snapshots(applied, self._open_snapshots)
-        self.on_changes(applied)
+        changes = self._apply_changes(new_rows)
+        _retain_old_rows_in_snapshots(changes, self._open_snapshots)
+        self.on_changes(changes)
 
     def commit_in_slices(self, new_rows: NewRows) -> Sliced[None]:
         """Like ``commit``, but yield after every ``rows_per_slice`` rows so that the node stays responsive.
@@ -246,20 +246,20 @@ class Store:
             self.commit(new_rows)
             return
         draft = self._create_draft()
-        applied: list[Change] = []
+        changes: list[Change] = []
         for row_batch in batched(new_rows.items(), self.rows_per_slice):
-            applied += draft._apply_changes(dict(row_batch))
+            changes += draft._apply_changes(dict(row_batch))
             yield
         # A snapshot may be opened between slices, so repeat until all open snapshots have received the old
         # rows.
         notified: list[StoreSnapshot] = []
         while snapshots := [snapshot for snapshot in self._open_snapshots if snapshot not in notified]:
-            for change_batch in batched(applied, self.rows_per_slice):
+            for change_batch in batched(changes, self.rows_per_slice):
                 _retain_old_rows_in_snapshots(change_batch, snapshots)
                 yield
             notified += snapshots
         self._publish_draft(draft)
-        self.on_changes(applied)
+        self.on_changes(changes)
 
     def _create_draft(self) -> Store:
         """Return a copy-on-write copy of the store, for staging the next revision."""
@@ -285,33 +285,33 @@ class Store:
         """Write ``new_rows`` as part of the current revision, and return the resulting changes."""
         revision = self.revision
         rows = self._rows
-        applied: list[Change] = []
+        changes: list[Change] = []
         deleted_keys = [key for key, new in new_rows.items() if new is None]
         # Delete in bulk first. The loop consumes one old row (or None) per deleted key, in the same order.
         removed_rows = iter(rows.remove_many(deleted_keys) if deleted_keys else ())
         added_bytes = 0
-        for key, new in new_rows.items():
-            if new is None:
-                if (old := next(removed_rows)) is None:
+        for key, new_row in new_rows.items():
+            if new_row is None:
+                if (old_row := next(removed_rows)) is None:
                     continue
-                added_bytes -= len(key) + len(old)
+                added_bytes -= len(key) + len(old_row)
             else:
                 bucket = rows.find_bucket(key)
-                old = bucket.get(key)
-                if old is None:
-                    rows.add(key, new)
-                    added_bytes += len(key) + len(new)
+                old_row = bucket.get(key)
+                if old_row is None:
+                    rows.add(key, new_row)
+                    added_bytes += len(key) + len(new_row)
                 else:
-                    bucket[key] = new
-                    added_bytes += len(new) - len(old)
-            applied.append((revision, key, old, new))
+                    bucket[key] = new_row
+                    added_bytes += len(new_row) - len(old_row)
+            changes.append((revision, key, old_row, new_row))
         self.size_bytes += added_bytes
-        self._update_lease_indexes(applied)
+        self._update_lease_indexes(changes)
         if deleted_keys:
-            self.history.extend(applied)
+            self.history.extend(changes)
         else:
-            self.history.extend_puts(applied)
-        return applied
+            self.history.extend_puts(changes)
+        return changes
 
     def import_rows(self, rows: Iterable[tuple[bytes, OptionalRow]]) -> list[OptionalRow]:
         """Write rows verbatim, as they were in another store, and return the rows that they replace.
@@ -320,38 +320,40 @@ class Store:
         """
         old_rows: list[OptionalRow] = []
         changes: list[Change] = []
-        for key, new in rows:
+        for key, new_row in rows:
             bucket = self._rows.find_bucket(key)
-            old = bucket.get(key)
-            old_rows.append(old)
-            if new is old:
+            old_row = bucket.get(key)
+            old_rows.append(old_row)
+            if new_row is old_row:
                 continue
             for snapshot in self._open_snapshots:
-                snapshot.exclude_imported_row(key, old)
-            if new is None:
+                snapshot.exclude_imported_row(key, old_row)
+            if new_row is None:
                 self._rows.remove(key)
-            elif old is None:
-                self._rows.add(key, new)
+            elif old_row is None:
+                self._rows.add(key, new_row)
             else:
-                bucket[key] = new
-            if new:
-                self.size_bytes += len(key) + len(new)
-            if old:
-                self.size_bytes -= len(key) + len(old)
-            changes.append((self.revision, key, old, new))
+                bucket[key] = new_row
+            if new_row:
+                self.size_bytes += len(key) + len(new_row)
+            if old_row:
+                self.size_bytes -= len(key) + len(old_row)
+            changes.append((self.revision, key, old_row, new_row))
         self._update_lease_indexes(changes)
         return old_rows
 
     def _update_lease_indexes(self, changes: Iterable[Change]) -> None:
         """Update ``leased_keys``, ``lock_order`` and ``emptied_leases``. A lease id of 0 means no lease."""
-        for _, key, old, new in changes:
-            old_lease = 0 if old is None else unpack_lease_id(old)
-            new_lease = 0 if new is None else unpack_lease_id(new)
+        for _, key, old_row, new_row in changes:
+            old_lease = 0 if old_row is None else unpack_lease_id(old_row)
+            new_lease = 0 if new_row is None else unpack_lease_id(new_row)
             if not (old_lease or new_lease):
                 continue
             # Keys below ``FIRST_KEY`` are reserved for internal use, which includes locks.
             if key < FIRST_KEY:
-                self.lock_order.on_row_replaced(key, old if old_lease else None, new if new_lease else None)
+                self.lock_order.on_row_replaced(
+                    key, old_row if old_lease else None, new_row if new_lease else None
+                )
             if old_lease and old_lease != new_lease:
                 remaining_keys = self.leased_keys.remove(old_lease, key)
                 if not remaining_keys:
@@ -405,9 +407,9 @@ class Store:
 
 def _retain_old_rows_in_snapshots(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
     for snapshot in snapshots:
-        for _, key, old, _ in changes:
-            if old is not None:
-                snapshot.retain_row(key, old)
+        for _, key, old_row, _ in changes:
+            if old_row is not None:
+                snapshot.retain_row(key, old_row)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

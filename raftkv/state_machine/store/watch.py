@@ -44,17 +44,16 @@ _MAX_LOOKUPS = 20_000
 _SCANNED_PER_PULL = 2_000
 # Once a pull has collected this many bytes of keys and rows, it stops at the end of the current revision.
 _MAX_PULL_BYTES = 64 << 10
-# Number of watchers woken before yielding to other tasks.
 _WAKE_BATCH_SIZE = 32
 
-# An insertion-ordered set. A *group* is the set of all watchers of the same key, prefix or range.
+# An insertion-ordered set. In this module, a *group* is the set of all watchers of one key, prefix or range.
 _WatcherSet = dict["Watcher", None]
 
 
 class ChangeBatch(NamedTuple):
     """The changes of one or more whole revisions, in order, or no changes at all.
 
-    ``more`` is true if another pull may return further changes right away.
+    ``has_more`` is true if another pull may return further changes right away.
     """
 
     changes: list[Change]
@@ -63,7 +62,7 @@ class ChangeBatch(NamedTuple):
 
 @dataclass(slots=True)
 class _LargeRevision:
-    """A revision with so many changes that watchers search it in chunks.
+    """Searches a revision that has too many changes for one pull, a chunk at a time.
 
     Each chunk's smallest and largest key are computed once and shared by all watchers. Because the keys of a
     large deletion are sorted, most watchers can skip most chunks without scanning them.
@@ -80,7 +79,7 @@ class _LargeRevision:
             if offset not in self.key_bounds_by_offset:
                 keys = [key for _, key, _, _ in self.changes[offset : offset + _SCANNED_PER_PULL]]
                 self.key_bounds_by_offset[offset] = min(keys), max(keys)
-                # Computing the bounds has scanned the chunk once.
+                # Computing the bounds has used up this pull's scan, so pause without any matches.
                 yield []
             min_key, max_key = self.key_bounds_by_offset[offset]
             if max_key >= start and (end is None or min_key < end):
@@ -92,7 +91,7 @@ class _RevisionScan(NamedTuple):
     """A watcher's progress through a large revision."""
 
     revision: int
-    # The running ``_LargeRevision.search``.
+    # The running ``_LargeRevisionSearcher.search``.
     remaining_chunks: Iterator[list[Change]]
     matches: list[Change]
 
@@ -118,7 +117,7 @@ class Watcher:
         hub: WatchHub,
         start: bytes,
         end: bytes | None,
-        after_revision: int | None,
+        position: int | None,
         wake: Callable[[], None],
     ) -> None:
         self.start = start
@@ -130,9 +129,8 @@ class Watcher:
         # The store increments this counter when an import adds changes to a past revision.
         self._backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
-        self._position = after_revision
+        self._position = position
         self._scan: _RevisionScan | None = None
-        # Whether the watcher is in the hub's wake queue.
         self.is_queued = False
         # Whether the watcher has been woken but hasn't pulled yet.
         self.is_notified = False
@@ -173,25 +171,25 @@ class Watcher:
             return ChangeBatch([], more=False)
         if self._scan is not None:
             return ChangeBatch(self._continue_large_revision_scan(self._scan, until), more=True)
-        cached = self._hub.cached_large_revision
-        known_large_revision = None if cached is None else cached.revision
+        searcher = self._hub.cached_large_revision
+        known_large_revision = None if searcher is None else searcher.revision
         changes: list[Change] = []
         size_bytes = 0
         current_revision = self._position
-        for scanned, change in enumerate(self._hub.changes_since(current_revision)):
+        for scanned_count, change in enumerate(self._hub.changes_since(current_revision)):
             change_revision, key, _, new_row = change
             if change_revision != current_revision:
                 # ``current_revision`` is complete, so the pull may end here.
                 if change_revision > until:
                     self._position = max(current_revision, until)
                     return ChangeBatch(changes, more=True)
-                if scanned >= _SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
+                if scanned_count >= _SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
                     self._position = current_revision
                     return ChangeBatch(changes, more=True)
                 current_revision = change_revision
 
             # A revision counts as large if it still hasn't ended at twice the scan limit.
-            if current_revision == known_large_revision or scanned == 2 * _SCANNED_PER_PULL:
+            if current_revision == known_large_revision or scanned_count == 2 * _SCANNED_PER_PULL:
                 self._start_large_revision_scan(current_revision)
                 earlier_changes = [match for match in changes if match[0] < current_revision]
                 return ChangeBatch(earlier_changes, more=True)
@@ -210,9 +208,9 @@ class Watcher:
         self._position = revision - 1
         self._scan = _RevisionScan(revision, chunks, matches=[])
 
-    def _continue_large_revision_scan(self, scan: _RevisionScan, until: int) -> list[Change]:
+    def _continue_large_revision_scan(self, scan: _RevisionScan, until_revision: int) -> list[Change]:
         """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
-        if scan.revision > until:
+        if scan.revision > until_revision:
             return []
         if (matches := next(scan.remaining_chunks, None)) is not None:
             scan.matches.extend(matches)
@@ -258,7 +256,7 @@ class WatchHub:
         # The last polled values of the store's counters of changes that don't advance its revision.
         self._backdated_change_count = store.backdated_change_count
         self._unversioned_change_count = store.unversioned_change_count
-        # The most recently searched large revision, cached until it is compacted.
+        # The searcher of the most recently searched large revision, until that revision is compacted.
         self.cached_large_revision: _LargeRevision | None = None
         # The number of ``send_heartbeat`` calls, by which a woken watcher can detect a heartbeat.
         self.heartbeat_count = 0
@@ -375,8 +373,8 @@ class WatchHub:
             self._backdated_change_count = self.store.backdated_change_count
             self.cached_large_revision = None
             self.send_heartbeat()
-        cached = self.cached_large_revision
-        if cached is not None and cached.revision <= self.store.history.compacted_revision:
+        searcher = self.cached_large_revision
+        if searcher is not None and searcher.revision <= self.store.history.compacted_revision:
             self.cached_large_revision = None
         if self._unversioned_change_count != self.store.unversioned_change_count:
             # Users, roles or tokens may have changed without a new revision, and so may the subscribed key.

@@ -57,7 +57,7 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
     part_number = command.number
     part = command.part
     is_finish = isinstance(part, FinishImport)
-    # ``ANY_IMPORT`` is a wildcard id, for finishing an import whose process is no longer running.
+    # ``WILDCARD_IMPORT_ID`` is for finishing an import whose process is no longer running.
     if import_id == ANY_IMPORT and is_finish:
         import_id = progress.id
         part_number = _resolve_wildcard_part_number(state)
@@ -117,7 +117,7 @@ def _resolve_wildcard_part_number(state: MachineState) -> int:
 
 
 def sync_leases_and_retention(state: MachineState) -> None:
-    """Resume the leases if no import is running, and exempt the imported history from the size limits.
+    """Unpause the leases if no import is running, and exempt the imported history from the size limits.
 
     This also runs after a snapshot is installed.
     """
@@ -134,21 +134,21 @@ def sync_leases_and_retention(state: MachineState) -> None:
 def _begin_import(state: MachineState, import_id: int, part_number: int) -> Result:
     """Start an import, after clearing any data that an interrupted import left behind.
 
-    Each call clears one batch, keys before leases. The sender repeats the part while the result has ``more``
-    set.
+    Each call removes a limited number of keys or, once none remain, of leases. The sender repeats the part
+    while the result has ``more`` set.
     """
     store = state.store
     leases = state.leases
-    keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEAR_BATCH_SIZE)]
-    has_data = bool(keys or len(leases))
+    leftover_keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEAR_BATCH_SIZE)]
+    has_data = bool(leftover_keys or len(leases))
     # Existing data is only acceptable if an interrupted import left it. A restored cluster never qualifies.
     if (has_data and not state.etcd.last_import.is_running) or store.restored_revision:
         raise _rejection_error(
             state, "this cluster is in use: import into a new one, without keys and leases"
         )
     # A row of None deletes the key.
-    store.import_rows([(key, None) for key in keys])
-    if not keys:
+    store.import_rows([(key, None) for key in leftover_keys])
+    if not leftover_keys:
         for lease_id, _ in leases.list_page(after=MIN_ID - 1, limit=_CLEAR_BATCH_SIZE):
             leases.remove(lease_id)
     # In etcd, an empty store is at revision 1.
@@ -164,15 +164,15 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     return EtcdResult(store.revision, more=has_data)
 
 
-def _add_leases(state: MachineState, ttls_ms: dict[int, int]) -> None:
-    """Add paused leases, given their TTLs by id. The minimum TTL marks a lease that has expired in etcd."""
+def _add_leases(state: MachineState, ttl_ms_by_lease: dict[int, int]) -> None:
+    """Add leases that don't count down yet. ``MIN_TTL_MS`` marks a lease that has expired in etcd."""
     leases = state.leases
-    if 0 in ttls_ms:
+    if 0 in ttl_ms_by_lease:
         raise malformed_error("0 isn't the id of a lease")
-    new_lease_count = sum(leases.get(lease_id) is None for lease_id in ttls_ms)
+    new_lease_count = sum(leases.get(lease_id) is None for lease_id in ttl_ms_by_lease)
     if len(leases) + new_lease_count > MAX_LEASES:
         raise _rejection_error(state, f"etcd has more than {MAX_LEASES} leases")
-    for lease_id, ttl_ms in ttls_ms.items():
+    for lease_id, ttl_ms in ttl_ms_by_lease.items():
         leases.add(lease_id, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
         # The lease may have no keys, so list it among those that the cleanup below checks.
         state.store.emptied_leases.append(lease_id)

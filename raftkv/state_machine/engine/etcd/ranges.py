@@ -149,7 +149,7 @@ class RangeCollector:
         return query.min_create <= create_revision <= (query.max_create or MAX_REVISION)
 
     def _sort_key(self, row: bytes) -> Any:
-        """Return a row's sort key. Lower keys always come first, because a descending order negates them."""
+        """Return a row's sort key. It is negated for a descending order, so the lowest comes first."""
         if self._query.sort_by != SortTarget.VALUE:
             return self._sort_sign * unpack_header(row)[_HEADER_POSITIONS[self._query.sort_by]]
         offset = value_offset(row)

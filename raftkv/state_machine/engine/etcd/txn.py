@@ -117,7 +117,7 @@ class EtcdTxnExecutor(TxnExecutor):
         self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool
     ) -> Sliced[EtcdResult]:
         """Write a key. If ``value`` or ``lease`` is None, preserve the key's current value or lease."""
-        previous = (
+        previous_items = (
             (yield from self._collect_previous_items(self._get_single_key_range(key)))
             if with_previous
             else ()
@@ -138,7 +138,7 @@ class EtcdTxnExecutor(TxnExecutor):
             self._require_and_track_lease(lease)
         self._budget.spend(write_cost(value))
         self._buffer_put(key, value, content_type, lease, sub_revision)
-        return EtcdResult(self.revision, previous)
+        return EtcdResult(self.revision, previous_items)
 
     def _no_such_key_error(self) -> TxnFailed:
         return TxnFailed(self._build_rejection(RejectionCode.NO_SUCH_KEY, "there is no such key"))
@@ -152,11 +152,11 @@ class EtcdTxnExecutor(TxnExecutor):
         else:
             self._budget.spend(RANGE_COST)
             rows, _ = yield from self._delete_range(start, end)
-        previous = (yield from self._collect_previous_items(rows)) if with_previous else ()
-        return EtcdResult(self.revision, previous, len(rows))
+        previous_items = (yield from self._collect_previous_items(rows)) if with_previous else ()
+        return EtcdResult(self.revision, previous_items, len(rows))
 
     def _get_single_key_range(self, key: bytes) -> RowsByKey:
-        """Return the rows of the single-key range ``key``: one row, or none if the key doesn't exist."""
+        """Return ``{key: row}``, or an empty dict if the key doesn't exist."""
         return {} if (row := self._overlay.get_row(key)) is None else {key: row}
 
     def _collect_previous_items(self, rows: RowsByKey) -> Sliced[KeyItemPairs]:
@@ -207,7 +207,7 @@ class EtcdTxnExecutor(TxnExecutor):
         reader = RangeReader(self._store, query.revision, query.start, query.end)
         is_ready = False
         while not is_ready:
-            # Each ``catch_up`` scans a batch of changes, charged at the same rate as scanning the overlay.
+            # Each ``catch_up`` scans a limited number of changes, charged like a scan of the overlay.
             self._budget.spend(overlay_scan_cost(CATCH_UP_CHANGES))
             previous_count = reader.changed_key_count
             try:

@@ -29,7 +29,7 @@ from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, u
 CHUNK_BYTES = 256 << 10
 # The maximum number of rows or changes scanned for one chunk, which takes about a millisecond.
 _MAX_SCANNED_PER_CHUNK = 2_000
-# The maximum total size of the rows that one ``Sweep`` step deletes. Freeing them takes 1 to 2 ms.
+# The maximum total size of the rows that one ``SweepShard`` step deletes. Freeing them takes 1 to 2 ms.
 _MAX_SWEEP_BYTES = 16 << 20
 # The size of a metadata page, which holds several chunks. Pages are large because reading each one sorts all
 # idempotency keys.
@@ -66,7 +66,8 @@ class ShardChunk(NamedTuple):
     """A chunk of rows from the moving shards, and the leases of those rows, both grouped by shard.
 
     ``revision`` and ``time_ms`` are the source's revision and cluster time when the rows were read.
-    ``next_cursor`` is the start of the next chunk. ``is_last`` means that there is nothing more to read for
+    ``next_cursor`` is the start of the next chunk: a key for ``read_rows`` (None at the end), or
+    ``(revision, offset)`` for ``read_changed_rows``. ``is_last`` means that there is nothing more to read for
     now.
     """
 
@@ -110,11 +111,11 @@ def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> Sha
     size_bytes = 0
     for visited, (key, row) in enumerate(state.store.rows(start, None)):
         if visited == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
-            return _build_chunk(state, rows, key, is_last=False)
+            return _build_chunk(state, rows, next_cursor=key, is_last=False)
         if shard_of_stored_key(key) in shards:
             rows.append((key, row))
             size_bytes += len(key) + len(row)
-    return _build_chunk(state, rows, None, is_last=True)
+    return _build_chunk(state, rows, next_cursor=None, is_last=True)
 
 
 def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardChunk:
@@ -123,7 +124,7 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
     A revision may not fit into one chunk, so ``cursor`` can point into it. For example, ``(40, 3)`` means
     that everything up to revision 40 has been copied, plus the first 3 changes of revision 41.
 
-    Raises ``CompactedError``.
+    Raises ``CompactedError`` if the history no longer reaches back to ``cursor``.
     """
     changed_rows: dict[bytes, bytes | None] = {}
     copied_revision, offset = cursor
@@ -149,7 +150,7 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
 def read_leftover_keys(
     state: MachineState, shards: Collection[int], start: bytes
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
-    """Read a batch of keys to delete, because their shards have left this group.
+    """Read the next keys to delete, because their shards have left this group.
 
     Return the keys grouped by shard, and the ``start`` for the next call, or None if the scan is complete.
     """
@@ -167,12 +168,15 @@ def read_leftover_keys(
 
 
 def read_metadata_page(
-    state: MachineState, epoch_by_shard: Mapping[int, int], copy_started_ms: int, cursor: Sequence[Any] = ()
+    state: MachineState,
+    epoch_by_shard: Mapping[int, int],
+    copy_started_at_ms: int,
+    cursor: Sequence[Any] = (),
 ) -> ShardMetadataPage:
     """Read a page of metadata: the state that is missing from the row chunks, or may be outdated in them.
 
-    An *epoch* is the sequence number of a shard's move. ``copy_started_ms`` is the time at which the first
-    rows were read. ``cursor`` is the previous page's ``next_cursor``.
+    An *epoch* is the sequence number of a shard's move. ``copy_started_at_ms`` is the time at which the first
+    rows were read. ``cursor`` is the previous page's ``next_cursor``, or empty for the first page.
 
     Raises ``ShardNotFrozenError`` if any of the shards can still change.
     """
@@ -187,7 +191,7 @@ def read_metadata_page(
     open_chunks: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
     open_chunk_bytes: dict[int, int] = {}
     page_bytes = 0
-    for item in _iter_metadata(state, list(epoch_by_shard), copy_started_ms, tuple(cursor)):
+    for item in _iter_metadata(state, list(epoch_by_shard), copy_started_at_ms, tuple(cursor)):
         if page_bytes >= _PAGE_BYTES:
             return ShardMetadataPage(chunks, item.position, frozen_at, state.leases.next_id)
         shard = item.shard
@@ -205,19 +209,19 @@ def read_metadata_page(
 
 
 def _iter_metadata(
-    state: MachineState, shards: Sequence[int], copy_started_ms: int, start: _Position
+    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _Position
 ) -> Iterator[_MetadataItem]:
     """Yield the shards' metadata items in order, from the position ``start``.
 
     Positions have the same order on all nodes, regardless of concurrent changes in other shards.
     """
-    yield from _iter_unsent_leases(state, shards, copy_started_ms, start)
+    yield from _iter_unsent_leases(state, shards, copy_started_at_ms, start)
     yield from _iter_idempotency_keys(state, shards, start)
     yield from _iter_client_results(state, shards, start)
 
 
 def _iter_unsent_leases(
-    state: MachineState, shards: Sequence[int], copy_started_ms: int, start: _Position
+    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _Position
 ) -> Iterator[_MetadataItem]:
     """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
     start_section_and_shard = start[:2]
@@ -228,10 +232,10 @@ def _iter_unsent_leases(
             if position < start:
                 continue
             lease = _export_lease(state, lease_id)
-            _, ttl_ms, expires_ms, _ = lease
+            _, ttl_ms, expires_at_ms, _ = lease
             # A renewal changes no row, so ``read_changed_rows`` misses it.
-            renewed_at_ms = expires_ms - ttl_ms
-            if renewed_at_ms >= copy_started_ms or not state.store.count_leased_keys(lease_id):
+            renewed_at_ms = expires_at_ms - ttl_ms
+            if renewed_at_ms >= copy_started_at_ms or not state.store.count_leased_keys(lease_id):
                 yield _MetadataItem(position, shard, lease, size_bytes=0)
 
 
@@ -255,37 +259,37 @@ def _iter_idempotency_keys(
 def _iter_client_results(
     state: MachineState, shards: Sequence[int], start: _Position
 ) -> Iterator[_MetadataItem]:
-    """Yield the clients' sessions, split into one item per stored result.
+    """Yield the results of writes that clients identify by sequence number, one item per result.
 
-    A session without results is sent too, because it tells the target which of the client's writes are
-    finished, and must not be applied again.
+    A client without results gets an item too, because its low watermark tells the target which of the
+    client's writes are finished, and must not be applied again.
     """
     moving_shards = dict.fromkeys(shards)  # an ordered set
     start_section_and_client = start[:2]
-    sessions = sorted(
-        session
-        for session in state.numbered_keys.export_rows()
-        if (_CLIENTS, session.client) >= start_section_and_client
+    client_rows = sorted(
+        client_row
+        for client_row in state.numbered_keys.export_rows()
+        if (_CLIENTS, client_row.client) >= start_section_and_client
     )
-    for session in sessions:
+    for client_row in client_rows:
         results = sorted(
             (seq, stored)
-            for seq, stored in session.results
+            for seq, stored in client_row.results
             if stored.first_matching_shard(moving_shards) is not None
         )
         # A client doesn't belong to a particular shard, so it travels with the first.
         shard = shards[0]
         if not results:
-            yield _make_client_item(session._replace(results=()), _NO_SEQ, shard)
+            yield _make_client_item(client_row._replace(results=()), _NO_SEQ, shard)
         for seq, stored in results:
-            if (_CLIENTS, session.client, seq) >= start:
-                yield _make_client_item(session._replace(results=((seq, stored),)), seq, shard)
+            if (_CLIENTS, client_row.client, seq) >= start:
+                yield _make_client_item(client_row._replace(results=((seq, stored),)), seq, shard)
 
 
-def _make_client_item(session: ClientRow, seq: int, shard: int) -> _MetadataItem:
-    values = pack_client_row(session)
+def _make_client_item(client_row: ClientRow, seq: int, shard: int) -> _MetadataItem:
+    values = pack_client_row(client_row)
     _, _, _, encoded_results = values
-    return _MetadataItem((_CLIENTS, session.client, seq), shard, values, len(encoded_results))
+    return _MetadataItem((_CLIENTS, client_row.client, seq), shard, values, len(encoded_results))
 
 
 def _build_chunk(
@@ -324,10 +328,10 @@ def _export_lease(state: MachineState, lease_id: int) -> MovedLease:
     lease = state.leases.get(lease_id)
     assert lease is not None
     assert state.shards is not None
-    expires_ms = lease.expires_ms
-    if expires_ms > MAX_TIME_MS:
+    expires_at_ms = lease.expires_ms
+    if expires_at_ms > MAX_TIME_MS:
         # Freezing has paused the lease, by setting its expiry to ``PAUSED_MS`` plus its remaining time.
-        remaining_ms = expires_ms - PAUSED_MS
+        remaining_ms = expires_at_ms - PAUSED_MS
         frozen_at_ms = state.shards.local_shards[state.leases.shard_of_lease(lease_id)].frozen_at_ms
-        expires_ms = frozen_at_ms + remaining_ms
-    return lease_id, lease.ttl_ms, max(0, expires_ms), lease.origin
+        expires_at_ms = frozen_at_ms + remaining_ms
+    return lease_id, lease.ttl_ms, max(0, expires_at_ms), lease.origin

@@ -5,8 +5,8 @@ others by sending them *steps*: the commands in ``state_machine/commands/steps.p
 be confirmed as a member, switch to another home cluster, leave, or be replaced by a restored cluster. See
 docs/decisions/48-identity-of-groups.md for the design.
 
-Any step may be delayed or duplicated, so each step identifies the state that it expects. The ``home``
-arguments are the sender's *incarnation*: its cluster id, which changes when it is restored from a backup.
+Any step may be delayed or duplicated, so each step identifies the state that it expects. It also carries its
+sender's *incarnation*: the cluster id, which changes when a cluster is restored from a backup.
 
 The functions that execute or check a step return a rejection reason, or ``_ACCEPTED``.
 """
@@ -36,25 +36,30 @@ _OWNED_SHARD = LocalShard(ShardStage.SERVING, epoch=1, may_have_rows=True)
 _ACCEPTED = ""
 
 
-def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
-    """Execute a step sent by the home cluster whose incarnation is ``home``.
+def execute(state: MachineState, home_incarnation: str, step: steps.GroupStep) -> str:
+    """Execute a step that the home cluster sent.
 
     Return "" if the step was applied, or the rejection reason if it had no effect. Raises ValueError if the
     step is malformed.
     """
-    # ``Fence`` is accepted from any sender. For the other two, ``_reject_if_outdated`` checks the sender.
-    if not home and not isinstance(step, steps.Fence | steps.Confirm | steps.Leave):
+    # Anyone may send ``FenceGroup``. For the other two, ``_reject_if_outdated`` checks the sender.
+    if not home_incarnation and not isinstance(step, steps.Fence | steps.Confirm | steps.Leave):
         raise ValueError("the step doesn't name a home cluster")
     match step:
         case steps.Begin():
-            return _initialize_home_cluster(state, home, step.group, tuple(step.urls))
+            return _initialize_home_cluster(state, home_incarnation, step.group, tuple(step.urls))
         case steps.Join():
             membership = GroupMembership(
-                step.group, step.store_id, step.group_id, home, GroupStatus.WAITING, step.first_lease
+                step.group,
+                step.store_id,
+                step.group_id,
+                home_incarnation,
+                GroupStatus.WAITING,
+                step.first_lease,
             )
             return _join_store(state, membership, step.revision)
         case steps.TakeOver():
-            return _take_over_as_home(state, home, step.table)
+            return _take_over_as_home(state, home_incarnation, step.table)
     # The remaining steps require the cluster to be a group already.
     if (shards := state.shards) is None:
         return "this cluster isn't a group of a sharded store"
@@ -63,16 +68,18 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
             _update_membership(state, shards.membership._replace(status=GroupStatus.REPLACED))
             return _ACCEPTED
         case steps.Follow():
-            if reason := _switch_home_cluster(state, shards.membership, home, step.store_id, step.former):
+            if reason := _switch_home_cluster(
+                state, shards.membership, home_incarnation, step.store_id, step.former
+            ):
                 return reason
             _advance_revision_and_lease_ids(state, step.revision)
             return _ACCEPTED
         case steps.Confirm():
-            if reason := _reject_if_outdated(shards, home, step.changed_at):
+            if reason := _reject_if_outdated(shards, home_incarnation, step.changed_at):
                 return reason
             return _confirm_group(state, shards, step.epochs, step.stages)
         case steps.Leave():
-            if reason := _reject_if_outdated(shards, home, step.changed_at):
+            if reason := _reject_if_outdated(shards, home_incarnation, step.changed_at):
                 return reason
             return _leave_store(state, shards)
         case _:
@@ -82,35 +89,37 @@ def execute(state: MachineState, home: str, step: steps.GroupStep) -> str:
 # -- steps that turn a cluster into a group ----------------------------------------------------------------
 
 
-def _initialize_home_cluster(state: MachineState, home: str, name: str, urls: tuple[str, ...]) -> str:
+def _initialize_home_cluster(
+    state: MachineState, home_incarnation: str, group_name: str, urls: tuple[str, ...]
+) -> str:
     """Make this cluster the home cluster of a new sharded store, owning all shards."""
-    # Lease ids from ``first_lease`` onward encode their shard as id modulo SHARDS, so round up to a multiple.
-    first_lease = (state.leases.next_id + SHARDS - 1) // SHARDS * SHARDS
+    # A sharded lease's id modulo SHARDS is its shard, so start these ids at a multiple of SHARDS.
+    first_sharded_lease_id = (state.leases.next_id + SHARDS - 1) // SHARDS * SHARDS
     # This cluster's id also becomes the id of the store, and of its first group.
     membership = GroupMembership(
-        name,
-        store_id=home,
-        group_id=home,
-        home_incarnation=home,
+        group_name,
+        store_id=home_incarnation,
+        group_id=home_incarnation,
+        home_incarnation=home_incarnation,
         status=GroupStatus.MEMBER,
-        first_sharded_lease_id=first_lease,
+        first_sharded_lease_id=first_sharded_lease_id,
     )
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
     if reason := _initialize_group_state(state, membership, _OWNED_SHARD):
         return reason
     table = ShardOwnerTable(
-        home=name,
-        groups={name: GroupEntry(id=home, cluster_id=home, urls=urls)},
-        owners=[ShardOwner(name)] * SHARDS,
-        store_id=home,
-        first_lease=first_lease,
+        home=group_name,
+        groups={group_name: GroupEntry(id=home_incarnation, cluster_id=home_incarnation, urls=urls)},
+        owners=[ShardOwner(group_name)] * SHARDS,
+        store_id=home_incarnation,
+        first_lease=first_sharded_lease_id,
     )
     state.store.put(TABLE_KEY, table.encode(), content_type=None)
     return _ACCEPTED
 
 
-def _join_store(state: MachineState, membership: GroupMembership, revision: int) -> str:
+def _join_store(state: MachineState, membership: GroupMembership, min_revision: int) -> str:
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
     has_client_keys = next(state.store.rows(FIRST_KEY, None), None) is not None
@@ -120,21 +129,21 @@ def _join_store(state: MachineState, membership: GroupMembership, revision: int)
         return reason
     state.timeline.on_store_joined(state.store.revision)
     state.store.history.compact(state.store.revision)
-    _advance_revision_and_lease_ids(state, revision)
+    _advance_revision_and_lease_ids(state, min_revision)
     return _ACCEPTED
 
 
-def _advance_revision_and_lease_ids(state: MachineState, revision: int) -> None:
-    """Raise the store's revision and the next lease id to at least ``revision``.
+def _advance_revision_and_lease_ids(state: MachineState, min_revision: int) -> None:
+    """Raise the store's revision and the next lease id to at least ``min_revision``.
 
-    ``revision`` exceeds all revisions, fencing tokens and lease ids that clients may remember from a replaced
+    That number exceeds all revisions, fencing tokens and lease ids that clients may remember from a replaced
     group. Every group must skip past them, because any group may receive the replaced group's shards.
     """
-    state.store.revision = max(state.store.revision, revision)
-    state.leases.next_id = max(state.leases.next_id, revision)
+    state.store.revision = max(state.store.revision, min_revision)
+    state.leases.next_id = max(state.leases.next_id, min_revision)
 
 
-def _take_over_as_home(state: MachineState, home: str, encoded_table: bytes) -> str:
+def _take_over_as_home(state: MachineState, home_incarnation: str, encoded_table: bytes) -> str:
     """Make this cluster the home cluster, after it was restored from a backup that predates sharding."""
     try:
         table = ShardOwnerTable.decode(encoded_table)
@@ -147,7 +156,7 @@ def _take_over_as_home(state: MachineState, home: str, encoded_table: bytes) -> 
     has_valid_ids = all(type(identifier) is str for identifier in (name, store_id, group_id))
     if not has_valid_ids or not 0 <= first_lease <= MAX_NATIVE_ID:
         raise ValueError("the shard owner table has invalid ids")
-    membership = GroupMembership(name, store_id, group_id, home, GroupStatus.WAITING, first_lease)
+    membership = GroupMembership(name, store_id, group_id, home_incarnation, GroupStatus.WAITING, first_lease)
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
     # Existing leases with ids of ``first_sharded_lease_id`` or above would be misread as encoding a shard.
@@ -195,25 +204,27 @@ def _initialize_group_state(
 
 
 def _switch_home_cluster(
-    state: MachineState, current: GroupMembership, home: str, store_id: str, former_home: str
+    state: MachineState,
+    current: GroupMembership,
+    home_incarnation: str,
+    store_id: str,
+    former_incarnation: str,
 ) -> str:
-    if (current.home_incarnation, current.store_id) == (home, store_id):
+    if (current.home_incarnation, current.store_id) == (home_incarnation, store_id):
         # The step is a retry.
         return _ACCEPTED
-    if current.status is GroupStatus.REPLACED or current.home_incarnation != former_home:
+    if current.status is GroupStatus.REPLACED or current.home_incarnation != former_incarnation:
         return "another home cluster has claimed the group in the meantime"
-    _update_membership(state, current._replace(home_incarnation=home, store_id=store_id))
+    _update_membership(state, current._replace(home_incarnation=home_incarnation, store_id=store_id))
     return _ACCEPTED
 
 
-def _reject_if_outdated(shards: GroupShardState, home: str, expected_revision: int) -> str:
+def _reject_if_outdated(shards: GroupShardState, home_incarnation: str, expected_revision: int) -> str:
     """Reject a step unless this group's home cluster sent it, for the current state of the membership."""
     current = shards.membership
-    is_expected = home != "" and (current.home_incarnation, current.changed_revision) == (
-        home,
-        expected_revision,
-    )
-    if is_expected and current.status is not GroupStatus.REPLACED:
+    is_from_home = home_incarnation != "" and current.home_incarnation == home_incarnation
+    is_unchanged = current.changed_revision == expected_revision
+    if is_from_home and is_unchanged and current.status is not GroupStatus.REPLACED:
         return _ACCEPTED
     return "the group's membership has changed in the meantime"
 
@@ -226,7 +237,7 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
     if shards.is_member:
         return "the group is already confirmed"
     revision = state.store.revision
-    confirmed = [
+    confirmed_shards = [
         LocalShard(
             stage,
             epoch,
@@ -237,8 +248,8 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
         )
         for old, epoch, stage in zip(shards.local_shards, epochs, map(ShardStage, stages), strict=True)
     ]
-    for shard, local in enumerate(confirmed):
-        shards.set_shard(shard, local)
+    for shard, shard_state in enumerate(confirmed_shards):
+        shards.set_shard(shard, shard_state)
     _update_membership(state, shards.membership._replace(status=GroupStatus.MEMBER))
     # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
     served_shards = compress(range(SHARDS), shards.serves_shard)

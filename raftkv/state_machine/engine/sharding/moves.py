@@ -2,9 +2,14 @@
 
 A *group* is a Raft cluster that serves some of the shards, and the *home cluster* is the group that
 coordinates moves. Each step is a command in one group's log, and identifies its move by a number, the
-*epoch*. The target applies ``Prepare`` and then ``Import`` for each chunk of *rows* (stored values with their
-metadata). ``Freeze`` stops the source, ``Activate`` starts the target, and ``Drop`` and ``Sweep`` clean up.
-``Refuse`` and ``Thaw`` abort a move. See ``state_machine/engine/shards.py`` for details.
+*epoch*:
+
+1. The target applies ``PrepareShard``, and then ``ImportShardChunk`` for each chunk of the shard. The *rows*
+   (stored values) come first, followed by *metadata chunks* with leases and idempotency keys.
+2. ``FreezeShard`` stops the source before the last chunks are read, and ``ActivateShard`` starts the target.
+3. ``DropShard`` and ``SweepShard`` clean up the source.
+
+``AbortMove`` and ``UnfreezeShard`` abort a move. See ``state_machine/engine/shards.py`` for details.
 
 A move preserves these properties:
 
@@ -45,17 +50,17 @@ from raftkv.state_machine.store.row import check_row, unpack_lease_id
 _CHUNKS_PER_COPY = 1 << 32
 
 
-def execute(state: MachineState, home: str, step: ShardingStep) -> Result:
-    """Execute a sharding step sent by the home cluster ``home``, and store the updated shard state.
+def execute(state: MachineState, home_incarnation: str, step: ShardingStep) -> Result:
+    """Execute a sharding step that the home cluster sent, and store the updated shard state.
 
     A step that is no longer valid is rejected with WRONG_STEP.
     """
     result: Result
     try:
         if isinstance(step, steps.GroupStep):
-            reason = group_membership.execute(state, home, step)
+            reason = group_membership.execute(state, home_incarnation, step)
             result = _reject_step(state, reason) if reason else EmptyResult(state.store.revision)
-        elif state.shards is not None and state.shards.accepts_steps_from(home):
+        elif state.shards is not None and state.shards.accepts_steps_from(home_incarnation):
             result = _execute_move_step(state, state.shards, step)
         else:
             result = _reject_step(state, "this cluster isn't a member of a store with that home cluster")
@@ -144,7 +149,7 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
         return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
     _check_chunk(shards, chunk)
     # Decode the client sessions and results that deduplicate retries. This can fail, so it comes first.
-    clients = [_with_timestamps_reset(unpack_client_row(values), state.time_ms) for values in chunk.clients]
+    sessions = [_with_timestamps_reset(unpack_client_row(values), state.time_ms) for values in chunk.clients]
     stored_results = [
         (scoped_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
         for scoped_key, age_ms, fingerprint, result in chunk.results
@@ -153,17 +158,17 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     if is_first_metadata_chunk:
         # All rows have arrived. Drop the leases without keys, which may have expired or been revoked in the
         # source during the copy. The metadata chunks bring back those that still exist.
-        for lease in state.leases.list_without_keys(shard, state.store.leased_keys.key_counts):
-            state.leases.remove(lease)
+        for lease_id in state.leases.list_without_keys(shard, state.store.leased_keys.key_counts):
+            state.leases.remove(lease_id)
     state.store.revision = max(state.store.revision, chunk.revision)
-    for lease, ttl_ms, expires_ms, origin in chunk.leases:
-        # Adding ``PAUSED_MS`` to the expiry time pauses the lease, until ``Activate`` resumes it.
-        state.leases.add(lease, Lease.from_origin(ttl_ms, PAUSED_MS + expires_ms, origin))
+    for lease_id, ttl_ms, expires_at_ms, origin in chunk.leases:
+        # The offset pauses the lease, until ``ActivateShard`` resumes it.
+        state.leases.add(lease_id, Lease.from_origin(ttl_ms, PAUSED_MS + expires_at_ms, origin))
     state.store.import_rows(chunk.rows or ())
     for scoped_key, result in stored_results:
         state.idempotency_keys.import_result(scoped_key, result)
-    for client in clients:
-        state.numbered_keys.merge_row(client)
+    for session in sessions:
+        state.numbered_keys.merge_row(session)
     shards.set_shard(shard, shard_state._replace(last_chunk_number=number))
     return EmptyResult(state.store.revision)
 
@@ -207,13 +212,13 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     if step.keys:
         # A row of None deletes the key. Then remove the leases that have lost their last key.
         state.store.import_rows([(key, None) for key in step.keys])
-        for lease in state.store.emptied_leases:
-            if state.leases.shard_of_lease(lease) == shard:
-                state.leases.remove(lease)
+        for lease_id in state.store.emptied_leases:
+            if state.leases.shard_of_lease(lease_id) == shard:
+                state.leases.remove(lease_id)
         return EmptyResult(state.store.revision)
     leftover_leases = state.leases.list_without_keys(shard, state.store.leased_keys.key_counts)
-    for lease in leftover_leases[: steps.MAX_SWEEP_ITEMS]:
-        state.leases.remove(lease)
+    for lease_id in leftover_leases[: steps.MAX_SWEEP_ITEMS]:
+        state.leases.remove(lease_id)
     # If leases remain, ``may_have_rows`` stays set, so that this step is repeated.
     if len(leftover_leases) <= steps.MAX_SWEEP_ITEMS:
         shards.set_shard(shard, shard_state._replace(may_have_rows=False, last_chunk_number=0))

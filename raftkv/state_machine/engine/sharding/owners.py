@@ -10,14 +10,14 @@ movers concurrently.
 
 Each move of a shard has a higher *epoch* than the last. A move from group A to group B takes these actions:
 
-1. ``Prepare`` in B, which is then STAGING: it accepts a copy of the shard.
-2. ``Freeze`` in A, which is then FROZEN: it stops serving the shard.
-3. ``Activate`` in B, which is then SERVING.
+1. ``PrepareShard`` in B, which is then STAGING: it accepts a copy of the shard.
+2. ``FreezeShard`` in A, which is then FROZEN: it stops serving the shard.
+3. ``ActivateShard`` in B, which is then SERVING.
 4. The table records B as the owner, and A as the former group.
-5. ``Drop`` and ``Sweep`` in A, which release the shard and delete its leftover keys.
+5. ``DropShard`` and ``SweepShard`` in A, which release the shard and delete its leftover keys.
 
-To abort the move, B applies ``Refuse`` (REFUSED), and then A applies ``Thaw`` (SERVING again). See
-``state_machine/engine/shards.py`` for details.
+To abort the move, B applies ``AbortMove`` (REFUSED), and then A applies ``UnfreezeShard`` (SERVING again).
+See ``state_machine/engine/shards.py`` for details.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ class ShardOwner(NamedTuple):
     group: str
     # The epoch of the shard's last move.
     epoch: int = FIRST_EPOCH
-    # The group that the shard is moving to.
+    # The destination of the move in progress, if any.
     target_group: str = _NO_GROUP
     is_aborting: bool = False
     # A group that may still have leftover keys of the shard.
     former_group: str = _NO_GROUP
-    # The group that the shard should move to next.
+    # Where the shard should end up. A move there starts once any current move and its cleanup are done.
     desired_group: str = _NO_GROUP
     # A short explanation for the operator of why the last move was rejected, or "" if it wasn't.
     rejection_reason: str = ""
@@ -203,8 +203,8 @@ def next_action(
 ) -> SendStepAction | ShardOwner | None:
     """Return a shard's next action: a step to send, a new owner to store in the table, or None if done.
 
-    ``get_local_shard`` returns the shard's current state in the named group. Before sending ``Freeze`` or
-    ``Activate``, the caller must copy any data that the target is missing.
+    ``get_local_shard`` returns the shard's current state in the named group. Before sending ``FreezeShard``
+    or ``ActivateShard``, the caller must copy any data that the target is missing.
     """
     source, epoch, target, is_aborting, former_group, *_ = owner
     if not target:
@@ -216,8 +216,8 @@ def next_action(
         return ShardOwner(target, epoch, former_group=source, desired_group=owner.desired_group)
     if target_state.epoch == epoch and target_state.stage is ShardStage.REFUSED:
         # The move was aborted. Once the source serves the shard again, record that in the table.
-        has_thawed = source_state.stage is ShardStage.SERVING and source_state.epoch == epoch
-        if not has_thawed:
+        is_unfrozen = source_state.stage is ShardStage.SERVING and source_state.epoch == epoch
+        if not is_unfrozen:
             return SendStepAction(source, steps.Thaw)
         return ShardOwner(
             source,
@@ -237,34 +237,34 @@ def next_action(
     return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(source, steps.Freeze)
 
 
-def _next_cleanup_action(owner: ShardOwner, leftover: LocalShard) -> SendStepAction | ShardOwner:
+def _next_cleanup_action(owner: ShardOwner, former_state: LocalShard) -> SendStepAction | ShardOwner:
     """Return the next action for removing the shard's leftover data from ``owner.former_group``."""
-    if leftover.stage is ShardStage.FROZEN and leftover.epoch <= owner.epoch:
+    if former_state.stage is ShardStage.FROZEN and former_state.epoch <= owner.epoch:
         return SendStepAction(owner.former_group, steps.Drop)
     # A home cluster that has since been replaced may have left a copy unfinished.
-    if leftover.stage is ShardStage.STAGING and leftover.epoch <= owner.epoch:
+    if former_state.stage is ShardStage.STAGING and former_state.epoch <= owner.epoch:
         return SendStepAction(owner.former_group, steps.Refuse)
-    if leftover.may_have_rows and leftover.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
+    if former_state.may_have_rows and former_state.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
         return SendStepAction(owner.former_group, steps.Sweep)
     return owner._replace(former_group=_NO_GROUP)
 
 
-def has_leftover_data(owner: ShardOwner, local: LocalShard) -> bool:
+def has_leftover_data(owner: ShardOwner, shard_state: LocalShard) -> bool:
     """Return whether a non-owner group has leftover shard data to delete, for example after a restore."""
-    match local.stage:
+    match shard_state.stage:
         case ShardStage.FROZEN | ShardStage.STAGING:
-            return local.epoch <= owner.epoch
+            return shard_state.epoch <= owner.epoch
         case _:
-            return local.may_have_rows and local.stage is not ShardStage.SERVING
+            return shard_state.may_have_rows and shard_state.stage is not ShardStage.SERVING
 
 
 def plan_shard_confirmation(
-    owner: ShardOwner, group: str, local: LocalShard
+    owner: ShardOwner, group: str, shard_state: LocalShard
 ) -> tuple[ShardStage, ShardOwner]:
     """Return the stage that a shard gets when ``group`` is confirmed, and the shard's updated owner.
 
     A shard that the group doesn't own becomes REFUSED. The caller must store the owner before confirming the
-    group. ``local`` is the shard's current state in that group, which may come from a backup.
+    group. The group's current ``shard_state`` may come from a backup.
     """
     if not owner.target_group:
         stage = ShardStage.SERVING if group == owner.group else ShardStage.REFUSED
@@ -273,7 +273,7 @@ def plan_shard_confirmation(
     # from before and after the confirmation.
     if group == owner.group:
         return ShardStage.FROZEN, owner._replace(is_aborting=True)
-    was_activated = local.stage is ShardStage.SERVING and local.epoch == owner.epoch
+    was_activated = shard_state.stage is ShardStage.SERVING and shard_state.epoch == owner.epoch
     stage = ShardStage.SERVING if group == owner.target_group and was_activated else ShardStage.REFUSED
     return stage, owner
 
@@ -281,38 +281,40 @@ def plan_shard_confirmation(
 class _CopyRank(NamedTuple):
     """How current a group's copy of a shard is. The highest rank wins, and earlier fields matter more."""
 
+    # A group is live if it wasn't restored from a backup.
     is_live_and_serving: bool
     epoch: int
     is_serving: bool
 
 
 def recover_owner(
-    owner: ShardOwner, home: str, state_by_group: Mapping[str, LocalShard], live_groups: Collection[str]
+    owner: ShardOwner, home_group: str, state_by_group: Mapping[str, LocalShard], live_groups: Collection[str]
 ) -> ShardOwner:
     """Determine a shard's owner from its state in every group, after the home cluster was restored.
 
-    ``owner`` is the shard's entry in the old table, and ``home`` is the home cluster's group name.
-    ``live_groups`` are the groups that weren't restored.
+    ``owner`` is the shard's entry in the old table. A group is *live* if it wasn't restored.
 
     A live group that serves the shard keeps it. Failing that, the group that had it most recently becomes the
     owner, because restored groups may have a copy from before the shard moved.
     """
     highest_epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
     groups_by_rank: dict[_CopyRank, str] = {}
-    for name, local in state_by_group.items():
-        if local.has_complete_copy:
-            is_serving = local.stage is ShardStage.SERVING
-            rank = _CopyRank(name in live_groups and is_serving, local.epoch, is_serving)
+    for name, shard_state in state_by_group.items():
+        if shard_state.has_complete_copy:
+            is_serving = shard_state.stage is ShardStage.SERVING
+            rank = _CopyRank(name in live_groups and is_serving, shard_state.epoch, is_serving)
             groups_by_rank[rank] = name
     if not groups_by_rank:
         # No group has the shard's data. Assign it to a restored group, which will serve it once confirmed.
         was_owner_restored = owner.group in state_by_group and owner.group not in live_groups
-        return ShardOwner(owner.group if was_owner_restored else home, highest_epoch)
+        return ShardOwner(owner.group if was_owner_restored else home_group, highest_epoch)
     best_group = groups_by_rank[max(groups_by_rank)]
     # If the shard is frozen, record a fictitious move to the home cluster that is being aborted. The mover
-    # then thaws the shard, as after any aborted move.
+    # then unfreezes the shard, as after any aborted move.
     if best_group in live_groups and state_by_group[best_group].stage is ShardStage.FROZEN:
-        return ShardOwner(best_group, state_by_group[best_group].epoch, target_group=home, is_aborting=True)
+        return ShardOwner(
+            best_group, state_by_group[best_group].epoch, target_group=home_group, is_aborting=True
+        )
     # Keep the highest epoch, because a group only accepts moves with a higher epoch than its last move.
     return ShardOwner(best_group, highest_epoch)
 
