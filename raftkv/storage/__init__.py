@@ -9,7 +9,7 @@ Suggested reading order:
 - Corruption: ``scrub`` detects it, ``salvage`` reads the intact records around it, and ``repair`` replaces
   the log.
 
-All disk access goes through ``files.FileSystem``, so that the simulator can run the real code on a faulty
-disk. Its ``OSError`` usually becomes a ``FatalNodeError`` with one of the exit codes in ``segment.py``.
-``docs/internals/wal.md`` describes the format and its rationale.
+The WAL and snapshots access the disk only through ``files.FileSystem``, so that the simulator can run the
+real code on a faulty disk. Its ``OSError`` usually becomes a ``FatalNodeError`` with one of the exit codes in
+``segment.py``. ``docs/internals/wal.md`` describes the format and its rationale.
 """

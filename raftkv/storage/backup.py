@@ -34,13 +34,13 @@ class CorruptBackupError(FatalNodeError):
 
 
 class NotABackupError(FatalNodeError):
-    """The file is not in the backup format. Its first bytes, ``head``, are used to suggest a fix."""
+    """The file is not in the backup format. Its ``first_bytes`` are used to suggest a fix."""
 
-    def __init__(self, path: Path, head: bytes) -> None:
+    def __init__(self, path: Path, first_bytes: bytes) -> None:
         hint = ""
-        if head.startswith(_COMPRESSION_MAGICS):
+        if first_bytes.startswith(_COMPRESSION_MAGICS):
             hint = ". It is compressed: decompress it first"
-        elif head.startswith(_BOLT_MAGIC, _BOLT_MAGIC_OFFSET):
+        elif first_bytes.startswith(_BOLT_MAGIC, _BOLT_MAGIC_OFFSET):
             hint = ". It is an etcd snapshot: use raftkv import etcd-snapshot"
         super().__init__(f"{path} is not a raftkv backup{hint}", EXIT_CORRUPT)
 
@@ -84,8 +84,8 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
                     raise CorruptBackupError(path, offset, str(error)) from error
                 offset = reader.offset
             # A snapshot's ``extra`` field holds the encoded cluster membership, if any.
-            lineage = decode_membership(reader.extra).cluster_ids if reader.extra else ()
-            cluster_ids = lineage or (reader.owner.cluster_id,)
+            recorded_cluster_ids = decode_membership(reader.extra).cluster_ids if reader.extra else ()
+            cluster_ids = recorded_cluster_ids or (reader.owner.cluster_id,)
             return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashing_file.digest)
     except CorruptSnapshotError as error:
         # One wrong byte in the magic number may be a bit flip; more than one indicates a different format.

@@ -66,7 +66,7 @@ SEED_DATA_NAME = "restored"
 
 # A directory that contains only these names counts as empty.
 _IGNORED_NAMES = frozenset({LOCK_NAME, "lost+found"})
-# The placeholder cluster id in the seed data's file header, which is written before the cluster exists.
+# The seed data's file header needs a cluster id, but is written before the cluster exists.
 _NO_CLUSTER = "0" * 16
 # The incarnation number that creating the log uses. Only a higher number shows that a member has run.
 _LOG_CREATION_INCARNATION = 1
@@ -231,7 +231,7 @@ def initialize_log(
         with seed_snapshots.open(snapshot_meta) as reader:
             _write_snapshot(snapshots, snapshot_meta, convert(reader))
 
-    # Resuming from an empty recovery result creates a new log.
+    # Given an empty recovery state, this creates a new log.
     wal = Wal.resume(files, directory, member_identity.file_owner, WalRecovery(), SEGMENT_BYTES)
     try:
         if initial_state.entries:

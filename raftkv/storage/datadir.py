@@ -19,9 +19,8 @@ from raftkv.storage.segment import EXIT_UNUSABLE, disk_failure_error
 _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
 _DISK_SHARE_DIVISOR = 32
-# Maximum total size of the reserve.
 _MAX_RESERVE_BYTES = 32 << 20
-# The reserve is split into up to this many files, so that it can be released in steps.
+# The reserve is split into several files, so that it can be released in steps.
 _RESERVE_FILES = 8
 _MIN_FILE_BYTES = 8192
 # Space that startup may need for files other than the log.

@@ -36,7 +36,7 @@ from raftkv.consensus.types import Index, StorageWrite
 from raftkv.storage.files import DiskUsage, LockHeldError, ReadableFile, is_out_of_space
 from raftkv.storage.wal import Wal
 
-# A group commit takes no further writes once it has this much entry data.
+# A batch takes no further writes once it has this much entry data.
 MAX_GROUP_BYTES = 8 << 20
 CLOSE_TIMEOUT_S = 5.0
 # The retry interval while the disk is full or the log is at its size limit.
@@ -64,16 +64,15 @@ class DiskStatistics:
     # Total bytes appended to the log by completed writes. Removing segments doesn't reduce it.
     appended_bytes: int = 0
     last_fsync_s: float = 0.0
-    # How long the fsync in progress has taken so far, or 0.
+    # 0 if no fsync is in progress.
     running_fsync_s: float = 0.0
     consecutive_slow_fsyncs: int = 0
-    # Time since the last fsync finished.
     since_fsync_s: float = 0.0
     slowest_fsync_s: float = 0.0
     total_fsync_s: float = 0.0
     # Whether a fatal error has stopped the thread.
     failed: bool = False
-    # Whether the log is waiting for disk space.
+    # Whether writes are waiting, either for disk space or for a higher size limit.
     is_full: bool = False
     # The size of the entry data in the batch that is blocked by ``limit_size``, or 0.
     blocked_batch_bytes: int = 0
@@ -99,7 +98,7 @@ class WalWriterThread:
     ) -> None:
         """Start the writer thread.
 
-        ``post`` schedules a callback on the caller's thread, like ``loop.call_soon_threadsafe``.
+        ``post_to_caller`` schedules a callback on the caller's thread, like ``loop.call_soon_threadsafe``.
         ``on_failure`` is posted at most once; if the disk failed, its argument is a ``FatalNodeError``.
 
         Three callbacks run on the writer thread, and must be fast:
@@ -132,7 +131,6 @@ class WalWriterThread:
         self._statistics = DiskStatistics()
         # When the fsync in progress started; infinity if there is none.
         self._syncing_since_s = float("inf")
-        # When the last fsync finished.
         self._synced_at_s = perf_counter()
         self._thread = threading.Thread(target=self._run, name="raftkv-disk", daemon=True)
         self._thread.start()
@@ -171,7 +169,7 @@ class WalWriterThread:
         self.finalize_and_remove_through(Index(0), lambda: None)
 
     def limit_size(self, max_bytes: float) -> None:
-        """Hold back writes whose entries would raise ``DiskStatistics.appended_bytes`` above ``max_bytes``.
+        """Hold back writes whose entries would raise the ``appended_bytes`` statistic above ``max_bytes``.
 
         The limit is cumulative: after 70 MB of appends since startup, a limit of 100 MB allows 30 MB more,
         however many segments were removed. A vote has no entry data, so it is delayed only by other blocked
@@ -207,6 +205,7 @@ class WalWriterThread:
         while keep_running:
             writes, entry_bytes, callbacks, removal_index, keep_running = self._dequeue_batch()
             if not callbacks:
+                # Only the stop signal was dequeued.
                 continue
             try:
                 if not self._wait_until_within_size_limit(entry_bytes):
@@ -227,14 +226,14 @@ class WalWriterThread:
             self._post_callback(_combine_callbacks(callbacks))
         self._wal.close_cleanly()
 
-    def _wait_until_within_size_limit(self, size_bytes: int) -> bool:
-        """Wait until the log may grow by ``size_bytes``, and remove obsolete segments in the meantime.
+    def _wait_until_within_size_limit(self, entry_bytes: int) -> bool:
+        """Wait until the log may grow by ``entry_bytes``, and remove obsolete segments in the meantime.
 
         Return False if ``close`` is called first.
         """
-        while size_bytes and self._statistics.appended_bytes + size_bytes > self._max_appended_bytes:
+        while entry_bytes and self._statistics.appended_bytes + entry_bytes > self._max_appended_bytes:
             self._statistics.is_full = True
-            self._statistics.blocked_batch_bytes = size_bytes
+            self._statistics.blocked_batch_bytes = entry_bytes
             self._wal.remove_segments_through(self._removable_through_index)
             if self._closing.wait(_FULL_RETRY_S):
                 return False
@@ -253,7 +252,12 @@ class WalWriterThread:
         return freed_space or not self._closing.wait(_FULL_RETRY_S)
 
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
-        """Wait for an operation, then dequeue writes up to ``max_group_bytes`` or the first removal."""
+        """Wait for an operation, then dequeue writes up to ``max_batch_bytes`` or the first removal.
+
+        Return ``(writes, entry_bytes, callbacks, removal_index, keep_running)``. ``removal_index`` is None
+        unless a removal ended the batch, and ``keep_running`` is False once the stop signal from ``close`` is
+        dequeued.
+        """
         writes: list[StorageWrite] = []
         entry_bytes = 0
         callbacks: list[_Callback] = []
@@ -278,11 +282,11 @@ class WalWriterThread:
         self._statistics.is_full = False
         if not size_bytes:
             return
-        started_s = self._syncing_since_s = perf_counter()
+        started_at_s = self._syncing_since_s = perf_counter()
         self._wal.sync()
         self._syncing_since_s = float("inf")
         self._synced_at_s = perf_counter()
-        duration_s = self._synced_at_s - started_s
+        duration_s = self._synced_at_s - started_at_s
         is_slow = duration_s * 1000 > self._slow_fsync_ms
         statistics = self._statistics
         statistics.consecutive_slow_fsyncs = statistics.consecutive_slow_fsyncs + 1 if is_slow else 0
@@ -305,11 +309,11 @@ def _combine_callbacks(callbacks: list[_Callback]) -> _Callback:
     if len(callbacks) == 1:
         return callbacks[0]
 
-    def run() -> None:
+    def run_all() -> None:
         for callback in callbacks:
             callback()
 
-    return run
+    return run_all
 
 
 def _fdatasync(fd: int) -> None:
@@ -326,9 +330,9 @@ def _fdatasync(fd: int) -> None:
 class OsAppendFile:
     """An unbuffered ``AppendFile``: ``append`` passes all data straight to the kernel.
 
-    With ``ahead_bytes``, the file is extended and its blocks are preallocated ahead of the data, because a
-    sync is twice as fast when it has no such metadata to flush. On ext4, the first write to a preallocated
-    block still changes metadata, so blocks are also zero-filled ahead of small appends.
+    With ``preallocate_bytes``, the file is extended and its blocks are preallocated ahead of the data,
+    because a sync is twice as fast when it has no such metadata to flush. On ext4, the first write to a
+    preallocated block still changes metadata, so blocks are also zero-filled ahead of small appends.
 
     Synced data is evicted from the page cache, because it is rarely read and later appends can reuse the
     memory. The offsets typically divide the file like this::
@@ -490,6 +494,7 @@ class OsFileLock:
             os.close(unused_fd)
 
     def _read_owner_pid(self) -> str:
+        """Return the pid in the lock file, or "" if it is unknown."""
         try:
             with self._path.open("rb") as file:
                 return file.read(_MAX_PID_BYTES).decode(errors="replace").strip()

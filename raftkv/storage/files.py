@@ -124,8 +124,8 @@ class FileSystem(Protocol):
     def create(self, path: Path, *, ahead_bytes: int = 0) -> AppendFile:
         """Create an empty file, or truncate an existing one. The file can be renamed while it is open.
 
-        Up to ``ahead_bytes`` may be preallocated beyond the data. That space reads as trailing zeros while
-        the file is open, and after a crash.
+        Up to ``preallocate_bytes`` may be preallocated beyond the data. That space reads as trailing zeros
+        while the file is open, and after a crash.
         """
         ...
 

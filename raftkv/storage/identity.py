@@ -41,7 +41,7 @@ _ID = re.compile(r"[0-9a-f]{16}")
 
 @dataclass(frozen=True, slots=True)
 class ClusterSeedData:
-    """Metadata of the snapshot that ``raftkv restore`` prepared for a new cluster.
+    """Describes the *seed data*: the snapshot that ``raftkv restore`` prepared for a new cluster.
 
     All initial members must have the same data.
     """
@@ -186,17 +186,17 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
 def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:
     seed_data = fields["starting_data"]
     if seed_data is not None:
-        last = SnapshotMeta(**seed_data["last"])
+        last_entry = SnapshotMeta(**seed_data["last"])
         cluster_ids = tuple(seed_data["cluster_ids"])
         min_revision = seed_data.get("min_revision", 0)
-        seed_data = ClusterSeedData(seed_data["checksum"], last, cluster_ids, min_revision)
+        seed_data = ClusterSeedData(seed_data["checksum"], last_entry, cluster_ids, min_revision)
     return NodeIdentity(
-        NodeId(fields["node_id"]),
-        fields["directory"],
-        fields["cluster_id"],
-        dict(fields["contacts"]),
-        dict(fields["runs"]),
-        seed_data,
+        node_id=NodeId(fields["node_id"]),
+        directory=fields["directory"],
+        cluster_id=fields["cluster_id"],
+        contacts=dict(fields["contacts"]),
+        runs=dict(fields["runs"]),
+        starting_data=seed_data,
     )
 
 

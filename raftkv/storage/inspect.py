@@ -107,7 +107,7 @@ def _check_live_log_not_truncated(
             raise
 
 
-def _describe_record(path: Path, batch: int, record: WalRecord) -> WalDumpRow:
+def _describe_record(path: Path, batch_number: int, record: WalRecord) -> WalDumpRow:
     try:
         if record.type not in _KNOWN_RECORD_TYPES:
             raise UnknownFormatError(f"a record of type {record.type}")
@@ -116,7 +116,7 @@ def _describe_record(path: Path, batch: int, record: WalRecord) -> WalDumpRow:
     except UnknownFormatError as error:
         raise newer_format_error(path, record.offset, str(error)) from None
     size_bytes = record.end - record.offset
-    return WalDumpRow(path.name, record.offset, size_bytes, batch, record_type, detail)
+    return WalDumpRow(path.name, record.offset, size_bytes, batch_number, record_type, detail)
 
 
 def _decode_record_fields(

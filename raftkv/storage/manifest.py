@@ -40,7 +40,7 @@ from raftkv.storage.segment import (
 MANIFEST_NAME = "MANIFEST"
 
 _MAGIC = b"raftkvMF"
-# Layout: magic, version, cluster id, the fields of ``Manifest`` in order, node id length, node id.
+# Layout: magic, version, cluster id, the fields of ``WalManifest`` in order, node id length, node id.
 _LAYOUT = struct.Struct("<8sI8sQQQQ?QQQB64s")
 
 
@@ -89,9 +89,11 @@ def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -
             raise corruption_error(path, 0, "the file is missing")
         actual_owner, fields = decode_file_header(_LAYOUT, _MAGIC, files.read(path), path, corruption_error)
     check_owner(path, actual_owner, owner or actual_owner)
-    incarnation, segment, first_index, durable_bytes, is_open, max_term, end_term, end_index = fields
-    max_end = LogEnd(Term(end_term), Index(end_index))
-    return Manifest(incarnation, segment, first_index, durable_bytes, bool(is_open), Term(max_term), max_end)
+    incarnation, segment_number, first_index, durable_bytes, is_open, max_term, end_term, end_index = fields
+    max_log_end = LogEnd(Term(end_term), Index(end_index))
+    return Manifest(
+        incarnation, segment_number, first_index, durable_bytes, bool(is_open), Term(max_term), max_log_end
+    )
 
 
 def try_read_manifest(
@@ -138,8 +140,8 @@ def check_log_not_truncated(
 ) -> None:
     """Raise ``TruncatedLogError`` if the end of the log is missing.
 
-    ``last_scan`` is the finished scan of the last segment, and ``incarnation`` is the latest incarnation
-    recorded in the log.
+    ``manifest`` is None if that file is corrupt or missing. ``last_scan`` is the finished scan of the last
+    segment, or None if there are no segments. ``incarnation`` is the latest incarnation recorded in the log.
     """
     if manifest is None:
         # A crash can tear the last batch, but leaves zeros after it. A file that ends mid-batch was

@@ -4,7 +4,7 @@ A segment holds *batches* of records (``record.py``). A crash may leave the last
 *torn tail*. A log *position* is an entry's index, term and timestamp, represented as a ``SnapshotMeta``;
 ``NO_SNAPSHOT`` is the position before index 1.
 
-Recovery is read-only; ``Wal.resume`` acts on the result. It checks these invariants:
+Recovery is read-only; ``Wal.open_for_append`` acts on the result. It checks these invariants:
 
 - Segments and batches are numbered consecutively.
 - Each entry either extends the log, or replaces an existing entry and all later entries (Raft paper, section
@@ -70,7 +70,7 @@ class _TermRun(NamedTuple):
 
 
 class LogSummary:
-    """A compact view of the log: its last entry, and the term of every entry.
+    """Tracks the log's last entry and the term of every entry, without storing the other entries.
 
     Both recovery and ``Wal`` use it to validate new entries. The log's *boundary* is the position just before
     its first entry.
@@ -181,7 +181,7 @@ class RecoveredLog:
         self.summary = LogSummary(position)
 
     def try_append_or_replace(self, entry: Entry) -> bool:
-        """Append ``entry``, replacing the log from its index on. Return False if ``summary`` rejects it."""
+        """Append ``entry``, replacing the log from its index on. Return False if the tracker rejects it."""
         if not self.summary.try_append_or_replace(entry):
             return False
         offset = entry.index - self.boundary.index - 1
@@ -197,7 +197,7 @@ class RecoveredLog:
         return True
 
     def try_set_boundary(self, boundary: SnapshotMeta) -> bool:
-        """Make the log begin after ``boundary``. Return False if ``summary`` rejects it."""
+        """Make the log begin after ``boundary``. Return False if the tracker rejects it."""
         has_boundary_entry = self.summary.term_at(boundary.index) == boundary.term
         if not self.summary.try_set_boundary(boundary):
             return False
@@ -228,7 +228,7 @@ class WalRecovery:
     log: RecoveredLog = field(default_factory=RecoveredLog)
     # All segments, in order.
     segments: list[SegmentInfo] = field(default_factory=list)
-    # The scan of the last segment.
+    # The scan of the last segment, or None if there are no segments.
     last_scan: SegmentScan | None = None
     batch_count: int = 0
     # The number of records, excluding COMMIT records.
@@ -276,6 +276,7 @@ class WalRecovery:
             self.total_bytes += scan.valid_bytes
 
     def _check_first_index(self, scan: SegmentScan) -> None:
+        """Raise ``CorruptionError`` unless the segment begins right after the log replayed so far."""
         last_index = self.log.summary.last_position.index
         if scan.header.first_index != last_index + 1:
             problem = (
@@ -355,21 +356,21 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
     segment.
     """
     paths = checked_segment_paths(directory, files.list_directory(directory))
-    next_batch: int | None = None
+    expected_batch_number: int | None = None
     for path in paths:
         data = files.read(path)
         header = decode_segment_header(data, path)
         owner = owner or header.owner
         check_owner(path, header.owner, owner)
-        if next_batch is not None and header.first_batch_number != next_batch:
+        if expected_batch_number is not None and header.first_batch_number != expected_batch_number:
             problem = (
                 f"begins with batch {header.first_batch_number}, but the previous segment "
-                f"ends at {next_batch - 1}"
+                f"ends at {expected_batch_number - 1}"
             )
             raise corruption_error(path, 0, problem)
         scan = SegmentScan(path, data, header, is_last=path == paths[-1])
         yield scan
-        next_batch = scan.next_batch_number
+        expected_batch_number = scan.next_batch_number
 
 
 def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecovery:

@@ -105,7 +105,7 @@ class _OldLogBounds(NamedTuple):
 def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> RepairPlan:
     """Decide what the new log will contain, without modifying any files.
 
-    Raises ``NotRepairable``, or ``FatalNodeError`` with exit code 73 or 74 if the disk fails or 78 for
+    Raises ``UnrepairableLogError``, or ``FatalNodeError`` with exit code 73 or 74 if the disk fails or 78 for
     another node's files.
     """
     with translate_disk_errors(directory, "reading the log"):
@@ -136,7 +136,7 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
 def _find_old_log_bounds(
     directory: Path, identity: NodeIdentity, manifest: Manifest | None, last_fragment: LogFragment
 ) -> _OldLogBounds:
-    """Return upper bounds on the node's votes and acknowledgements, or raise ``NotRepairable``.
+    """Return upper bounds on the node's votes and acknowledgements, or raise ``UnrepairableLogError``.
 
     A log or manifest with a lower incarnation number than ``identity`` is an outdated copy, so its bounds
     aren't safe.
@@ -227,10 +227,10 @@ def execute_repair(
         old_numbers = [number for number, _ in old_segments]
         if manifest is not None:
             old_numbers.append(manifest.segment_number)
-        last_old_segment = max(old_numbers, default=0)
+        last_old_number = max(old_numbers, default=0)
         # Skip one segment number, so that the log counts as corrupt for as long as an old segment remains.
-        skipped_segment = last_old_segment + 1
-        first_segment = skipped_segment + 1
+        skipped_number = last_old_number + 1
+        first_new_number = skipped_number + 1
         wal = Wal.resume(
             files,
             directory,
@@ -238,7 +238,7 @@ def execute_repair(
             recovery,
             segment_bytes,
             repeats_state=True,
-            first_segment=first_segment,
+            first_segment=first_new_number,
         )
         # If the disk fills up, don't wait: delete one of the placeholder files that reserve space, and retry.
         wal.wait_for_space = DiskSpaceReserve(files, directory).release_one_file
@@ -255,8 +255,8 @@ def execute_repair(
 
 
 def _build_empty_log_state(plan: RepairPlan) -> WalRecovery:
-    """Return the state from which ``Wal.resume`` creates an empty log after the plan's snapshot."""
-    # ``Wal.resume`` adds 1 to the incarnation, but a repair doesn't count as a node start.
+    """Return the state from which ``Wal.open_for_append`` creates an empty log after the plan's snapshot."""
+    # ``Wal.open_for_append`` adds 1 to the incarnation, but a repair doesn't count as a node start.
     recovery = WalRecovery(incarnation=plan.incarnation - 1)
     log = recovery.log
     log.hard_state = HardState(plan.term, voted_for=None)

@@ -63,7 +63,7 @@ class LogFragment:
     boundary: SnapshotMeta | None = None
     # Consecutive entries, up to the end of the log as of the fragment's last record.
     entries: list[Entry] = field(default_factory=list)
-    # The scan of the segment in which the log ends.
+    # The scan of the last segment whose end this fragment reaches.
     last_scan: SegmentScan | None = None
 
     @property
@@ -72,7 +72,7 @@ class LogFragment:
         return self.entries[-1] if self.entries else self.boundary
 
     def entries_continuing(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
-        """Return the entries that are known to continue ``snapshot``."""
+        """Return the entries after ``snapshot``, or none unless they are known to continue it."""
         if not self.entries:
             return ()
         first = self.entries[0]
@@ -91,7 +91,7 @@ class LogFragment:
     def apply_record(self, record: WalRecord) -> None:
         """Replay the next record.
 
-        Raises ``NotRepairable`` if it contradicts earlier records, or ``UnknownFormatError``.
+        Raises ``UnrepairableLogError`` if it contradicts earlier records, or ``UnknownFormatError``.
         """
         match record.type:
             case RecordType.ENTRY:
@@ -133,8 +133,8 @@ class LogFragment:
 def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
     """Return the log's fragments in order. There is always at least one, though it may be empty.
 
-    Raises ``NotRepairable``, ``OSError``, or ``FatalNodeError`` (exit code 78) for files written by another
-    node or a newer version.
+    Raises ``UnrepairableLogError``, ``OSError``, or ``FatalNodeError`` (exit code 78) for files written by
+    another node or a newer version.
     """
     try:
         return _salvage_all_segments(files, directory, owner)

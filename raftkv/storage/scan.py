@@ -171,8 +171,8 @@ class SegmentScan:
             return self._is_sector_zeroed(error.offset, batch_start)
         # Rule 4: invalid payload. Take an offset in each of the record's sectors. Stepping from the record's
         # start can miss its last sector, so add its last byte.
-        probe_offsets = [*range(error.offset, error.end, SECTOR_BYTES), error.end - 1]
-        if not any(self._is_sector_zeroed(offset, batch_start) for offset in probe_offsets):
+        sample_offsets = [*range(error.offset, error.end, SECTOR_BYTES), error.end - 1]
+        if not any(self._is_sector_zeroed(offset, batch_start) for offset in sample_offsets):
             return False
         if batch_commit is None:
             return True

@@ -48,7 +48,7 @@ class CorruptFile(NamedTuple):
 def scrub(
     files: FileSystem, snapshots: SnapshotStore, durable_position: tuple[Path, int]
 ) -> Iterator[int | CorruptFile]:
-    """Verify all files, yielding the number of bytes checked in each step, and each ``CorruptFile`` found.
+    """Verify all files, yielding the number of bytes checked in each step, and a report per corrupt file.
 
     ``durable_position`` is the active segment's path and its number of synced bytes. Later data may be
     incomplete, so it isn't checked. Raises ``FatalNodeError`` if a file is unreadable for a reason other than
@@ -112,13 +112,13 @@ def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Ite
     try:
         file = files.open(next_path)
         try:
-            next_batch = decode_segment_header(file.read(HEADER_BYTES), next_path).first_batch_number
+            next_batch_number = decode_segment_header(file.read(HEADER_BYTES), next_path).first_batch_number
         finally:
             file.close()
     except (OSError, FatalNodeError):
         # This error will be reported when the next segment is checked.
         return
-    if next_batch != scan.next_batch_number:
+    if next_batch_number != scan.next_batch_number:
         raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
 
 
@@ -140,6 +140,7 @@ def _check_active_segment(files: FileSystem, path: Path, durable_bytes: int) -> 
 
 
 def _scan_incrementally(scan: SegmentScan) -> Iterator[int]:
+    """Run ``scan`` to its end, yielding the number of bytes checked in each step."""
     checked_bytes = 0
     for batch in scan.read_batches():
         if batch.commit_record.end - checked_bytes >= STEP_BYTES:

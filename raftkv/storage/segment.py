@@ -85,14 +85,14 @@ def segment_name(number: int, first_index: int) -> str:
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    numbers = header.number, header.first_index, header.first_batch_number, header.salt
-    return encode_file_header(_HEADER_LAYOUT, _MAGIC, header.owner, numbers)
+    specific_fields = header.number, header.first_index, header.first_batch_number, header.salt
+    return encode_file_header(_HEADER_LAYOUT, _MAGIC, header.owner, specific_fields)
 
 
 def decode_segment_header(data: bytes, path: Path) -> SegmentHeader:
     """Decode the segment header at the start of ``data``, read from ``path``. Raises ``FatalNodeError``."""
-    owner, numbers = decode_file_header(_HEADER_LAYOUT, _MAGIC, data, path, corruption_error)
-    header = SegmentHeader(owner, *numbers)
+    owner, specific_fields = decode_file_header(_HEADER_LAYOUT, _MAGIC, data, path, corruption_error)
+    header = SegmentHeader(owner, *specific_fields)
     if header.file_name != path.name:
         raise corruption_error(
             path, 0, f"according to its header, the name of the file is {header.file_name}"
@@ -101,19 +101,19 @@ def decode_segment_header(data: bytes, path: Path) -> SegmentHeader:
 
 
 def encode_file_header(
-    layout: struct.Struct, magic: bytes, owner: FileOwner, numbers: tuple[int, ...]
+    layout: struct.Struct, magic: bytes, owner: FileOwner, specific_fields: tuple[int, ...]
 ) -> bytes:
     """Encode the header of a segment, snapshot or manifest.
 
-    ``layout`` packs the magic, version, cluster id, ``numbers`` (the fields specific to the file type), node
-    id length, and node id.
+    ``layout`` packs the magic, version, cluster id, the file type's ``specific_fields``, node id length, and
+    node id.
     """
     cluster_id = bytes.fromhex(owner.cluster_id)
     node_id = owner.node_id.encode()
-    fields = layout.pack(magic, FORMAT_VERSION, cluster_id, *numbers, len(node_id), node_id).ljust(
-        CRC_OFFSET, b"\0"
-    )
-    return fields + struct.pack("<I", google_crc32c.value(fields))
+    header_without_crc = layout.pack(
+        magic, FORMAT_VERSION, cluster_id, *specific_fields, len(node_id), node_id
+    ).ljust(CRC_OFFSET, b"\0")
+    return header_without_crc + struct.pack("<I", google_crc32c.value(header_without_crc))
 
 
 def decode_file_header(
@@ -132,7 +132,7 @@ def decode_file_header(
         raise make_error(path, len(data), "the file ends within its header")
     if google_crc32c.value(data[:CRC_OFFSET]) != struct.unpack_from("<I", data, CRC_OFFSET)[0]:
         raise make_error(path, 0, "the file's header doesn't match its checksum")
-    actual_magic, version, cluster_id, *numbers, node_id_length, node_id = layout.unpack_from(data)
+    actual_magic, version, cluster_id, *specific_fields, node_id_length, node_id = layout.unpack_from(data)
     if actual_magic != magic:
         raise make_error(path, 0, f"the file doesn't begin with {magic.decode()}")
     if version < FORMAT_VERSION:
@@ -147,7 +147,7 @@ def decode_file_header(
     try:
         if node_id_length > _MAX_NODE_ID_BYTES:
             raise ValueError(node_id_length)
-        return FileOwner(cluster_id.hex(), NodeId(node_id[:node_id_length].decode())), tuple(numbers)
+        return FileOwner(cluster_id.hex(), NodeId(node_id[:node_id_length].decode())), tuple(specific_fields)
     except ValueError:
         # Includes UnicodeDecodeError, for a node id that isn't valid UTF-8. Report the offset of the id's
         # one-byte length, which precedes the id at the end of the layout.

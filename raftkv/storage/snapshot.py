@@ -114,9 +114,9 @@ class SnapshotEncoder:
     def _encode_record(self, record_type: SnapshotRecordType, payload: bytes) -> bytes:
         if len(payload) > MAX_CHUNK_BYTES:
             raise ValueError(f"a chunk has at most {MAX_CHUNK_BYTES} bytes, got {len(payload)}")
-        header = _RECORD_PREFIX.pack(len(payload), record_type)
-        self._running_crc = _extend_crc(_extend_crc(self._running_crc, header), payload)
-        record = b"".join((header, _U32.pack(self._running_crc), payload))
+        prefix = _RECORD_PREFIX.pack(len(payload), record_type)
+        self._running_crc = _extend_crc(_extend_crc(self._running_crc, prefix), payload)
+        record = b"".join((prefix, _U32.pack(self._running_crc), payload))
         self.size_bytes += len(record)
         return record
 
@@ -165,7 +165,7 @@ class SnapshotWriter:
         return self._encoder.size_bytes
 
     def append(self, chunk: bytes) -> None:
-        """Append a chunk. This blocks on a sync every ``SYNC_BYTES``."""
+        """Append a chunk. This blocks on a sync every ``SYNC_INTERVAL_BYTES``."""
         file = self._require_open_file()
         with self._close_on_disk_error():
             self._write_encoded(self._encoder.encode_chunk(chunk))
@@ -244,7 +244,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         """Read the header and the EXTRA record of ``file``.
 
         The file is closed with the reader, or immediately if this raises. It must belong to ``owner``, unless
-        that is None. With ``checks_name``, the file name in ``path`` must match the header.
+        that is None. With ``verify_file_name``, the file name in ``path`` must match the header.
         """
         self.path = path
         self._file = file
@@ -279,16 +279,16 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         """Return the next chunk, or verify the END record and stop."""
         if self._is_done:
             raise StopIteration
-        start = self.offset
+        record_offset = self.offset
         record_type, payload = self._read_record()
         if record_type == SnapshotRecordType.CHUNK:
             self._chunk_count += 1
             return payload
         if record_type != SnapshotRecordType.END:
-            raise CorruptSnapshotError(self.path, start, f"unexpected record of type {record_type}")
-        if payload != _END_PAYLOAD.pack(self._chunk_count, start):
+            raise CorruptSnapshotError(self.path, record_offset, f"unexpected record of type {record_type}")
+        if payload != _END_PAYLOAD.pack(self._chunk_count, record_offset):
             raise CorruptSnapshotError(
-                self.path, start, f"{self._chunk_count} chunks don't match the end record"
+                self.path, record_offset, f"{self._chunk_count} chunks don't match the end record"
             )
         if self._read(1):
             raise CorruptSnapshotError(self.path, self.offset, "the file continues after its end record")
@@ -297,25 +297,25 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
 
     def _read_record(self) -> tuple[int, bytes]:
         """Read and verify the next record, and return its (type, payload)."""
-        start = self.offset
+        record_offset = self.offset
         header = self._read(_RECORD_HEADER.size)
         if len(header) < _RECORD_HEADER.size:
-            raise CorruptSnapshotError(self.path, start, "the file ends without its end record")
+            raise CorruptSnapshotError(self.path, record_offset, "the file ends without its end record")
         # The type and the reserved bytes are read as one u32, so nonzero reserved bytes give an unknown type.
         length, record_type, checksum = _RECORD_HEADER.unpack(header)
         if length > MAX_CHUNK_BYTES:
-            raise CorruptSnapshotError(self.path, start, f"a record of {length} bytes")
+            raise CorruptSnapshotError(self.path, record_offset, f"a record of {length} bytes")
         payload = self._read(length)
         if len(payload) < length:
-            raise CorruptSnapshotError(self.path, start, "the file ends within a record")
+            raise CorruptSnapshotError(self.path, record_offset, "the file ends within a record")
         self._running_crc = _extend_crc(
             _extend_crc(self._running_crc, header[: _RECORD_PREFIX.size]), payload
         )
         if self._running_crc != checksum:
-            raise CorruptSnapshotError(self.path, start, "a record doesn't match its checksum")
+            raise CorruptSnapshotError(self.path, record_offset, "a record doesn't match its checksum")
         if record_type not in _KNOWN_RECORD_TYPES:
-            raise newer_format_error(self.path, start, f"a record of type {record_type}")
-        self.offset = start + len(header) + length
+            raise newer_format_error(self.path, record_offset, f"a record of type {record_type}")
+        self.offset = record_offset + len(header) + length
         return record_type, payload
 
     def _read(self, size_bytes: int) -> bytes:

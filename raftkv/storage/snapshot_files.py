@@ -101,16 +101,16 @@ class SnapshotStore:
                 pass
             return reader.meta
 
-    def retain_newest(self, number: int) -> int:
-        """Keep the ``number`` newest snapshots, and remove all older ones, even if quarantined.
+    def retain_newest(self, keep_count: int) -> int:
+        """Keep the ``keep_count`` newest snapshots, and remove all older ones, even if quarantined.
 
-        Quarantined snapshots don't count towards ``number``, and nothing is removed unless that many others
-        exist. Return the number of files removed.
+        Quarantined snapshots don't count towards ``keep_count``, and nothing is removed unless that many
+        others exist. Return the number of files removed.
         """
-        retained = [path.name for path in self.list_paths()[:number]]
+        retained = [path.name for path in self.list_paths()[:keep_count]]
         names = self._list_directory()
         obsolete: list[str] = []
-        if len(retained) == number:
+        if len(retained) == keep_count:
             # Names sort from oldest to newest, so compare with the oldest retained name.
             obsolete = [name for name in names if _is_snapshot(name) and name < retained[-1]]
         return self._remove_files(obsolete)

@@ -31,7 +31,7 @@ STAGING_NAME = "restoring"
 
 _INSTALLING_NAME = "installing"
 _REPLACED_PREFIX = "replaced-by-"
-# Matches the start of the names of a node's data files. ``restored`` is ``bootstrap.SEED_DATA_NAME``.
+# Matches the start of the names of a node's data files. ``restored`` is ``bootstrap.SEED_DIRECTORY_NAME``.
 _NODE_FILE = re.compile(
     r"IDENTITY|MANIFEST|CLUSTER_CONFLICT|wal-\d{10}|snapshot-\d{20}|archive\.sqlite|restored$"
 )
@@ -42,43 +42,45 @@ def maybe_install_staged_data(files: FileSystem, directory: Path) -> bool:
 
     The caller must hold the lock on ``directory``. Raises ``FatalNodeError``.
     """
-    staging = directory / STAGING_NAME
-    installing = directory / _INSTALLING_NAME
+    staging_dir = directory / STAGING_NAME
+    installing_dir = directory / _INSTALLING_NAME
     with translate_disk_errors(directory, "replacing the data with the restored data"):
-        if staging.is_dir() and (identity := read_identity(files, staging)) and identity.cluster_id:
-            # Steps 2 and 3. ``replaced`` is created only if there are old files.
-            replaced = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
-            _move_node_files(files, directory, replaced)
-            if replaced.exists():
-                logger.warning("Moved the old data aside. Delete it when no longer needed", to=str(replaced))
-            files.rename(staging, installing)
+        if staging_dir.is_dir() and (identity := read_identity(files, staging_dir)) and identity.cluster_id:
+            # Steps 2 and 3. ``old_data_dir`` is created only if there are old files.
+            old_data_dir = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
+            _move_node_files(files, directory, old_data_dir)
+            if old_data_dir.exists():
+                logger.warning(
+                    "Moved the old data aside. Delete it when no longer needed", to=str(old_data_dir)
+                )
+            files.rename(staging_dir, installing_dir)
             files.sync_directory(directory)
-        if not installing.is_dir():
+        if not installing_dir.is_dir():
             return False
         # Step 4.
-        _move_node_files(files, installing, directory)
-        shutil.rmtree(installing)
+        _move_node_files(files, installing_dir, directory)
+        shutil.rmtree(installing_dir)
         files.sync_directory(directory)
     return True
 
 
 def discard_staged_data(directory: Path) -> None:
     """Remove the staged data of ``directory``, if there is any. Raises ``FatalNodeError``."""
-    staging = directory / STAGING_NAME
-    with translate_disk_errors(staging, "removing the directory"):
-        if staging.is_dir():
+    staging_dir = directory / STAGING_NAME
+    with translate_disk_errors(staging_dir, "removing the directory"):
+        if staging_dir.is_dir():
             # Remove the identity file first, so that leftovers from a crash aren't mistaken for complete
             # data.
-            (staging / IDENTITY_NAME).unlink(missing_ok=True)
-            shutil.rmtree(staging)
+            (staging_dir / IDENTITY_NAME).unlink(missing_ok=True)
+            shutil.rmtree(staging_dir)
 
 
 def replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
     """Return the ids of the old clusters whose data is in readable ``replaced-by-ID/`` subdirectories."""
     cluster_ids = []
-    for replaced in directory.glob(f"{_REPLACED_PREFIX}*"):
+    for old_data_dir in directory.glob(f"{_REPLACED_PREFIX}*"):
         with suppress(FatalNodeError):
-            if identity := read_identity(files, replaced):
+            if identity := read_identity(files, old_data_dir):
                 cluster_ids.append(identity.cluster_id)
     return cluster_ids
 

@@ -75,8 +75,8 @@ def open_storage(
     """Recover the state in ``directory``, and open the WAL for appending.
 
     The directory must exist, and the caller must hold its lock. On return, the recovered state and the new
-    incarnation number (the count of the node's starts) are durable. With ``repeats_state``, every WAL batch
-    ends with a copy of the term and vote, for use by a later repair.
+    incarnation number (the count of the node's starts) are durable. With ``repeats_hard_state``, every WAL
+    batch ends with a copy of the term and vote, for use by a later repair.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 if the
     directory belongs to another node.
@@ -99,7 +99,7 @@ def open_storage(
         _align_log_with_snapshot(wal, recovery, choice.snapshot)
     for corruption in choice.corruption_errors:
         snapshots.quarantine(corruption.path)
-    # The marker means that the log may have been discarded on a full disk, but the log has no gap now.
+    # The log has no gap now, so any marker from discarding it on a full disk is obsolete.
     snapshots.discard_marker.remove()
     quarantine_reasons = tuple(
         f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corruption_errors
@@ -174,13 +174,20 @@ def _log_continues_snapshot(recovery: WalRecovery, snapshot: SnapshotMeta) -> bo
 
 
 def _log_gap_error(
-    snapshots: SnapshotStore, corrupt: Sequence[CorruptSnapshotError], recovery: WalRecovery, reason: str
+    snapshots: SnapshotStore,
+    snapshot_errors: Sequence[CorruptSnapshotError],
+    recovery: WalRecovery,
+    reason: str,
 ) -> Exception:
     """Build the error for a log whose beginning no snapshot covers, naming the most likely cause."""
     boundary = recovery.log.boundary
     gap = f"the log begins after entry {boundary.index}@{boundary.term}, and {reason}"
-    if corrupt:
-        return corruption_error(corrupt[0].path, corrupt[0].offset, f"{corrupt[0].problem}; without it {gap}")
+    if snapshot_errors:
+        return corruption_error(
+            snapshot_errors[0].path,
+            snapshot_errors[0].offset,
+            f"{snapshot_errors[0].problem}; without it {gap}",
+        )
     if snapshots.discard_marker.exists():
         return DiscardedLogError(recovery.segments[0].path, 0, gap)
     return corruption_error(recovery.segments[0].path, 0, gap)

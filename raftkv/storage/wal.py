@@ -27,8 +27,8 @@ Lost or corrupt data:
 - A separate file, the manifest, lets startup detect that the log was truncated (``manifest.py``). That check
   requires an open log to end in zeros, so the active segment is created at its full size, and a batch that
   doesn't fit goes to a new segment.
-- With ``repeats_state``, every batch ends with a copy of the term and vote, so that a repair can read them
-  from any intact batch after the corruption (``repair.py``).
+- With ``repeats_hard_state``, every batch ends with a copy of the term and vote, so that a repair can read
+  them from any intact batch after the corruption (``repair.py``).
 - Appends to a deleted or replaced file succeed, but the data is lost. Only ``check_files_not_replaced``
   detects this.
 
@@ -98,7 +98,7 @@ MANIFEST_TERM_HEADROOM = 100
 
 
 class Wal:
-    """A write-ahead log that is open for appending. Create it with ``Wal.resume``.
+    """A write-ahead log that is open for appending. Create it with ``Wal.open_for_append``.
 
     Not thread-safe, except where noted. A ``FatalNodeError`` from writing, syncing or removing segments
     leaves the log closed.
@@ -130,7 +130,7 @@ class Wal:
         self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
         # Batches are numbered consecutively across segments.
         self._next_batch_number = recovery.last_scan.next_batch_number if recovery.last_scan else 1
-        # The active segment's path and header. Both are placeholders until ``resume`` sets them.
+        # Both are placeholders until ``open_for_append`` sets them.
         self._path = directory
         self._header: SegmentHeader | None = None
         # The active segment's file; None once the log is closed or has failed.
@@ -162,7 +162,7 @@ class Wal:
 
         The caller must hold the lock on ``directory``. On return, both the recovered state and the new
         incarnation number are durable. If ``recovery`` has no segments, a segment with the number
-        ``first_segment`` is created.
+        ``first_segment_number`` is created.
 
         Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
         """
@@ -353,7 +353,7 @@ class Wal:
         return self._file
 
     def _validate_and_track_writes(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
-        """Validate ``writes``, apply them to the log summary, and return the writes to encode.
+        """Validate ``writes``, apply them to the term tracker, and return the writes to encode.
 
         Every entry must either follow an existing entry, or replace an entry that isn't final.
 
@@ -363,19 +363,19 @@ class Wal:
         recovery wouldn't find entry 100, and would therefore discard entries 111-120.
         """
         validated: list[StorageWrite] = []
-        summary = self._summary
+        tracker = self._summary
         for write in writes:
             boundary = write.boundary
             has_boundary_entry = False
             if boundary is not None:
-                has_boundary_entry = summary.term_at(boundary.index) == boundary.term
-                if not summary.try_set_boundary(boundary):
+                has_boundary_entry = tracker.term_at(boundary.index) == boundary.term
+                if not tracker.try_set_boundary(boundary):
                     raise self._invariant_error(f"a boundary at {boundary.index}@{boundary.term}")
             for entry in write.entries:
                 # Fast path: nearly every entry extends the log within the same term.
-                if entry.index == summary.tail.index + 1 and entry.term == summary.tail.term:
-                    summary.tail = entry
-                elif not summary.try_append_or_replace(entry):
+                if entry.index == tracker.tail.index + 1 and entry.term == tracker.tail.term:
+                    tracker.tail = entry
+                elif not tracker.try_append_or_replace(entry):
                     raise self._invariant_error(f"entry {entry.index}")
             validated.append(replace(write, boundary=None) if has_boundary_entry else write)
         return validated
@@ -418,7 +418,7 @@ class Wal:
         return records
 
     def _encode_hard_state_copy(self) -> list[bytes]:
-        """Encode the copy of the hard state that ends each batch if ``repeats_state`` is set."""
+        """Encode the copy of the hard state that ends each batch if ``repeats_hard_state`` is set."""
         if self._repeats_state and self._hard_state is not NO_HARD_STATE:
             return self._encode_hard_state_records()
         return []
@@ -478,17 +478,17 @@ class Wal:
         assert header is not None
         if is_open:
             max_term = Term(min(max_term + MANIFEST_TERM_HEADROOM, MAX_NUMBER))
-            max_end = LogEnd(max_term, Index(MAX_NUMBER))
+            max_log_end = LogEnd(max_term, Index(MAX_NUMBER))
         else:
-            max_end = max(LogEnd.from_entry(self._summary.tail), self._log_end_before_repair)
+            max_log_end = max(LogEnd.from_entry(self._summary.tail), self._log_end_before_repair)
         manifest = Manifest(
-            self.incarnation,
-            header.number,
-            header.first_index,
-            self._written_bytes,
-            is_open,
-            max_term,
-            max_end,
+            incarnation=self.incarnation,
+            segment_number=header.number,
+            segment_first_index=header.first_index,
+            durable_bytes=self._written_bytes,
+            is_open=is_open,
+            max_term=max_term,
+            max_log_end=max_log_end,
         )
         while True:
             try:
@@ -590,7 +590,7 @@ class Wal:
         self._written_bytes = len(valid_data) + len(boot_batch)
 
     def _write_segment_atomically(self, content: bytes, needed_bytes: int = 0) -> None:
-        """Write ``content`` to ``_path`` atomically and durably, and leave the file open for appending.
+        """Write ``content`` to ``_active_path`` atomically and durably, and keep it open for appending.
 
         The file gets space for a further batch of at least ``needed_bytes``.
         """
@@ -598,8 +598,8 @@ class Wal:
         while True:
             try:
                 free_bytes = self._files.disk_usage(self._directory).free_bytes
-                ahead_bytes = min(PREALLOCATE_BYTES, free_bytes // _PREALLOCATE_DIVISOR)
-                self._file = self._files.create(temp_path, ahead_bytes=ahead_bytes)
+                preallocate_bytes = min(PREALLOCATE_BYTES, free_bytes // _PREALLOCATE_DIVISOR)
+                self._file = self._files.create(temp_path, ahead_bytes=preallocate_bytes)
                 self._extend_file(len(content), needed_bytes)
                 self._file.append(content)
                 break
@@ -618,7 +618,7 @@ class Wal:
         self._written_bytes = len(content)
 
     def _extend_file(self, content_bytes: int, needed_bytes: int = 0) -> None:
-        """Extend the file to its final size, enough for its content plus a batch of ``needed_bytes``."""
+        """Give the file its full size, enough for its content plus a batch of ``needed_bytes``."""
         self._file_bytes = max(self._segment_limit_bytes, content_bytes + needed_bytes) + _SPARE_BYTES
         self._require_open_file().resize(self._file_bytes)
 
