@@ -24,13 +24,13 @@ _MAX_BACKOFF_S = 5.0
 
 
 class BackgroundTasks:
-    """A set of named asyncio tasks that are restarted with exponential backoff when they fail."""
+    """Runs named asyncio tasks, and restarts them with exponential backoff when they fail."""
 
     def __init__(
-        self, failures: MutableMapping[str, int], on_fatal: Callable[[InvariantViolation], None]
+        self, failure_counts: MutableMapping[str, int], on_fatal: Callable[[InvariantViolation], None]
     ) -> None:
-        """Create an empty set. ``failures`` is updated with the failure count for each task name."""
-        self._failure_counts = failures
+        """Create a supervisor that counts failures in ``failure_counts``, by task name."""
+        self._failure_counts = failure_counts
         self._on_fatal = on_fatal
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -52,7 +52,7 @@ class BackgroundTasks:
         loop = asyncio.get_running_loop()
         backoff_s = _MIN_BACKOFF_S
         while True:
-            started_s = loop.time()
+            started_at_s = loop.time()
             try:
                 await work()
                 return
@@ -63,7 +63,7 @@ class BackgroundTasks:
                 if isinstance(error, asyncio.CancelledError) and _is_current_task_cancelling():
                     raise
                 # A task that ran for a while before it failed starts over with the minimum backoff.
-                if loop.time() - started_s > _MAX_BACKOFF_S:
+                if loop.time() - started_at_s > _MAX_BACKOFF_S:
                     backoff_s = _MIN_BACKOFF_S
                 self._failure_counts[name] += 1
                 logger.exception(TASK_FAILED, task=name, backoff_s=backoff_s)

@@ -47,7 +47,7 @@ class LogWriter(Storage, Protocol):
     def discard_through(self, index: Index) -> None:
         """Free space on a full disk: remove the segments up to ``index``, although no snapshot covers them.
 
-        No more entries are written until ``limit_size`` is called.
+        No more entries are written until ``limit_appended_bytes`` is called.
         """
         ...
 
@@ -110,7 +110,7 @@ class PeerTransport(Transport, Protocol):
 
 
 class IoThread(Protocol):
-    """A worker thread for blocking disk I/O. Implemented by ``server.worker.ThreadWorker``."""
+    """A worker thread for blocking disk I/O. Implemented by ``server.worker.OsIoThread``."""
 
     async def run(self, call: Callable[[], T]) -> T: ...
 
@@ -229,5 +229,5 @@ class NodeContext:
     metrics: NodeMetrics
     certificates: CertificateReloader | None
 
-    # See ``NodeEnvironment.memory_bytes``.
+    # The node's memory limit; 0 means unlimited.
     memory_bytes: int = 0

@@ -49,34 +49,34 @@ class MemoryBudget(NamedTuple):
         """Divide ``memory_bytes`` into budgets. 0 means unlimited."""
         if not memory_bytes:
             return MemoryBudget()
-        free_bytes = _subtract_reserve(memory_bytes, _PROGRAM_BYTES)
+        usable_bytes = _subtract_reserve(memory_bytes, _PROGRAM_BYTES)
         # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 = 7/8.
         return MemoryBudget(
-            store_bytes=free_bytes // 4,
-            history_bytes=free_bytes // 24,
-            log_bytes=free_bytes // 6,
-            buffer_bytes=free_bytes // 24,
+            store_bytes=usable_bytes // 4,
+            history_bytes=usable_bytes // 24,
+            log_bytes=usable_bytes // 6,
+            buffer_bytes=usable_bytes // 24,
         )
 
 
 def resolve_memory_limit(configured_bytes: int) -> int:
     """Return and log the memory limit: ``configured_bytes``, or the lowest detected limit if that is 0."""
     if configured_bytes:
-        size_bytes = configured_bytes
+        limit_bytes = configured_bytes
         source = "--memory-bytes"
     else:
-        size_bytes, source = min(detect_memory_limits())
-    logger.info("Memory limit", memory_bytes=size_bytes, source=source)
-    return size_bytes
+        limit_bytes, source = min(detect_memory_limits())
+    logger.info("Memory limit", memory_bytes=limit_bytes, source=source)
+    return limit_bytes
 
 
 def detect_memory_limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
     """Yield ``(bytes, source)`` for each memory limit of this process. ``root`` is the file system root."""
     yield int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * _PHYSICAL_MEMORY_SHARE), "machine"
     for name, rlimit, reserved_bytes in _PROCESS_LIMITS:
-        soft, _ = resource.getrlimit(rlimit)
-        if soft != resource.RLIM_INFINITY:
-            yield _subtract_reserve(soft, reserved_bytes), name
+        soft_limit, _ = resource.getrlimit(rlimit)
+        if soft_limit != resource.RLIM_INFINITY:
+            yield _subtract_reserve(soft_limit, reserved_bytes), name
     for path in _find_cgroup_limit_files(root):
         # Without a limit, the file is missing or contains "max".
         with suppress(OSError, ValueError):
@@ -91,20 +91,20 @@ def _subtract_reserve(size_bytes: int, reserved_bytes: int) -> int:
 def _find_cgroup_limit_files(root: Path) -> Iterator[Path]:
     """Yield the possible paths of memory limit files for this process's cgroup and its ancestors."""
     try:
-        groups = os.fsdecode((root / "proc/self/cgroup").read_bytes())
-        mounts = os.fsdecode((root / "proc/self/mountinfo").read_bytes())
+        cgroup_table = os.fsdecode((root / "proc/self/cgroup").read_bytes())
+        mount_table = os.fsdecode((root / "proc/self/mountinfo").read_bytes())
     except OSError:
         # These files exist only on Linux.
         return
 
     # This process's cgroup, by file system type: "cgroup" (v1) or "cgroup2".
     cgroup_paths: dict[str, PurePosixPath] = {}
-    for line in groups.splitlines():
+    for line in cgroup_table.splitlines():
         # The format is "ID:CONTROLLERS:PATH". With cgroup v2, CONTROLLERS is empty.
         _, controllers, path = line.split(":", 2)
         if not controllers or "memory" in controllers.split(","):
             cgroup_paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
-    for line in mounts.splitlines():
+    for line in mount_table.splitlines():
         # The format is "ID PARENT_ID DEVICE ROOT MOUNT_POINT ... - FS_TYPE ...".
         mount_fields, _, fs_fields = line.partition(" - ")
         fs_type = fs_fields.partition(" ")[0]
@@ -117,5 +117,5 @@ def _find_cgroup_limit_files(root: Path) -> Iterator[Path]:
         relative_path = (
             cgroup.relative_to(mount_root) if cgroup.is_relative_to(mount_root) else PurePosixPath()
         )
-        for group in (relative_path, *relative_path.parents):
-            yield from (root / mount_point.lstrip("/") / group / name for name in _LIMIT_FILES[fs_type])
+        for cgroup_dir in (relative_path, *relative_path.parents):
+            yield from (root / mount_point.lstrip("/") / cgroup_dir / name for name in _LIMIT_FILES[fs_type])

@@ -100,7 +100,8 @@ async def _serve(config: Config, on_loaded: Callable[[NodeSecrets], None] = lamb
     notifier = StartupNotifier()
     notifier_task = asyncio.create_task(notifier.run())
     try:
-        signals = StopSignalHandler(lambda signal_name: None)
+        # ``_run_node`` sets the real callback.
+        signals = StopSignalHandler(on_stop=lambda signal_name: None)
         with deduplicate_logs():
             must_restart = True
             while must_restart:
@@ -224,14 +225,14 @@ class StopSignalHandler:
 @contextmanager
 def _measure_gc_pauses(pauses: Histogram) -> Iterator[None]:
     """Within the block, record the duration of each garbage collection."""
-    started_s = 0.0
+    started_at_s = 0.0
 
     def on_gc_phase(phase: str, _: dict[str, Any]) -> None:
-        nonlocal started_s
+        nonlocal started_at_s
         if phase == "start":
-            started_s = perf_counter()
+            started_at_s = perf_counter()
         else:
-            pauses.observe(perf_counter() - started_s)
+            pauses.observe(perf_counter() - started_at_s)
 
     gc.callbacks.append(on_gc_phase)
     try:

@@ -85,28 +85,28 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
         )
     choice = choose_snapshot(snapshots, recovery)
     machine = KeysOnlyMachine()
-    applied = NO_SNAPSHOT
+    last_applied = NO_SNAPSHOT
     cluster_ids: tuple[str, ...] = (owner.cluster_id,)
     if choice.snapshot is not None:
-        applied = choice.snapshot
-        membership, _ = load_snapshot_into_machine(machine, snapshots, applied)
+        last_applied = choice.snapshot
+        membership, _ = load_snapshot_into_machine(machine, snapshots, last_applied)
         cluster_ids = membership.cluster_ids or cluster_ids
-    for entry in _entries_after_snapshot(log, applied):
-        applied = SnapshotMeta(entry.index, entry.term, entry.time_ms)
+    for entry in _entries_after_snapshot(log, last_applied):
+        last_applied = SnapshotMeta(entry.index, entry.term, entry.time_ms)
         if entry.kind is EntryKind.BATCH:
             machine.apply(entry.time_ms, entry.data)
         elif entry.kind is EntryKind.CONFIG:
             cluster_ids = decode_membership(entry.data).cluster_ids or cluster_ids
-    current_term = max(log.hard_state.current_term, applied.term)
-    return SurvivingNodeState(owner, cluster_ids, machine, applied, current_term)
+    current_term = max(log.hard_state.current_term, last_applied.term)
+    return SurvivingNodeState(owner, cluster_ids, machine, last_applied, current_term)
 
 
-def _entries_after_snapshot(log: RecoveredLog, applied: SnapshotMeta) -> Sequence[Entry]:
+def _entries_after_snapshot(log: RecoveredLog, snapshot: SnapshotMeta) -> Sequence[Entry]:
     """Return the entries that a normal startup would keep after the snapshot.
 
     The result is empty if the log doesn't contain the snapshot's last entry.
     """
-    if log.summary.term_at(applied.index) != applied.term:
+    if log.summary.term_at(snapshot.index) != snapshot.term:
         return ()
     # ``log.entries`` starts with the entry after ``log.boundary``.
-    return log.entries[applied.index - log.boundary.index :]
+    return log.entries[snapshot.index - log.boundary.index :]

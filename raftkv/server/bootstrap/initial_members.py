@@ -59,7 +59,10 @@ MAX_BACKOFF_S = 1.0
 
 
 class BootstrapPhase(Protocol):
-    """The state that a node exposes to peers, clients and probes before it belongs to a cluster."""
+    """The interface that a node exposes to peers, clients and probes before it belongs to a cluster.
+
+    Implemented by ``ClusterBootstrap`` and ``restoring.RestoringPhase``.
+    """
 
     @property
     def waiting_for(self) -> Mapping[Any, str]:
@@ -110,12 +113,12 @@ class ClusterBootstrap:
     ) -> None:
         """Prepare the bootstrap without starting it.
 
-        ``create_log`` durably initializes this node's log, and returns its identity in the new cluster.
-        ``new_id`` returns a random id.
-
-        ``restore_point`` is set if the node restored a backup at startup. ``replaced_cluster_ids`` lists the
-        clusters that the node belonged to before that restore, newest first. Only the creator's list is used,
-        because 0.3.0 nodes reject new fields in bootstrap messages.
+        Args:
+            create_log: Durably initializes this node's log, and returns its identity in the new cluster.
+            generate_id: Returns a random id.
+            restore_point: Set if the node restored a backup at startup.
+            replaced_cluster_ids: The clusters that the node belonged to before that restore, newest first.
+                Only the creator's list is used, because 0.3.0 nodes reject new fields in bootstrap messages.
         """
         self._local_member = describe_local_member(config, identity, restore_point)
         self._restore_point = restore_point
@@ -160,7 +163,7 @@ class ClusterBootstrap:
     async def run(self) -> NodeIdentity:
         """Wait until the cluster is created and the local log is initialized. Return this node's identity.
 
-        Raises ``ClusterExistsError`` or ``RestorePointMismatch``.
+        Raises ``ClusterExistsError`` or ``RestorePointMismatchError``.
         """
         backoff_s = MIN_BACKOFF_S
         while True:
@@ -233,7 +236,7 @@ class ClusterBootstrap:
     async def _query_all_members(self) -> InitialClusterState | None:
         """Return the new cluster if a member reports it. Otherwise, update ``waiting_for`` and ``is_ready``.
 
-        Raises ``ClusterExistsError`` or ``RestorePointMismatch``.
+        Raises ``ClusterExistsError`` or ``RestorePointMismatchError``.
         """
         request = encode_bootstrap_message(self._local_member)
         responses = await asyncio.gather(
@@ -288,7 +291,7 @@ class ClusterBootstrap:
     def _check_restore_points_match(
         self, restore_point: RestorePoint, restored_peers: Sequence[InitialMember]
     ) -> None:
-        """Raise ``RestorePointMismatch`` if this node must restore again to match its peers' data."""
+        """Raise ``RestorePointMismatchError`` if this node must restore again to match its peers' data."""
         restore_time = choose_common_restore_time(
             [self._local_member, *restored_peers], restore_point, latest=self._restores_latest
         )
@@ -311,8 +314,7 @@ class ClusterBootstrap:
         # Another restored cluster may have run since this directory was restored. Its revisions are unknown,
         # so derive a higher one from the clock.
         if min_revision:
-            highest_known_revision = 0
-            min_revision = max(min_revision, choose_unused_revision(highest_known_revision, time.time()))
+            min_revision = max(min_revision, choose_unused_revision(known_revision=0, now_s=time.time()))
         initial_members = [self._local_member, *self._responding_members]
         # After a restore at startup, the restore's fingerprint replaces the start of the random id.
         fingerprint = self._local_member.restore

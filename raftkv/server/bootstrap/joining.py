@@ -51,8 +51,8 @@ _Result = TypeVar("_Result")
 async def join_or_bootstrap(
     config: Config,
     files: FileSystem,
-    discovery: AbstractAsyncContextManager[ClusterDiscovery],
-    on_waiting: Callable[[BootstrapPhase], None] = lambda bootstrap: None,
+    discovery_context: AbstractAsyncContextManager[ClusterDiscovery],
+    on_waiting: Callable[[BootstrapPhase], None] = lambda phase: None,
 ) -> NodeIdentity:
     """Join or bootstrap a cluster if necessary, and return the node's identity in it.
 
@@ -63,16 +63,16 @@ async def join_or_bootstrap(
     identity = load_or_create_identity(files, config.data_dir, config.node_id)
     if identity.cluster_id and not _may_switch_cluster(config, files, identity):
         return identity
-    async with discovery as network:
+    async with discovery_context as discovery:
         # Joining would delete the data that ``raftkv restore`` has prepared for a new cluster.
         has_restored_data = bool(config.cluster and identity.starting_data)
         may_join = bool(config.join) and not has_restored_data
 
-        if may_join and await _should_join_instead_of_bootstrap(config, identity, network):
-            return await _join_via_urls(config, files, identity, network)
+        if may_join and await _should_join_instead_of_bootstrap(config, identity, discovery):
+            return await _join_via_urls(config, files, identity, discovery)
         try:
             return await bootstrap_cluster(
-                config, files, identity, network, on_waiting, directory=config.data_dir
+                config, files, identity, discovery, on_waiting, directory=config.data_dir
             )
         except ClusterExistsError as error:
             if not may_join:
@@ -83,7 +83,7 @@ async def join_or_bootstrap(
 async def _should_join_instead_of_bootstrap(
     config: Config, identity: NodeIdentity, discovery: ClusterDiscovery
 ) -> bool:
-    """Return whether a node with ``--join`` can't bootstrap safely, or finds its cluster running."""
+    """Return whether a node with ``--join`` must join: its cluster exists, or no peer can rule that out."""
     # A bootstrap relies on the other initial members to report that the cluster already exists.
     has_initial_peers = len(config.cluster) > 1
     if not has_initial_peers or identity.cluster_id:
@@ -199,7 +199,7 @@ async def _discover_cluster(
     """
     for url in urls:
         try:
-            cluster_id, members = parse_cluster_response(await discovery.fetch_cluster(url))
+            cluster_id, addresses = parse_cluster_response(await discovery.fetch_cluster(url))
         except (OSError, ValueError) as error:
             reason = format_one_line(error)
             if logged_errors is not None and logged_errors.get(url) != reason:
@@ -207,8 +207,8 @@ async def _discover_cluster(
                 logged_errors[url] = reason
             continue
         if logged_errors is not None:
-            logger.info("Found the cluster to join", by=url, cluster_id=cluster_id, members=members)
-        return cluster_id, members
+            logger.info("Found the cluster to join", by=url, cluster_id=cluster_id, members=addresses)
+        return cluster_id, addresses
     return None
 
 
@@ -233,4 +233,5 @@ def parse_cluster_response(raw: bytes) -> tuple[str, dict[NodeId, str]]:
 
 def _validate_cluster_id(cluster_id: str) -> None:
     """Raise ValueError unless ``cluster_id`` is valid as the owner of this node's files."""
+    # The constructor validates the ids.
     FileOwner(cluster_id, NodeId("any"))

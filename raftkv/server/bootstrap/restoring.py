@@ -68,9 +68,9 @@ _END_OF_BACKUP = ""
 
 
 class _RestoreMarker(msgspec.Struct, frozen=True):
-    """The file that shows that the staged data is complete. It is written after the data."""
+    """The content of the marker file, which is written last and shows that the staged data is complete."""
 
-    # The restore's fingerprint.
+    # The restore's fingerprint. The field names are part of the file format.
     mark: str
     moment: RestorePoint
 
@@ -97,7 +97,7 @@ class RestoreInProgress:
 async def restore_or_join(
     config: Config,
     files: FileSystem,
-    discovery: AbstractAsyncContextManager[ClusterDiscovery],
+    discovery_context: AbstractAsyncContextManager[ClusterDiscovery],
     on_waiting: Callable[[BootstrapPhase], None] = lambda phase: None,
 ) -> NodeIdentity:
     """Run the restore that ``config`` requests, and return the node's identity in the restored cluster.
@@ -109,9 +109,9 @@ async def restore_or_join(
     identity = read_identity(files, config.data_dir)
     if not config.restore_from or (identity and _is_restored_cluster(config, identity.cluster_id)):
         discard_staged_data(config.data_dir)
-        return await joining.join_or_bootstrap(config, files, discovery, on_waiting)
-    async with discovery as network:
-        identity = await _StartupRestore(config, files, network, on_waiting).run()
+        return await joining.join_or_bootstrap(config, files, discovery_context, on_waiting)
+    async with discovery_context as discovery:
+        identity = await _StartupRestore(config, files, discovery, on_waiting).run()
     maybe_install_staged_data(files, config.data_dir)
     return identity
 
@@ -127,7 +127,7 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
     Return the time that was restored, or "" if the backup covers only a single point in time. This runs
     ``raftkv restore`` as a subprocess, which can be killed at any time and releases all its memory on exit.
 
-    Raises ``FatalNodeError`` with exit code 73 if the disk is full, and 66 otherwise.
+    Raises ``FatalNodeError`` with ``EXIT_UNUSABLE`` if the disk is full, and ``EXIT_NO_BACKUP`` otherwise.
     """
     options = {
         "data-dir": directory,
@@ -176,7 +176,7 @@ def _receipt_name(config: Config) -> str:
 
 
 async def _run_python_module(module: str, *arguments: str) -> bytes:
-    """Run a Python module in a subprocess, and return its stdout. Raises ``_SubprocessFailed``."""
+    """Run a Python module in a subprocess, and return its stdout. Raises ``_SubprocessFailedError``."""
     # -P keeps the working directory out of the module search path.
     command = [sys.executable, "-P", "-m", module, *arguments]
     pipe = asyncio.subprocess.PIPE

@@ -53,7 +53,7 @@ _MAX_FIRST_ENTRIES_BYTES = 32 * 1024
 
 @dataclass(frozen=True, slots=True)
 class InitialMember:
-    """The message in which an initial member that doesn't belong to a cluster yet describes itself."""
+    """A member's *description*: the message that it sends about itself until it belongs to a cluster."""
 
     node: NodeId
 
@@ -73,9 +73,9 @@ class InitialMember:
     level: int
 
     restore: str = ""
-    """A hash of the options of the restore that the member ran at startup (``restoring.py``), or ""."""
+    """The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none."""
     moment: str = ""
-    """The point in time that this restore has reached (``RestorePoint.time``), or ""."""
+    """The point in time that this restore has reached (``RestorePoint.time``), or "" without a restore."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +165,7 @@ def choose_common_restore_time(
     ``initial_members`` must contain all initial members, and they must have run the same restore. Suppose
     that two members have different data, from 10:00:00 and from 10:00:05:
 
-    - If the target is the end of the backup (``latest``), the later time wins: 10:00:05.
+    - If the target is the end of the backup (``restores_latest``), the later time wins: 10:00:05.
     - If it is a relative time, such as an hour ago, the earlier time wins: 10:00:00. The hour is thus
       measured from when the first member started restoring.
     """
@@ -190,8 +190,9 @@ def build_new_cluster(
 ) -> InitialClusterState:
     """Build the initial state of a cluster of ``initial_members``, including its first log entries.
 
-    ``former_ids`` lists the clusters that the members' restored data descends from. ``replaced_cluster_ids``
-    lists the clusters that previously ran on these nodes, newest first.
+    ``ancestor_cluster_ids`` lists the clusters that the members' restored data descends from.
+    ``replaced_cluster_ids`` lists the clusters that previously ran on these nodes, newest first.
+    ``min_revision`` is the lowest revision at which restored data may start, or 0 to keep its revision.
     """
     addresses = {str(member.node): member.address for member in initial_members}
     base_membership = Membership.from_voters(*addresses, addresses=addresses)
@@ -205,20 +206,21 @@ def build_new_cluster(
         cluster_ids=new_lineage(cluster_id, former_ids, replaced_cluster_ids),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
-    level = min(member.level for member in initial_members)
+    feature_level = min(member.level for member in initial_members)
 
     # The second entry is a command batch that sets the feature level. Its id uses the creator's directory
     # with incarnation 0, which precedes the first startup, so no other batch can have the same id.
     creator = min(initial_members, key=lambda member: member.node)
     batch_id = BatchId(creator.directory, incarnation=0, seq=1, low_watermark=1)
-    entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(Level(level))])))
+    entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(Level(feature_level))])))
     return InitialClusterState(cluster_id, dict(base_membership.addresses), tuple(entries), min_revision)
 
 
 def is_listed_in_cluster(new_cluster: InitialClusterState, initial_member: InitialMember) -> bool:
     """Return whether the first entries of ``new_cluster`` list the data directory of ``initial_member``.
 
-    If there are no entries, return True, which leaves the check to the running members.
+    A response to a late member may omit the entries (see ``decide_admission``). The result is then True,
+    which leaves the check to the running members.
     """
     if not new_cluster.entries:
         return True
@@ -258,15 +260,15 @@ def decide_admission(
     and with the same data directory.
     """
     membership = memberships[-1]
-    rejection = _find_rejection(initial_member, membership, has_started=has_started)
-    if rejection is not None:
+    cause = _find_rejection(initial_member, membership, has_started=has_started)
+    if cause is not None:
         may_still_be_admitted = any(
-            _find_rejection(initial_member, possible, has_started=has_started) is None
-            for possible in memberships
+            _find_rejection(initial_member, possible_membership, has_started=has_started) is None
+            for possible_membership in memberships
         )
         if may_still_be_admitted:
             return None
-        return BootstrapRejected(cluster_id, rejection.reason, client_url, is_member=rejection.is_member)
+        return BootstrapRejected(cluster_id, cause.reason, client_url, is_member=cause.is_member)
 
     # Include the creator's entries (those of the first term) if possible. Otherwise, the requester gets them
     # through replication.
@@ -308,8 +310,8 @@ def format_rejection_advice(
 ) -> str:
     """Return the message that tells the operator of a rejected initial member what to do.
 
-    ``former_ids`` lists the clusters that the node's restored data descends from. URLs and commands are
-    followed by a space, so that the period isn't copied with them.
+    ``ancestor_cluster_ids`` lists the clusters that the node's restored data descends from. URLs and commands
+    are followed by a space, so that the period isn't copied with them.
     """
     node = initial_member.node
     url = rejection.client_url

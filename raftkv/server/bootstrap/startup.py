@@ -107,13 +107,13 @@ def load_startup_state(
 
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
-    applied = storage.snapshot or NO_SNAPSHOT
+    last_applied = storage.snapshot or NO_SNAPSHOT
     recovered_log = storage.recovery.log
     entry_count = len(recovered_log.entries)
 
     # Drop the entries that the snapshot covers from memory, except for a margin for lagging followers.
     log = Log(recovered_log.entries, recovered_log.boundary)
-    compaction_index = min(applied.index, log.find_compaction_index(config.snapshot_margin_bytes))
+    compaction_index = min(last_applied.index, log.find_compaction_index(config.snapshot_margin_bytes))
     if compaction_index > log.boundary.index:
         log.compact(compaction_index)
 
@@ -131,9 +131,9 @@ def load_startup_state(
         except Exception:
             storage.wal.close()
             raise
-    _log_recovery_summary(config, storage, applied, entry_count)
+    _log_recovery_summary(config, storage, last_applied, entry_count)
 
-    latest_membership = MembershipHistory(membership, applied.index, recovered_log.entries).current
+    latest_membership = MembershipHistory(membership, last_applied.index, recovered_log.entries).current
     registered_number = _registered_incarnation_number(latest_membership, identity)
     try:
         identity = record_incarnation(files, directory, identity, storage.wal.incarnation, registered_number)
@@ -150,7 +150,7 @@ def load_startup_state(
         wal_boundary=recovered_log.boundary,
         machine=machine,
         snapshots=storage.snapshots,
-        last_applied=applied,
+        last_applied=last_applied,
         membership=membership,
         snapshot_bytes=snapshot_bytes,
         lost_end=recovered_log.log_end_before_repair,
@@ -159,7 +159,10 @@ def load_startup_state(
 
 
 def _report_corruption(storage: OpenedStorage, repaired_finding: str) -> tuple[str, ...]:
-    """Log corrupt snapshots and a corrupt manifest. Return the findings for the node's status."""
+    """Log corrupt snapshots and a corrupt manifest. Return the findings for the node's status.
+
+    ``repaired_finding`` describes the corruption that this startup has repaired, or is "" if there was none.
+    """
     for finding in storage.quarantine_reasons:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=finding)
     findings = (repaired_finding,) if repaired_finding else storage.quarantine_reasons
@@ -223,27 +226,27 @@ def _open_or_repair_storage(
         corruption = error.with_traceback(None)
     # A node with a full disk may have discarded its log on purpose. That needs the same repair, but isn't
     # reported as corruption.
-    is_discarded = isinstance(corruption, DiscardedLogError)
-    if is_discarded:
+    is_log_discarded = isinstance(corruption, DiscardedLogError)
+    if is_log_discarded:
         remove_discarded_files(files, directory, owner)
     try:
-        repair = plan_repair(files, directory, identity)
+        repair_plan = plan_repair(files, directory, identity)
     except NotRepairable as repair_error:
         logger.error("The damage can't be repaired", reason=str(repair_error))
         raise corruption from None
-    if is_discarded:
+    if is_log_discarded:
         logger.warning("The log was discarded because the disk was full: getting the data from the leader")
     else:
         logger.error(
             "The data is damaged, repairing it. Check the disk",
             where=corruption.finding,
-            kept_index=repair.retained_log_end.last_index,
-            needs_other_nodes=repair.needs_entries_from_peers,
+            kept_index=repair_plan.retained_log_end.last_index,
+            needs_other_nodes=repair_plan.needs_entries_from_peers,
         )
-    execute_repair(files, directory, owner, repair, config.segment_bytes)
+    execute_repair(files, directory, owner, repair_plan, config.segment_bytes)
     # Free the plan's entries before the log is read again.
-    del repair
-    return open_files(), "" if is_discarded else corruption.finding
+    del repair_plan
+    return open_files(), "" if is_log_discarded else corruption.finding
 
 
 def make_consensus_node(
@@ -291,14 +294,14 @@ def load_snapshot_into_machine(
 
 
 def _log_recovery_summary(
-    config: Config, storage: OpenedStorage, applied: SnapshotMeta, entry_count: int
+    config: Config, storage: OpenedStorage, last_applied: SnapshotMeta, entry_count: int
 ) -> None:
     recovery = storage.recovery
     logger.info(
         "Data loaded",
         version=__version__,
         data_dir=str(config.data_dir),
-        snapshot_index=applied.index,
+        snapshot_index=last_applied.index,
         entries=entry_count,
         log_bytes=recovery.total_bytes,
     )

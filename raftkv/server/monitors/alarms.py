@@ -10,6 +10,8 @@ logger = get_logger(__name__)
 
 
 class AlarmMonitor:
+    """Logs each change in the state machine's set of active alarms."""
+
     def __init__(self, machine: KvMachine) -> None:
         self._machine = machine
         # The message of each active alarm that has been logged, by alarm name.
@@ -23,10 +25,10 @@ class AlarmMonitor:
         """
         if not (self._machine.etcd.alarms or self._logged_alarms):
             return
-        active = alarms.describe_alarms(self._machine)
-        for name in sorted(active.keys() ^ self._logged_alarms.keys()):
-            if name in active:
-                logger.warning(active[name], alarm=name)
+        active_alarms = alarms.describe_alarms(self._machine)
+        for name in sorted(active_alarms.keys() ^ self._logged_alarms.keys()):
+            if name in active_alarms:
+                logger.warning(active_alarms[name], alarm=name)
             else:
                 logger.info("Alarm disarmed", alarm=name)
-        self._logged_alarms = active
+        self._logged_alarms = active_alarms

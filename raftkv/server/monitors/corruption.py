@@ -44,16 +44,15 @@ class CorruptionMonitor:
         context: NodeContext,
         startup_state: StartupState,
         snapshots: SnapshotCoordinator,
-        worker: IoThread,
+        io_thread: IoThread,
     ) -> None:
-        """Create the monitor. File I/O runs on ``worker``."""
         self._context = context
         self._node = context.replica.node
         self._files = startup_state.files
         self._wal = startup_state.wal
         self._directory = context.config.data_dir
         self._snapshots = snapshots
-        self._io_thread = worker
+        self._io_thread = io_thread
 
         # The corrupt files that haven't been replaced yet.
         self._corrupt_paths: set[Path] = set()
@@ -130,18 +129,18 @@ class CorruptionMonitor:
                 case CorruptFile():
                     corrupt_paths.add(result.path)
                     self._record_corruption(result)
-                case checked_bytes:
-                    self._checked_bytes += checked_bytes
-                    await rate_limiter.acquire(checked_bytes)
+                case scrubbed_bytes:
+                    self._checked_bytes += scrubbed_bytes
+                    await rate_limiter.acquire(scrubbed_bytes)
         self._corrupt_paths = corrupt_paths
         self._scrub_count += 1
 
-    def _record_corruption(self, finding: CorruptFile) -> None:
-        if finding.path not in self._corrupt_paths:
-            self._corrupt_paths.add(finding.path)
+    def _record_corruption(self, corrupt_file: CorruptFile) -> None:
+        if corrupt_file.path not in self._corrupt_paths:
+            self._corrupt_paths.add(corrupt_file.path)
             self._finding_count += 1
-            self._last_finding = finding.problem
-            logger.error("A file is damaged, replacing it. Check the disk", where=finding.problem)
+            self._last_finding = corrupt_file.problem
+            logger.error("A file is damaged, replacing it. Check the disk", where=corrupt_file.problem)
 
     async def _replace_corrupt_files(self) -> None:
         """Replace the corrupt files. Raises ``FatalNodeError`` or ``SnapshotFailed``."""
@@ -170,11 +169,11 @@ class CorruptionMonitor:
         if not self._corrupt_paths:
             logger.info("Damaged files replaced", files=[path.name for path in paths])
 
-    async def _replace_segments_with_snapshot(self, segment: Path) -> None:
-        """Replace the log up to the end of ``segment`` with a snapshot."""
+    async def _replace_segments_with_snapshot(self, last_segment: Path) -> None:
+        """Replace the log up to the end of ``last_segment`` with a snapshot."""
         replica = self._context.replica
         log = self._node.log
-        self._wal.request_rotation(segment)
+        self._wal.request_rotation(last_segment)
 
         # Wait until the current term and vote have been written to a new segment.
         await self._wait_for_log_writer()

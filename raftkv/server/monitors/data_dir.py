@@ -24,12 +24,14 @@ _INTERVAL_S = 1.0
 
 
 class DataDirMonitor:
-    def __init__(self, context: NodeContext, wal: Wal, lock: FileLock, worker: IoThread) -> None:
+    """Periodically checks that the node's open files are still the ones in its data directory."""
+
+    def __init__(self, context: NodeContext, wal: Wal, lock: FileLock, io_thread: IoThread) -> None:
         self._driver = context.driver
         self._directory = context.config.data_dir
         self._wal = wal
         self._lock = lock
-        self._io_thread = worker
+        self._io_thread = io_thread
 
     async def run(self) -> None:
         while True:

@@ -57,15 +57,15 @@ def find_checksum_mismatch(
     """Return the mismatch with the highest ``opposing_count``, or None if no member's checksum differs."""
     worst: ChecksumMismatch | None = None
     for revision, local_checksum in local_checksums.items():
-        reported = {
+        checksum_by_peer = {
             node: checksums.get(revision) for node, checksums in peer_checksums.items() if node in members
         }
         differing = sorted(
-            node for node, checksum in reported.items() if checksum not in {None, local_checksum}
+            node for node, checksum in checksum_by_peer.items() if checksum not in {None, local_checksum}
         )
         if differing:
-            opposing_count = max(Counter(reported[node] for node in differing).values())
-            agreeing_count = 1 + list(reported.values()).count(local_checksum)
+            opposing_count = max(Counter(checksum_by_peer[node] for node in differing).values())
+            agreeing_count = 1 + list(checksum_by_peer.values()).count(local_checksum)
             if worst is None or worst.opposing_count < opposing_count:
                 worst = ChecksumMismatch(revision, tuple(differing), opposing_count, agreeing_count)
     return worst
@@ -74,8 +74,8 @@ def find_checksum_mismatch(
 class DivergenceMonitor:
     """Compares this node's checksums with its peers' checksums.
 
-    ``alarm`` describes the detected mismatch, or is None. It stays set until one of the nodes that differ
-    from this node leaves the cluster.
+    ``alarm_message`` describes the detected mismatch, or is None if there is none. It stays set until one of
+    the nodes that differ from this node leaves the cluster. It is unrelated to the etcd API's alarms.
     """
 
     def __init__(self, context: NodeContext, on_diverged: Callable[[FatalNodeError], None]) -> None:
@@ -84,7 +84,7 @@ class DivergenceMonitor:
         self._on_diverged = on_diverged
         self._checksums_by_node: dict[NodeId, ChecksumsByRevision] = {}
 
-        # The differing members named in ``alarm``.
+        # The differing members named in ``alarm_message``.
         self._alarm_members: tuple[NodeId, ...] = ()
 
         self._has_seen_opposing_majority = False

@@ -16,8 +16,8 @@ def warn_if_exposed(config: Config, *, requires_credentials: bool) -> None:
     requires_credentials = requires_credentials or config.client_cert_auth
     options = {"listen": config.listen, "peer_listen": config.peer_listen, "grpc_listen": config.grpc_listen}
     addresses = {name: address for name, address in options.items() if address is not None}
-    is_local = all(address.is_loopback for address in addresses.values())
-    if is_local or config.insecure or (config.has_tls and requires_credentials):
+    is_loopback_only = all(address.is_loopback for address in addresses.values())
+    if is_loopback_only or config.insecure or (config.has_tls and requires_credentials):
         return
     if config.has_tls:
         risk = "NO CREDENTIALS REQUIRED: every client that can connect"

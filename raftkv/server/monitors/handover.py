@@ -57,11 +57,13 @@ class ArchiveCoverage(NamedTuple):
 
 
 def find_removal_blocker(
-    leaving: NodeId, leaving_coverage: ArchiveCoverage, staying: Mapping[NodeId, ArchiveCoverage | None]
+    leaving_id: NodeId,
+    leaving_coverage: ArchiveCoverage,
+    staying_coverages: Mapping[NodeId, ArchiveCoverage | None],
 ) -> RemovalBlocker | None:
-    """Return the reason why the member ``leaving`` can't be removed, or None if it can.
+    """Return the reason why the member ``leaving_id`` can't be removed, or None if it can.
 
-    ``staying`` maps each remaining member to its coverage, or to None if that isn't known yet.
+    ``staying_coverages`` maps each remaining member to its coverage, or to None if that isn't known yet.
     """
     # A full archive shrinks to this ratio of its limit anyway, so a slightly smaller archive is enough.
     needed_bytes = EVICTION_TARGET_RATIO * min(leaving_coverage.size_bytes, leaving_coverage.limit_bytes)
@@ -70,7 +72,7 @@ def find_removal_blocker(
     # versions of the most frequently written keys.
     large_enough = {
         node: coverage
-        for node, coverage in staying.items()
+        for node, coverage in staying_coverages.items()
         if coverage is None or coverage.limit_bytes >= needed_bytes
     }
     is_covered = any(
@@ -82,7 +84,7 @@ def find_removal_blocker(
         return None
     if not large_enough:
         return RemovalBlocker(
-            f"no other working member has room for the history of {leaving} "
+            f"no other working member has room for the history of {leaving_id} "
             f"({format_size(leaving_coverage.size_bytes)}). "
             "Raise --archive-bytes on one of them, or free its disk, or use --force to give up that history",
             is_permanent=True,
@@ -92,7 +94,7 @@ def find_removal_blocker(
     # shorter retention period or couldn't fetch any more.
     fetching = [node for node, coverage in large_enough.items() if coverage is None or coverage.is_fetching]
     if fetching:
-        return RemovalBlocker(f"{fetching[0]} is still fetching history that only {leaving} has")
+        return RemovalBlocker(f"{fetching[0]} is still fetching history that only {leaving_id} has")
     return None
 
 
@@ -132,10 +134,10 @@ class ArchiveHandoverGuard:
     def check_membership_change(self, target: Membership) -> RemovalBlocker | None:
         """Return a blocker if changing the membership to ``target`` would lose history, otherwise None."""
         current = self._node.membership
-        leaving = [node for node in current.members if node not in target.members]
-        if not leaving:
+        leaving_ids = [node for node in current.members if node not in target.members]
+        if not leaving_ids:
             return None
-        successors = {learner.node for learner in current.learners if learner.replaces in leaving}
+        successors = {learner.node for learner in current.learners if learner.replaces in leaving_ids}
         local_id = self._node.node_id
 
         leaving_coverages: dict[NodeId, ArchiveCoverage | None] = {}
@@ -146,17 +148,17 @@ class ArchiveHandoverGuard:
         else:
             leaving_coverages[local_id] = local_coverage
 
-        # Dead peers are ignored, except for the successor of a leaving member.
+        # Dead peers are ignored, except for a learner that replaces a leaving member (its successor).
         for peer in self._context.network.get_peer_views():
             report = peer.status or {}
-            if peer.node in leaving and _is_alive(peer):
+            if peer.node in leaving_ids and _is_alive(peer):
                 leaving_coverages[peer.node] = _parse_coverage(report)
             elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
                 is_reliable = self._is_peer_caught_up(peer)
                 staying_coverages[peer.node] = (
                     _parse_coverage_pessimistically(report) if is_reliable else None
                 )
-        for node in leaving:
+        for node in leaving_ids:
             coverage = leaving_coverages.get(node)
             if coverage is None:
                 # The member is dead or reports no coverage, so there is nothing to wait for.

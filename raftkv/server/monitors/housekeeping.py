@@ -1,9 +1,10 @@
 """Housekeeping commands that the leader proposes periodically.
 
-- ``Level`` raises the *feature level* (the version of the command set) once all members support a higher one.
+- ``RaiseFeatureLevel`` raises the *feature level* (the version of the command set) once all members support a
+  higher one.
 - ``Tick`` advances the state machine to the current *cluster time* (the replicated clock that runs while
   there is a leader), so that leases expire and the history gets timestamps.
-- ``Trim`` discards the oldest part of the *history*, the in-memory list of recent changes.
+- ``TrimHistory`` discards the oldest part of the *history*, the in-memory list of recent changes.
 
 The loop runs on followers too, because every node must free the memory of trimmed history.
 """
@@ -51,13 +52,14 @@ class LeaderHousekeeper:
         # Whether to drop the entire in-memory history because the disks are full.
         self._should_drop_history = False
 
+        # The event loop time since which no majority has had disk space, or None while one has.
         self._low_space_since_s: float | None = None
 
         # Trim the history at least up to this revision, so that a snapshot fits on a member's full disk.
         self.min_trim_revision = 0
 
     def after_turn(self) -> None:
-        """Log the feature level if it has changed. Called after each iteration of the apply loop."""
+        """Log the feature level if it has changed. Called after each driver iteration."""
         if self._machine.feature_level != self._logged_feature_level:
             self._logged_feature_level = self._machine.feature_level
             logger.info(
@@ -67,9 +69,9 @@ class LeaderHousekeeper:
     def on_disk_space_measured(self, *, is_low: bool) -> None:
         """Decide whether to drop the history to save disk space.
 
-        The history is dropped while ``is_low``, which means that no majority of the members has disk space
-        for writes. If a voter is disconnected, a grace period applies first, so that restarting one member
-        while another member's disk is full doesn't lose the history.
+        The history is dropped while no majority of the members has disk space for writes
+        (``is_cluster_low``). If a voter is disconnected, a grace period applies first, so that restarting one
+        member while another member's disk is full doesn't lose the history.
         """
         now_s = asyncio.get_running_loop().time()
         if not is_low:
@@ -112,8 +114,8 @@ class LeaderHousekeeper:
         """Return the next command to propose, or None if nothing is due or this node isn't the leader."""
         node = self._node
         machine = self._machine
-        now_ms = node.cluster_time_ms
-        if now_ms is None:
+        cluster_time_ms = node.cluster_time_ms
+        if cluster_time_ms is None:
             # Only the leader has the current cluster time.
             return None
         if machine.feature_level < FEATURE_LEVEL:
@@ -121,29 +123,31 @@ class LeaderHousekeeper:
             level = common_feature_level(others, self._context.network.get_peer_views())
             if level > machine.feature_level:
                 return Level(level)
-        if _next_tick_at_ms(machine) <= now_ms:
+        if _next_tick_at_ms(machine) <= cluster_time_ms:
             return Tick()
         # If the history needs a timestamp, any command provides one. A ``Tick`` is only the fallback.
-        needs_timestamp = machine.timeline.needs_timestamped_entry(machine.wall_clock(), now_ms)
-        trim = self._next_trim_command(now_ms)
+        needs_timestamp = machine.timeline.needs_timestamped_entry(machine.wall_clock(), cluster_time_ms)
+        trim = self._next_trim_command(cluster_time_ms)
         if trim is not None:
             return trim
         return Tick() if needs_timestamp else None
 
-    def _next_trim_command(self, now_ms: int) -> Trim | None:
-        """Return a ``Trim`` if the history exceeds its limits or disk space is needed, otherwise None."""
+    def _next_trim_command(self, cluster_time_ms: int) -> Trim | None:
+        """Return a ``TrimHistory`` if the history exceeds its limits or disk space is needed, else None."""
         machine = self._machine
         history = self._machine.store.history
         if self._should_drop_history:
             return Trim(machine.store.revision) if len(history) else None
         config = self._context.config
         last_import = machine.etcd.last_import
-        has_recent_import = bool(last_import.id) and now_ms < last_import.last_part_ms + config.history_ms
+        has_recent_import = (
+            bool(last_import.id) and cluster_time_ms < last_import.last_part_ms + config.history_ms
+        )
         if last_import.is_running or has_recent_import:
             # After an import from etcd, the whole history is needed to compare the copy with its source.
             return None
         revision = history.compactable_revision(
-            config.history_changes, now_ms - config.history_ms, self.max_history_bytes
+            config.history_changes, cluster_time_ms - config.history_ms, self.max_history_bytes
         )
         revision = max(revision, self.min_trim_revision)
         return Trim(revision) if revision > history.compacted_revision else None
@@ -156,10 +160,10 @@ def _next_tick_at_ms(machine: KvMachine) -> float:
     leases by that amount. To limit this, a tick is due after a quarter of the time until the next lease
     expiry, or after 10 s if that is sooner.
     """
-    until_expiry_ms = machine.next_expiry_ms - machine.time_ms
-    if until_expiry_ms == float("inf"):
+    time_to_expiry_ms = machine.next_expiry_ms - machine.time_ms
+    if time_to_expiry_ms == float("inf"):
         return float("inf")
-    return machine.time_ms + min(until_expiry_ms / 4, _MAX_TICK_INTERVAL_MS)
+    return machine.time_ms + min(time_to_expiry_ms / 4, _MAX_TICK_INTERVAL_MS)
 
 
 def build_version_report() -> VersionReport:

@@ -24,7 +24,7 @@ from raftkv.server.environment import NodeContext
 
 _IDLE_FIELD = "idle"
 
-# No need to wait longer: by then, the leader also knows from a status report that the node isn't idle.
+# By the end of this timeout, a status report has also told the leader that the node isn't idle.
 _BARRIER_TIMEOUT_S = 1.0
 
 # How long a stale read may wait for entries that the leader has deferred, in units of ``RaftTiming.pace_ms``.
@@ -50,7 +50,7 @@ class IdleMonitor:
         # The last log index at each of the two most recent reports.
         self._last_index_samples = deque([self._node.log.last_index], maxlen=2)
 
-        # Stale reads wait for this barrier, until the deadline.
+        # Stale reads wait for this barrier, until the deadline. None if they needn't wait.
         self._catch_up_barrier: asyncio.Future[None] | None = None
         self._catch_up_deadline_s = -inf
 

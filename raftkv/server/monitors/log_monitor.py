@@ -38,7 +38,6 @@ class StuckLogMonitor:
             _MIN_STUCK_S, _STUCK_AFTER_ELECTION_TIMEOUTS * self._node.timing.election_timeout_max_ms / 1000
         )
 
-        # The applied index at the last check.
         self._previous_applied_index = context.replica.last_applied
 
         # How long this node, as the leader, has waited to apply the next entry.
@@ -56,10 +55,10 @@ class StuckLogMonitor:
                 self._no_progress_s >= self._stuck_after_s
                 and self._replica.last_applied == self._previous_applied_index
             )
-        reports = (view.status or {} for view in self._network.get_peer_views() if view.node == leader)
+        leader_reports = (view.status or {} for view in self._network.get_peer_views() if view.node == leader)
         return any(
             report.get(_STUCK_FIELD) is True and report.get("term") == self._node.current_term
-            for report in reports
+            for report in leader_reports
         )
 
     def status_fields(self) -> LogStallReport:

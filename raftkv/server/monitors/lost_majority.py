@@ -17,7 +17,7 @@ logger = get_logger(__name__)
 
 
 class LostMajorityMonitor:
-    """Detects a lost majority by counting the voters whose connections this node rejects for *wrong data*.
+    """Detects a lost majority by counting the voters that this node rejects because of their data.
 
     Such a peer has a voter's id, but a different data directory or an outdated copy of the right one.
     """

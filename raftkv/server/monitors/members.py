@@ -113,6 +113,7 @@ class MemberTracker:
         """Log a membership change, and update the peer connections. Called after each driver iteration."""
         membership = ready.membership
         if membership is None:
+            # This iteration didn't change the membership.
             return
         self._was_member = self._was_member or self.is_member
         roles = {
@@ -203,6 +204,7 @@ class MemberTracker:
         registered_address = membership.get_address(node.node_id)
         address = self._peer_address or registered_address
         if registered_address is None or address is None:
+            # The membership doesn't list this node's address, so there is no entry to update.
             return
         registered_incarnation = membership.get_incarnation(node.node_id)
         if registered_address == address and registered_incarnation == incarnation:
@@ -228,11 +230,11 @@ class MemberTracker:
                 run=f"raftkv member remove {local_id}; raftkv member add {local_id} {self._peer_address}",
             )
 
-    async def _try_commit_registration(self, change: RegisterIncarnation) -> None:
+    async def _try_commit_registration(self, registration: RegisterIncarnation) -> None:
         """Try once to commit the registration. After a failure, a later ``reconcile`` retries it."""
         deadline = asyncio.get_running_loop().time() + _REGISTER_TIMEOUT_S
         try:
-            await self._driver.change_members(change, force=False, deadline=deadline)
+            await self._driver.change_members(registration, force=False, deadline=deadline)
         except RaftkvError as error:
             if str(error) != self._last_register_error:
                 self._last_register_error = str(error)
@@ -240,7 +242,7 @@ class MemberTracker:
             await asyncio.sleep(_REGISTER_RETRY_S)
         else:
             self._last_register_error = ""
-            logger.info("Connected to the cluster", peer_address=change.address)
+            logger.info("Connected to the cluster", peer_address=registration.address)
 
     # -- status --------------------------------------------------------------------------------------------
 
@@ -330,5 +332,6 @@ def _member_role(membership: Membership, member: NodeId, leader: NodeId | None) 
 
 
 def _promotion_fields(membership: Membership, member: NodeId) -> dict[str, Any]:
+    """Return a learner's extra fields for the member list. Empty for any other member."""
     learner = membership.get_learner(member)
     return {} if learner is None else {"promote": learner.promote, "replaces": learner.replaces}

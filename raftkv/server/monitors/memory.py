@@ -91,7 +91,7 @@ class MemoryMonitor:
         self.after_turn()
 
     def _apply_budget(self, memory_bytes: int, member: NodeId) -> None:
-        """Divide the memory of ``member``, the smallest member, among the log, the history and the store."""
+        """Divide ``memory_bytes``, the memory of ``member``, among the log, the history and the store."""
         budget = MemoryBudget.from_total(memory_bytes)
         self._snapshots.set_log_budget(budget.log_bytes)
         self._housekeeper.max_history_bytes = budget.history_bytes
@@ -122,10 +122,11 @@ class MemoryMonitor:
             **_recent_reports(self._context.network.get_peer_views()),
             local_id: {_AT_LIMIT_FIELD: self._is_log_at_limit},
         }
+        # A member counts as caught up if it has the entries that were committed at the oldest sample.
         required_index = self._commit_index_samples[0]
-        blocking = members_blocking_writes(node.membership, node.leader, reports, required_index)
-        self._blocks_cluster_writes = local_id in blocking
-        self._set_write_blockers(blocking)
+        cluster_blockers = members_blocking_writes(node.membership, node.leader, reports, required_index)
+        self._blocks_cluster_writes = local_id in cluster_blockers
+        self._set_write_blockers(cluster_blockers)
 
         # Under heavy load, every log reaches its limit at times, so a leader steps down only if its snapshot
         # is stalled.
@@ -192,10 +193,10 @@ def members_blocking_writes(
 
     # A member that is catching up can't substitute for one at its limit: if the latter paused replication,
     # nothing could be committed.
-    is_caught_up = {
+    is_caught_up_by_node = {
         node: report.get("last_index", required_index) >= required_index for node, report in reports.items()
     }
-    with_capacity = [node for node in reports if node not in at_limit and is_caught_up[node]]
+    with_capacity = [node for node in reports if node not in at_limit and is_caught_up_by_node[node]]
 
     # If no majority responds at all, the logs aren't the problem.
     if at_limit and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_capacity):

@@ -60,9 +60,11 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     Without this, a node that was down during the replacement would reject those members forever, and one of
     them may be the leader.
     """
-    latest = _latest_membership_report(peers)
-    directory_ids = latest.get("directories")
-    if _reported_membership_index(latest) <= node.membership_index or not isinstance(directory_ids, dict):
+    latest_report = _latest_membership_report(peers)
+    directory_ids = latest_report.get("directories")
+    if _reported_membership_index(latest_report) <= node.membership_index or not isinstance(
+        directory_ids, dict
+    ):
         return {}
     return {
         # Reports contain only the directory, so the other fields have their "not registered yet" values.
@@ -105,7 +107,7 @@ class RejectionMonitor:
         self._has_triggered_stop = False
 
     def acknowledged_index(self, node: NodeId) -> int:
-        """Return the highest committed index that ``node`` has acknowledged to this process."""
+        """Return the highest committed index that ``node`` has acknowledged to this process, or 0 if none."""
         self._record_acknowledgements()
         incarnation = self._node.membership.get_incarnation(node)
         return 0 if incarnation is None else self._acked_index_by_directory_id.get(incarnation.directory, 0)
@@ -163,6 +165,7 @@ class RejectionMonitor:
     def _stop_if_removed(self) -> bool:
         """Stop this node if peers keep reporting its removal. Return whether it is stopping."""
         node = self._node
+        # Reports count only while this node has no leader. An empty report never shows a removal.
         report = _latest_membership_report(self._network.get_peer_views()) if node.leader is None else {}
         now_s = asyncio.get_running_loop().time()
         if not _report_shows_removal(report, node):
@@ -184,23 +187,23 @@ def _latest_membership_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
     return max(reports, key=_reported_membership_index, default={})
 
 
-def _reported_membership_index(status: Mapping[str, Any]) -> int:
+def _reported_membership_index(report: Mapping[str, Any]) -> int:
     """Return the log index of the membership in a status report."""
-    index = status.get("members_index")
+    index = report.get("members_index")
     return index if type(index) is int else _NO_MEMBERSHIP_INDEX
 
 
-def _report_shows_removal(status: Mapping[str, Any], node: ConsensusNode) -> bool:
+def _report_shows_removal(report: Mapping[str, Any], node: ConsensusNode) -> bool:
     """Return whether the reported membership omits this node, and is newer than the entry that added it.
 
     The end of the local log is deliberately ignored. The log may contain the removal without this node
     knowing that it is committed, or contain membership changes that will never be committed.
     """
-    members = status.get("members")
+    members = report.get("members")
     join_index = node.join_index
     return (
         join_index is not None
-        and _reported_membership_index(status) > join_index
+        and _reported_membership_index(report) > join_index
         and isinstance(members, list)
         and node.node_id not in members
     )

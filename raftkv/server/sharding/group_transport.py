@@ -172,7 +172,7 @@ class HttpGroupTransport:
             request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: unique_tokens})
         pool = self._rpc_pool if is_rpc else self._forwarding_pool
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
-        untried = sorted(nodes, key=lambda node: node.deprioritized_at_s)
+        untried_nodes = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
         # Don't try another node once nearly all the time is used up, because a write sent that late could
         # only end with an unknown outcome.
@@ -182,14 +182,14 @@ class HttpGroupTransport:
         # Set once an attempt at a write may have been applied. Later failures must not hide that.
         unknown_outcome_error: RaftkvError | None = None
         # The latest node-specific error response, which is returned if no other node succeeds.
-        last_rejection: GroupResponse | None = None
+        last_error_response: GroupResponse | None = None
         # The search for a live node must not use up the time that a long poll may wait.
         while node := await self._find_live_node(
-            untried, deadline - request.remaining_wait_s(_now()), _HEALTH_CHECK_STAGGER_S
+            untried_nodes, deadline - request.remaining_wait_s(_now()), _HEALTH_CHECK_STAGGER_S
         ):
-            untried.remove(node)
+            untried_nodes.remove(node)
             try:
-                response = await self._send_to_node(node, untried, pool, request, deadline)
+                response = await self._send_to_node(node, untried_nodes, pool, request, deadline)
             except RequestNotSent as error:
                 node.record_failure(error)
                 continue
@@ -198,7 +198,7 @@ class HttpGroupTransport:
             except NoResponse as error:
                 if isinstance(error, IdleConnectionClosed):
                     # Only the connection failed, so retry the same node first.
-                    untried.insert(0, node)
+                    untried_nodes.insert(0, node)
                 else:
                     node.record_failure(error)
                 attempt_error: RaftkvError = TimedOut(
@@ -213,7 +213,7 @@ class HttpGroupTransport:
                         raise unknown_outcome_error
                     return response
                 node.deprioritized_at_s = _now()
-                last_rejection = response
+                last_error_response = response
                 attempt_error = response.error
 
             # This attempt has failed. Decide whether another node may be tried.
@@ -226,8 +226,8 @@ class HttpGroupTransport:
                 break
         if unknown_outcome_error is not None:
             raise unknown_outcome_error
-        if last_rejection is not None:
-            return last_rejection
+        if last_error_response is not None:
+            return last_error_response
         reasons = "; ".join(f"{node.url}: {node.failure_reason}" for node in nodes) or "it has no nodes"
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
 
@@ -313,10 +313,10 @@ class HttpGroupTransport:
         """
         # Compute the cutoff once, so that a response still counts if the event loop is too busy to handle it
         # promptly.
-        cutoff_s = _now() - _HEALTH_TTL_S
+        cutoff_at_s = _now() - _HEALTH_TTL_S
 
         def is_alive(node: _RemoteNode) -> bool:
-            return node.responded_at_s > cutoff_s
+            return node.responded_at_s > cutoff_at_s
 
         # Each round adds one candidate. Once all nodes are candidates, further rounds only wait for checks.
         for round_number in count(1):
@@ -344,7 +344,7 @@ class HttpGroupTransport:
         return None
 
     async def _check_health(self, node: _RemoteNode) -> None:
-        """Probe ``node``, and record the response or failure in it."""
+        """Send a health check to ``node``, and update its health state with the result."""
         try:
             response = None
             while response is None:

@@ -25,6 +25,7 @@ EXCERPT_BYTES = 4 << 20
 EXCERPT_ENTRIES = 10_000
 
 _RETRY_AFTER_MS = 1000
+# An excerpt's ``until_ms`` if it can't promise to be complete up to any time.
 _UNKNOWN_TIME_MS = 0
 
 # Each backup may use this share of the event loop's time.
@@ -34,9 +35,9 @@ _LOOP_SHARE = 0.2
 class StateMachineBackup(Iterator[bytes]):
     """An iterator over the chunks of a snapshot file, which are encoded on demand.
 
-    Implements ``database.node_interface.StreamingBackup``. ``owner`` identifies this node, ``meta`` is the
-    last entry applied to the exported state, and ``members`` is the encoded membership at that entry. An
-    empty chunk means that no data is ready yet.
+    Implements ``database.node_interface.StreamingBackup``. ``owner`` identifies this node. ``meta`` is the
+    last entry applied to the exported state, and ``encoded_membership`` must be the one in force at that
+    entry. An empty chunk means that no data is ready yet.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
         )
     meta = replica.node.log.snapshot_meta_at(applied_index)
     try:
-        export = machine.export()
+        exporter = machine.export()
     except CustomMachineError as error:
         message = f"no backup was made: {error}"
         log_machine_error(message, error)
@@ -92,46 +93,50 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
         # Too many exports are open.
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
     return StateMachineBackup(
-        owner, meta, export, encode_membership(replica.node.membership_at(applied_index))
+        owner, meta, exporter, encode_membership(replica.node.membership_at(applied_index))
     )
 
 
-def read_log_excerpt(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> LogExcerpt:
-    """Return a bounded range of the applied entries that follow the index ``after``.
+def read_log_excerpt(
+    replica: Replica, machine: KvMachine, after_index: Index, confirmed_at_ms: int
+) -> LogExcerpt:
+    """Return a bounded range of the applied entries that follow ``after_index``.
 
-    The caller must ensure that every write acknowledged before the Unix time ``confirmed_ms`` is applied
+    The caller must ensure that every write acknowledged before the Unix time ``confirmed_at_ms`` is applied
     locally. Raises the same errors as ``NodeInterface.read_log``.
     """
     if isinstance(machine, CompositeMachine) or machine.has_skipped_custom_command:
         raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
     log = replica.node.log
     applied_index = replica.last_applied
-    if after > applied_index:
-        raise BadRequest(f"entry {after} doesn't exist: the log of this cluster ends at {applied_index}")
-    if after < log.boundary.index:
+    if after_index > applied_index:
+        raise BadRequest(
+            f"entry {after_index} doesn't exist: the log of this cluster ends at {applied_index}"
+        )
+    if after_index < log.boundary.index:
         raise RevisionCompacted(
-            f"the entries after {after} are compacted: this node's log begins after {log.boundary.index}. "
-            "Download a snapshot, and continue from there",
+            f"the entries after {after_index} are compacted: this node's log begins after "
+            f"{log.boundary.index}. Download a snapshot, and continue from there",
             extra={"oldest": log.boundary.index},
         )
-    stop_index = Index(min(applied_index, after + EXCERPT_ENTRIES))
-    entries = log.slice(Index(after + 1), EXCERPT_BYTES, stop_index)
-    has_more = after + len(entries) < applied_index
+    stop_index = Index(min(applied_index, after_index + EXCERPT_ENTRIES))
+    entries = log.slice(Index(after_index + 1), EXCERPT_BYTES, stop_index)
+    has_more = after_index + len(entries) < applied_index
 
     # The excerpt promises that no write acknowledged before ``until_ms`` is missing.
-    until_ms = confirmed_ms
+    until_ms = confirmed_at_ms
     if has_more:
         # The first omitted entry may share the last timestamp, so the promise ends 1 ms before that.
-        newest_first = map(decode_entry_wall_ms, reversed(entries))
-        last_wall_ms = next((wall_ms for wall_ms in newest_first if wall_ms), None)
+        wall_times_newest_first = map(decode_entry_wall_ms, reversed(entries))
+        last_wall_ms = next((wall_ms for wall_ms in wall_times_newest_first if wall_ms), None)
         until_ms = _UNKNOWN_TIME_MS if last_wall_ms is None else last_wall_ms - 1
-    return LogExcerpt(log.snapshot_meta_at(after), entries, machine.feature_level, until_ms, has_more)
+    return LogExcerpt(log.snapshot_meta_at(after_index), entries, machine.feature_level, until_ms, has_more)
 
 
 def _encode_snapshot(
-    encoder: SnapshotEncoder, members: bytes, export: StateExporter
+    encoder: SnapshotEncoder, encoded_membership: bytes, exporter: StateExporter
 ) -> Generator[bytes, None, None]:
-    yield encoder.encode_header(members)
-    for chunk in export:
+    yield encoder.encode_header(encoded_membership)
+    for chunk in exporter:
         yield encoder.encode_chunk(chunk) if chunk else b""
     yield encoder.encode_trailer()

@@ -48,13 +48,13 @@ class SnapshotCoordinator:
     which is one iteration of the node's driver loop.
     """
 
-    def __init__(self, context: NodeContext, startup: StartupState, io_thread: IoThread) -> None:
+    def __init__(self, context: NodeContext, startup_state: StartupState, io_thread: IoThread) -> None:
         """``io_thread`` runs all calls that write snapshot files."""
         self._context = context
         self._replica = context.replica
         self._io_thread = io_thread
-        self.files = startup.snapshots
-        self.policy = SnapshotPolicy(context.config, context.machine.store, startup.snapshot_bytes)
+        self.files = startup_state.snapshots
+        self.policy = SnapshotPolicy(context.config, context.machine.store, startup_state.snapshot_bytes)
         self.retention = LogRetention(asyncio.get_running_loop().time)
         self.exporter = SnapshotExporter(
             context, self.files, io_thread, is_urgent=lambda: self.is_log_at_limit
@@ -65,10 +65,10 @@ class SnapshotCoordinator:
         self._stopped = False
 
         # The newest usable snapshot on disk. Its index is 0 if there is none.
-        self.newest = DurableSnapshot(startup.last_applied, startup.snapshot_bytes)
+        self.newest = DurableSnapshot(startup_state.last_applied, startup_state.snapshot_bytes)
 
         # The approximate size of the older retained snapshot.
-        self.older_snapshot_bytes = startup.snapshot_bytes
+        self.older_snapshot_bytes = startup_state.snapshot_bytes
 
         # The index of the newest snapshot when ``_verify_newest_and_prune`` last succeeded.
         self._verified_index = Index(0)
@@ -135,7 +135,7 @@ class SnapshotCoordinator:
         self.cancel_snapshot()
 
     def _get_or_start_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
-        """Return the snapshot task, starting it if necessary. A stopping or empty node starts none."""
+        """Return the snapshot task, starting it if necessary. None if a stopping or empty node has none."""
         if self._task is None and not self._stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
             self._task = asyncio.create_task(self._export_and_prune(), name="snapshot")
@@ -225,16 +225,16 @@ class SnapshotCoordinator:
 
     async def _verify_newest_and_prune(self) -> None:
         """Retain only the newest snapshot. Verify it first, because no fallback will remain."""
-        newest = self.newest.meta
-        if newest.index <= self._verified_index:
+        newest_meta = self.newest.meta
+        if newest_meta.index <= self._verified_index:
             return
-        await self._io_thread.run(lambda: self.files.verify(newest))
-        compactable_index = await self._compactor.compact(newest.index)
+        await self._io_thread.run(lambda: self.files.verify(newest_meta))
+        compactable_index = await self._compactor.compact(newest_meta.index)
         await self._prune_files(compactable_index, retain=1)
-        self._verified_index = newest.index
+        self._verified_index = newest_meta.index
 
     async def _prune_files(self, compactable_index: Index, *, retain: int) -> None:
-        """Delete all but the newest ``retain`` snapshots, and obsolete WAL up to ``compactable_index``."""
+        """Keep the newest ``retain_count`` snapshots, and prune the WAL at most to ``compactable_index``."""
         await self._io_thread.run(lambda: self.files.retain_newest(retain))
         if retain == 1:
             self.older_snapshot_bytes = 0

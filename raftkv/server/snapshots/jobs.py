@@ -1,4 +1,4 @@
-"""``SnapshotJobs``, the node's entry point for taking, sending and receiving snapshots."""
+"""``SnapshotSubsystem``, the node's entry point for taking, sending and receiving snapshots."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from raftkv.server.snapshots.sending import SnapshotSender
 class SnapshotJobs:
     """Owns the snapshot coordinator, sender and receiver, and their I/O threads."""
 
-    def __init__(self, context: NodeContext, startup: StartupState, environment: NodeEnvironment) -> None:
+    def __init__(
+        self, context: NodeContext, startup_state: StartupState, environment: NodeEnvironment
+    ) -> None:
         write_thread = environment.create_io_thread("raftkv-snapshots")
         read_thread = environment.create_io_thread("raftkv-snapshot-reader")
         self._io_threads = write_thread, read_thread
         # Takes this node's own snapshots.
-        self.coordinator = SnapshotCoordinator(context, startup, write_thread)
+        self.coordinator = SnapshotCoordinator(context, startup_state, write_thread)
         self._sender = SnapshotSender(context, self.coordinator, read_thread)
         self.receiver = SnapshotReceiver(context, self.coordinator)
 

@@ -28,7 +28,7 @@ BACKUP_PEER_ID = NodeId("(backup)")
 
 @dataclass(slots=True, eq=False)
 class _InflightSnapshot:
-    """A snapshot up to ``index`` that is being sent, or that ``peer`` has yet to install."""
+    """Keeps the entries after ``index`` while ``peer`` receives and installs a snapshot up to that index."""
 
     peer: NodeId
     index: Index
@@ -68,14 +68,14 @@ class LogRetention:
         An exception in the block means that the snapshot didn't arrive, and ends the retention. Otherwise,
         the retention lasts for up to ``STALL_TIMEOUT_S`` more, so that the peer can install the snapshot.
         """
-        snapshot = _InflightSnapshot(peer, index)
-        self._inflight_snapshots.append(snapshot)
+        hold = _InflightSnapshot(peer, index)
+        self._inflight_snapshots.append(hold)
         try:
             yield
         except BaseException:
-            self._inflight_snapshots.remove(snapshot)
+            self._inflight_snapshots.remove(hold)
             raise
-        snapshot.expires_at_s = self._clock() + STALL_TIMEOUT_S
+        hold.expires_at_s = self._clock() + STALL_TIMEOUT_S
 
     def retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
         """Return, for each member and the backup, the index after which it still needs the log.
@@ -90,22 +90,20 @@ class LogRetention:
             needed_after[BACKUP_PEER_ID] = backup_progress.acked_index
         return {peer: index for peer, index in needed_after.items() if index >= log_boundary}
 
-    def _refresh_member_retention(self, role: Leader, now_s: float) -> dict[NodeId, Index]:
+    def _refresh_member_retention(self, leader: Leader, now_s: float) -> dict[NodeId, Index]:
         """Record the followers' progress, and return the index after which each active one needs the log."""
         needed_after: dict[NodeId, Index] = {}
-        for peer, follower in role.progress.items():
+        for peer, follower in leader.progress.items():
             previous = self._last_progress.get(peer)
             if previous is None or previous.acked_index != follower.match_index:
                 self._last_progress[peer] = _LastProgress(follower.match_index, now_s)
             if follower.has_responded and self._last_progress[peer].is_recent(now_s):
                 needed_after[peer] = follower.match_index
-        self._inflight_snapshots = [
-            snapshot for snapshot in self._inflight_snapshots if now_s < snapshot.expires_at_s
-        ]
+        self._inflight_snapshots = [hold for hold in self._inflight_snapshots if now_s < hold.expires_at_s]
         # Until a peer has installed its snapshot, it needs the entries after that snapshot.
-        for snapshot in self._inflight_snapshots:
-            recipient = role.progress.get(snapshot.peer)
-            is_installed = recipient is not None and recipient.match_index >= snapshot.index
+        for hold in self._inflight_snapshots:
+            recipient = leader.progress.get(hold.peer)
+            is_installed = recipient is not None and recipient.match_index >= hold.index
             if not is_installed:
-                needed_after[snapshot.peer] = snapshot.index
+                needed_after[hold.peer] = hold.index
         return needed_after

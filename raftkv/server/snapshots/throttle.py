@@ -27,11 +27,11 @@ class EventLoopThrottle:
 
     @contextmanager
     def measure_work(self) -> Iterator[None]:
-        start_s = self._clock()
+        started_at_s = self._clock()
         try:
             yield
         finally:
-            elapsed_s = self._clock() - start_s
+            elapsed_s = self._clock() - started_at_s
             self._worked_s += elapsed_s
             self.longest_step_s = max(self.longest_step_s, elapsed_s)
 
