@@ -38,8 +38,8 @@ _EXHAUSTION_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno
 class TcpAcceptor:
     """Listens on a port, and serves each connection with a new protocol from ``protocol_factory``.
 
-    ``on_exhaustion`` is called when there is no file descriptor or memory for another connection. ``tls``
-    returns the TLS context with the current certificates, and is None if TLS is disabled.
+    ``on_resource_exhaustion`` is called when there is no file descriptor or memory for another connection.
+    TLS is enabled by passing ``tls``, a function that returns the context with the current certificates.
     """
 
     def __init__(

@@ -2,7 +2,7 @@
 
 A *link* is a one-way connection between two nodes. It starts with a *hello*, the handshake message that
 identifies a node, and then carries frames of *envelopes*: messages with their sender, receiver and term.
-Large messages use a separate *bulk* connection.
+Large messages use a *bulk* link, and all others the *main* link.
 """
 
 from __future__ import annotations
@@ -60,16 +60,17 @@ class PeerCallbacks:
 
     - ``on_envelopes`` receives the envelopes of each frame, in order. If it raises, the link is closed and
       the error goes to the event loop's exception handler.
-    - ``on_peer_lost`` is called when an established link to or from a peer breaks, and not again until a new
-      link is up. If the peer has restarted, the call precedes the new process's envelopes (decision 139).
-    - ``on_bulk_link_up`` is called for each new bulk connection (``link.py``). Earlier bulk messages may have
-      been lost.
-    - ``on_link_change`` receives the node, the direction ("in" or "out"), and whether the link is up.
-    - ``on_foreign_hello`` receives each hello from another cluster that is addressed to this node's id,
+    - ``on_peer_lost`` is called when an established main link to or from a peer breaks, and not again until a
+      new one is up. If the peer has restarted, the call precedes the new process's envelopes (decision 139).
+    - ``on_bulk_link_up`` is called for each new outgoing bulk link (``link.py``). Earlier bulk messages may
+      have been lost.
+    - ``on_link_change`` receives the node, the direction ("in" or "out"), and whether that main link is up.
+    - ``on_other_cluster_hello`` receives each hello from another cluster that is addressed to this node's id,
       before the hello is rejected. With TLS, the sender has a verified node certificate.
     - ``get_acknowledged_index`` returns the highest committed log index that a node has acknowledged to this
       process. A node whose log ends before that index is rejected.
-    - ``get_last_index`` returns the last index of the local log or, during a repair, of the lost log.
+    - ``get_last_index`` returns the last index of the local log. While this node is being repaired after
+      losing its log, it returns the last index of the lost log if that is greater.
     """
 
     on_envelopes: Callable[[Sequence[Envelope]], None]

@@ -6,12 +6,12 @@ closes the connection with a code and a reason. The connecting node then validat
 A node that runs on wiped, outdated or copied data may have forgotten its votes and entries, and must be
 rejected. A hello therefore names the sender's *incarnation*: one start of the node, identified by the id of
 its data directory, a number that increases with each start, and a random id. An incarnation is *registered*
-once the Raft log records it.
+once the Raft log records it. Its *successors* are the later starts that continue from its data.
 
 A hello can be overtaken by newer messages on other connections. For example, a peer sends a hello with last
 index 100, and then acknowledges entry 105 on another connection. If the hello arrives second, the peer seems
-to have lost five entries. A node therefore saves what it knows about the peer (``KnownPeer``) before the peer
-can send its hello. Only this ``known_before`` is guaranteed to predate the hello.
+to have lost five entries. A node therefore captures a ``KnownPeerState`` before the peer can send its hello.
+Only that state, ``known_before``, is guaranteed to predate the hello.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.wire.control_frames import Hello
 
 LINK_PATH = "/raft/v1/link"
-# The path of the bulk connection, which carries large messages (``link.py``).
+# The path of the bulk link, which carries large messages (``link.py``).
 BULK_PATH = "/raft/v1/bulk"
 
 # The payload of a WebSocket close frame is at most 125 bytes, two of which hold the code.
@@ -41,7 +41,6 @@ class CloseCode(IntEnum):
     STOPPING = 1001
     # A frame is invalid or unexpected.
     MALFORMED = 4000
-    # The nodes have no protocol version in common.
     VERSION = 4001
     WRONG_CLUSTER = 4002
     # The sender has the same node id as the receiver.
@@ -54,7 +53,6 @@ class CloseCode(IntEnum):
     FOREIGN_ENVELOPE = 4006
     # No hello has arrived within the timeout.
     NO_HELLO = 4007
-    # An internal error has occurred.
     FAULT = 4008
     # The node has a member's id, but a different data directory or an outdated copy of the right directory.
     WRONG_DATA = 4009
@@ -104,9 +102,9 @@ STOPPING = CloseReason(CloseCode.STOPPING, "this node is stopping")
 class LinkRejected(Exception):
     """A connection was rejected: by the other node if ``by_peer`` is true, and otherwise by this node."""
 
-    def __init__(self, rejection: CloseReason, *, by_peer: bool) -> None:
-        super().__init__(rejection.reason)
-        self.rejection = rejection
+    def __init__(self, close_reason: CloseReason, *, by_peer: bool) -> None:
+        super().__init__(close_reason.reason)
+        self.rejection = close_reason
         self.by_peer = by_peer
 
 
@@ -132,12 +130,12 @@ def find_hello_rejection(
     _, older_max_version = older_range
     newer_min_version, _ = newer_range
     if older_max_version < newer_min_version:
-        outdated = local_id if older_range == local_hello.version_range else sender
+        outdated_node = local_id if older_range == local_hello.version_range else sender
         return CloseReason(
             CloseCode.VERSION,
             f"{local_id} supports protocol {_format_version_range(local_hello.version_range)}, "
             f"{sender} {_format_version_range(hello.version_range)}: "
-            f"upgrade {outdated}, one release at a time",
+            f"upgrade {outdated_node}, one release at a time",
         )
     if hello.cluster_id != local_hello.cluster_id:
         return CloseReason(
@@ -161,9 +159,9 @@ def find_hello_rejection(
         return CloseReason(CloseCode.WRONG_NODE, f"this is {local_id}, not {hello.receiver}")
     if sender not in allowed_nodes:
         return CloseReason(CloseCode.UNKNOWN_NODE, f"{local_id} doesn't accept {sender}")
-    newest_number_before = known_before.highest_incarnation_number(hello.directory)
-    newest_number_now = known_now.highest_incarnation_number(hello.directory)
-    if newest_number_before <= hello.incarnation < newest_number_now:
+    highest_number_before = known_before.highest_incarnation_number(hello.directory)
+    highest_number_now = known_now.highest_incarnation_number(hello.directory)
+    if highest_number_before <= hello.incarnation < highest_number_now:
         # A newer incarnation appeared during the handshake, so the sender has probably exited. Use a code
         # that permits a retry: if the sender is still running, its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
@@ -185,12 +183,12 @@ def _find_data_dir_conflict(hello: Hello, known_now: KnownPeer, known_before: Kn
     registered = known_now.registered_incarnation
     last_connected = known_now.last_connected_incarnation
     clone = known_now.cloned_incarnation
-    # The random ids of the sender's recent incarnations, by incarnation number.
-    incarnation_ids = dict(hello.runs)
+    # The random ids of the sender's recent incarnations show which incarnations it is a successor of.
+    ids_by_number = dict(hello.runs)
 
     # The sender must be the registered incarnation, or a successor of it.
     if registered is not None:
-        reason = find_incarnation_conflict(registered, hello.current_incarnation, incarnation_ids)
+        reason = find_incarnation_conflict(registered, hello.current_incarnation, ids_by_number)
         if reason:
             return reason
 
@@ -208,11 +206,7 @@ def _find_data_dir_conflict(hello: Hello, known_now: KnownPeer, known_before: Kn
 
     # The sender must not be a known, unregistered clone, or a successor of that clone.
     registered_number = 0 if registered is None else registered.number
-    if (
-        clone is not None
-        and registered_number < clone.number
-        and incarnation_ids.get(clone.number) == clone.id
-    ):
+    if clone is not None and registered_number < clone.number and ids_by_number.get(clone.number) == clone.id:
         return "another process was started from a copy of its directory"
 
     # Finally, the sender must be ``last_connected`` or a successor of it. But the log takes precedence: it
@@ -220,7 +214,7 @@ def _find_data_dir_conflict(hello: Hello, known_now: KnownPeer, known_before: Kn
     is_registration_current = registered_number >= last_connected.number
     if is_registration_current or _is_sender_registered(hello, registered):
         return ""
-    return find_incarnation_conflict(last_connected, hello.current_incarnation, incarnation_ids)
+    return find_incarnation_conflict(last_connected, hello.current_incarnation, ids_by_number)
 
 
 def _is_sender_registered(hello: Hello, registered: Incarnation | None) -> bool:

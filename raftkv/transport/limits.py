@@ -23,7 +23,7 @@ class LinkLimits:
     target_frame_bytes: int = 256 << 10
     # A larger message isn't sent, and receiving a larger frame closes the connection.
     max_frame_bytes: int = 32 << 20
-    # The size of the kernel's send buffer for the bulk connection, which carries the large messages.
+    # The size of the kernel's send buffer for the bulk link: the connection that carries large messages.
     bulk_send_buffer_bytes: int = 256 << 10
     # Covers everything from name resolution to receiving the peer's handshake message.
     connect_timeout_ms: int = 2_000

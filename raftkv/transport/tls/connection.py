@@ -57,8 +57,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     A connection has three phases:
 
-    - Handshake. Incoming data is buffered until the listener calls ``continue_handshake``. After a rejected
-      handshake, further data is ignored.
+    - Handshake. Incoming data is buffered until ``TlsProtocolFactory``, which schedules the handshakes, calls
+      ``continue_handshake``. After a rejected handshake, further data is ignored.
     - Open (``_is_open``). Incoming data is decrypted for ``_app_protocol``, whose writes are encrypted for
       ``_tcp_transport``.
     - Closing. Incoming data and new writes are ignored.
@@ -130,7 +130,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._reject_handshake(self._callbacks.on_plaintext_client(self))
             return
         self._incoming_bio.write(data)
-        # Stop reading until the listener calls ``continue_handshake``. The exception is the first data (the
+        # Stop reading until ``continue_handshake`` is called. The exception is the first data (the
         # ClientHello): reading on lets us notice a client that disconnects while queued, and skip its
         # handshake.
         if not is_first_data:

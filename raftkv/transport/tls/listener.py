@@ -1,4 +1,4 @@
-"""``TlsListener`` is the protocol factory for a TLS port. It schedules and limits the handshakes.
+"""The protocol factory for a port that listens with TLS. It schedules and limits the handshakes.
 
 - A handshake takes up to a few milliseconds of CPU time. When many clients connect concurrently, their
   handshakes are queued, so that they don't delay heartbeats and requests. Clients that disconnect while

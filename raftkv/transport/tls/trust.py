@@ -74,14 +74,14 @@ class ConnectionTrustTracker:
     def verify_certificate(self, certificate: Certificate, ca_bundle: CaBundle) -> _VerificationResult:
         """Recheck a certificate that passed the handshake. Raises ``ssl.SSLError`` if it is invalid."""
         now_s = time.time()
-        certificate_expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+        certificate_expires_at_s = ssl.cert_time_to_seconds(certificate["notAfter"])
         # An expired certificate can pass the handshake through TLS 1.2 session resumption.
-        if certificate_expiry_s <= now_s:
+        if certificate_expires_at_s <= now_s:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "certificate has expired")
         if not self._trusts_all_cas(ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed during the handshake")
-        ca_expiries_s = (expiry_s for expiry_s in ca_bundle.expiries_s if expiry_s > now_s)
-        return _VerificationResult(ca_bundle, min([certificate_expiry_s, *ca_expiries_s]))
+        ca_expiry_times_s = (expiry_s for expiry_s in ca_bundle.expiries_s if expiry_s > now_s)
+        return _VerificationResult(ca_bundle, min([certificate_expires_at_s, *ca_expiry_times_s]))
 
     def check_still_trusted(self, verification: _VerificationResult) -> None:
         """Raise ``ssl.SSLError`` if the connection with this ``verification`` must be verified again."""

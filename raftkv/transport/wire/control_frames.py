@@ -29,15 +29,17 @@ _is_address = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]@?#]+):[0-9]{1,5}").ful
 class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "node"}):
     """The first message on a link, which identifies the sender and the intended receiver.
 
+    An *incarnation* is one start of a node. The field names are part of the wire format:
+
     - ``version`` and ``max_version``: the oldest and newest supported protocol version.
-    - ``incarnation``: a counter that increases each time the sender starts.
+    - ``incarnation``: the number of the sender's current incarnation, which increases with each start.
     - ``client_url``: the URL that the sender advertises to clients.
-    - ``peer_address``: the address at which the sender listens for peers, or "".
+    - ``peer_address``: the address at which the sender listens for peers, or "" if it advertises none.
     - ``moved``: whether the sender's address differs from the one in its list of members.
-    - ``directory``: the id of the sender's data directory, or "".
-    - ``runs``: the sender's recent startups from that directory, as (incarnation number, random id) pairs.
+    - ``directory``: the id of the sender's data directory, or "" if it reports none.
+    - ``runs``: the sender's recent incarnations in that directory, as (number, random id) pairs.
     - ``last_index``: the last index of the sender's log. While the sender is being repaired after losing its
-      log, this is the last index of the lost log.
+      log, this is the greater of the current log's and the lost log's last index.
     """
 
     version: NonNegativeInt
@@ -57,7 +59,7 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
 
     @property
     def current_incarnation(self) -> Incarnation:
-        """The identity of the sender's current startup. Its id is "" if ``runs`` doesn't list it."""
+        """The sender's current incarnation. Its id is "" if ``runs`` doesn't list it."""
         ids_by_number = dict(self.runs)
         return Incarnation(self.directory, self.incarnation, ids_by_number.get(self.incarnation, ""))
 
