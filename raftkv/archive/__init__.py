@@ -4,7 +4,7 @@
 - ``archive`` is the interface that the node uses on the event loop.
 - ``file`` stores the changes in SQLite, ``guard`` handles its errors, and ``watchdog`` detects hangs.
 - ``backfill`` fetches missing changes from other members.
-- ``clock`` provides the timestamps of batches.
+- ``clock`` provides the wall time from which changes are dated.
 
 See docs/internals/archive.md.
 """

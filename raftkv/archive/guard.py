@@ -41,6 +41,7 @@ class FlushBatch(NamedTuple):
     revision: int
     # The approximate size of the events in the file.
     size_bytes: int
+    # The net memory cost of buffering the events: their size, minus what the store has freed meanwhile.
     memory_growth_bytes: int
     # The event loop time at which the first event was passed to the thread.
     started_at_s: float

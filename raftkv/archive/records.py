@@ -28,7 +28,7 @@ class ChangeRecord(NamedTuple):
 
     revision: int
     key: bytes
-    # The replaced row, or None if the change created the key.
+    # The replaced row. None if the change created the key, or if the row was purged.
     old: bytes | None
     is_deletion: bool
     wall_ms: int
@@ -98,6 +98,8 @@ class RevisionSpan(NamedTuple):
 
 class HistoricalRange(NamedTuple):
     """One page of a key range's state at a past revision.
+
+    ``ArchiveFile.read_deletions`` also returns this type, with each deleted key's deletion in ``records``.
 
     Attributes:
         records: The first later change of each key that has changed since, in the requested order. The

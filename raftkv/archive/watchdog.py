@@ -44,11 +44,10 @@ class ThreadWatchdog:
         self._submitted_calls = 0
         # Incremented by the archive thread, because a call keeps running even if its caller is cancelled.
         self._finished_calls = 0
-        # The last observed ``_progress_count``, and how long it has been unchanged.
         self._last_progress_count = 0
         self._stalled_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        # The active ``stall_timeout`` blocks, each with the stall duration in seconds at which it expires.
+        # The active ``timeout_on_stall`` blocks, each with the stall duration at which it expires.
         self._stall_limits_s: dict[asyncio.Timeout, float] = {}
 
     async def run(self, call: Callable[[], T]) -> T:
