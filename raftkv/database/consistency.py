@@ -50,7 +50,7 @@ CURRENT = ReadFreshness("linearizable", None)
 
 
 async def wait_until_fresh(
-    service: UnprivilegedNode, store: Store, consistency: Consistency, deadline: float
+    node: UnprivilegedNode, store: Store, consistency: Consistency, deadline: float
 ) -> ReadFreshness:
     """Wait until this node's state is as fresh as ``consistency`` requires.
 
@@ -59,18 +59,18 @@ async def wait_until_fresh(
     """
     level, min_revision, max_staleness_ms = consistency
     if level != "stale":
-        await service.read_barrier(deadline, by_lease=level == "lease")
+        await node.read_barrier(deadline, by_lease=level == "lease")
     else:
         # The leader may defer sending entries to an idle node, so ask it to keep this node up to date.
-        await service.prepare_stale_read(deadline)
+        await node.prepare_stale_read(deadline)
     if min_revision:
-        await service.wait_for_revision(min_revision, deadline)
+        await node.wait_for_revision(min_revision, deadline)
         reject_pre_restore_revision(store, min_revision)
     if level != "stale":
         return ReadFreshness(level, None)
     if max_staleness_ms is None:
         # With no limit to enforce, an estimate of the age is enough.
-        staleness_ms = service.staleness_ms()
+        staleness_ms = node.staleness_ms()
         if staleness_ms is None:
             raise NoQuorum(
                 "the age of this node's data is unknown: it has just started and has not heard from a "
@@ -78,34 +78,32 @@ async def wait_until_fresh(
                 retry_after_ms=1000,
             )
         return ReadFreshness(level, staleness_ms)
-    return ReadFreshness(level, await _enforce_max_staleness(service, max_staleness_ms, deadline))
+    return ReadFreshness(level, await _enforce_max_staleness(node, max_staleness_ms, deadline))
 
 
-async def _enforce_max_staleness(
-    service: UnprivilegedNode, max_staleness_ms: float, deadline: float
-) -> float:
+async def _enforce_max_staleness(node: UnprivilegedNode, max_staleness_ms: float, deadline: float) -> float:
     """Return an upper bound on the age of the local state in ms, catching up first if it is too old.
 
     Raises ``TooStale`` if the node can't catch up.
     """
-    age_ms = service.confirmed_age_ms()
-    if age_ms is None or age_ms > max_staleness_ms:
+    staleness_ms = node.confirmed_age_ms()
+    if staleness_ms is None or staleness_ms > max_staleness_ms:
         # One read barrier per ``max_staleness_ms`` is enough, because it covers all reads in that period.
         try:
-            await service.read_barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
+            await node.read_barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
         except (NoQuorum, TimedOut) as error:
             reason = "there is no quorum" if isinstance(error, NoQuorum) else "it is behind the others"
             last_confirmation = "hasn't been confirmed yet"
-            if age_ms is not None:
-                last_confirmation = f"was last confirmed {format_duration(age_ms)} ago"
+            if staleness_ms is not None:
+                last_confirmation = f"was last confirmed {format_duration(staleness_ms)} ago"
             raise TooStale(
                 f"the request allows an age of {format_duration(max_staleness_ms)}, but this node's data "
                 f"{last_confirmation}, and can't be confirmed now: {reason}",
                 retry_after_ms=1000,
-                extra={} if age_ms is None else {"staleness_ms": round(age_ms)},
+                extra={} if staleness_ms is None else {"staleness_ms": round(staleness_ms)},
             ) from error
-        age_ms = service.confirmed_age_ms()
-    return age_ms or 0.0
+        staleness_ms = node.confirmed_age_ms()
+    return staleness_ms or 0.0
 
 
 def check_revision_applied(store: Store, revision: int) -> None:

@@ -26,7 +26,8 @@ LARGE_BYTES = 256 << 10
 # The approximate maximum size of one read from the archive (the history on disk).
 ARCHIVE_READ_BYTES = 2 << 20
 
-# The approximate duration per byte of one step of a large request, on the leader and then on the followers.
+# The pause between two steps of a large request: roughly the time that a step takes on the leader and then on
+# the followers.
 _PAUSE_S_PER_BYTE = 0.004 / (1 << 20)
 # How long a computation may run before it yields to other tasks.
 _SLICE_S = 0.001
@@ -82,19 +83,19 @@ def _grant_time_slice(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def call_in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
-    """Call ``action`` on all ``items``: the first batch now, then one batch per event loop iteration.
+    """Call ``action`` on all ``items``: on a few now, and on a few more in each event loop iteration.
 
     Use this to wake thousands of tasks without stalling the event loop.
     """
     remaining = list(items)[::-1]
 
-    def run_next_batch() -> None:
+    def run_next_calls() -> None:
         for _ in range(min(_CALLBACK_BATCH_SIZE, len(remaining))):
             action(remaining.pop())
         if remaining:
-            asyncio.get_running_loop().call_soon(run_next_batch)
+            asyncio.get_running_loop().call_soon(run_next_calls)
 
-    run_next_batch()
+    run_next_calls()
 
 
 class TimeSlicer:
@@ -142,7 +143,7 @@ def apply_read_limit(results: Sequence[Any], already_read_bytes: int = 0) -> tup
     also write, and an error would wrongly imply that the writes weren't applied.
     """
     limited_results = list(results)
-    total_bytes = 0
+    kept_bytes = 0
 
     # Fast path for most large requests.
     has_only_writes = {PutResult, DeleteResult}.issuperset(map(type, results))
@@ -150,12 +151,12 @@ def apply_read_limit(results: Sequence[Any], already_read_bytes: int = 0) -> tup
         return limited_results, 0
     detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
     for index, size_bytes in enumerate(map(count_read_bytes, results)):
-        if already_read_bytes + total_bytes + size_bytes <= MAX_READ_BYTES:
-            total_bytes += size_bytes
+        if already_read_bytes + kept_bytes + size_bytes <= MAX_READ_BYTES:
+            kept_bytes += size_bytes
         elif type(results[index]) in (TxnResult, ClaimResult):
             return None, 0
         else:
             limited_results[index] = RejectedResult(
                 RejectionCode.ANSWER_TOO_LARGE, detail, results[index].revision
             )
-    return limited_results, total_bytes
+    return limited_results, kept_bytes

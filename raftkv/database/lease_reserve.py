@@ -54,16 +54,18 @@ class LeaseReserve:
         lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
         return lease is not None and lease.is_implicit
 
-    def can_admit(self, new_leases: int, user: str) -> bool:
-        """Return whether ``new_leases`` fit outside the reserve, and within the user's fair share."""
+    def can_admit(self, new_lease_count: int, user: str) -> bool:
+        """Return whether the new leases fit outside the reserve, and within the user's fair share."""
         shares = self._machine.leases.count_by_user
-        # ``has_capacity`` checks for one more lease, so deduct all the others from the capacity.
-        other_leases = self._pending_lease_count + new_leases - 1
+        # ``has_capacity`` checks for only one more lease. Ask it about the last new lease, and deduct the
+        # leases that precede it from the capacity.
+        preceding_lease_count = self._pending_lease_count + new_lease_count - 1
 
-        # The fair-share rule admits a lease while the user holds fewer leases than are free. Each other lease
-        # raises the first number and lowers the second, so it counts twice. ``NO_USER`` has no share.
+        # The fair-share rule admits a lease while the user holds fewer leases than are free. Each preceding
+        # lease raises the first number and lowers the second, so it counts twice. This rule doesn't apply to
+        # ``NO_USER``.
         weight = 1 if user == NO_USER else 2
-        return shares.has_capacity(user, MAX_LEASES - RESERVED_LEASES - other_leases * weight)
+        return shares.has_capacity(user, MAX_LEASES - RESERVED_LEASES - preceding_lease_count * weight)
 
     def make_limit_error(self, user: str) -> TooManyLeases:
         lease_pool = "the leases" if user == NO_USER else f"the leases that user {user} may have"
@@ -74,10 +76,10 @@ class LeaseReserve:
         )
 
     @contextmanager
-    def track_pending(self, new_leases: int) -> Iterator[None]:
-        """Count ``new_leases`` as in use for the duration of the ``with`` block."""
-        self._pending_lease_count += new_leases
+    def track_pending(self, new_lease_count: int) -> Iterator[None]:
+        """Count the new leases as in use for the duration of the ``with`` block."""
+        self._pending_lease_count += new_lease_count
         try:
             yield
         finally:
-            self._pending_lease_count -= new_leases
+            self._pending_lease_count -= new_lease_count

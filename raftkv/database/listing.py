@@ -52,12 +52,12 @@ class RangeView:
         revision: int,
         start: bytes,
         end: bytes | None,
-        is_hidden: Callable[[bytes], bool] | None = None,
+        hidden_key_filter: Callable[[bytes], bool] | None = None,
         *,
         check_ownership: Callable[[], None] = lambda: None,
         archive: Archive | None = None,
     ) -> None:
-        """Create a view of ``[start, end)`` that omits the keys for which ``is_hidden`` is true.
+        """Create a view of ``[start, end)`` that omits the keys for which ``hidden_key_filter`` is true.
 
         ``check_ownership`` must raise if the keys have moved to another group, because the history doesn't
         record shard moves.
@@ -65,12 +65,12 @@ class RangeView:
         self._check_ownership = check_ownership
         self.revision = revision
         self._store = store
-        self._hidden_key_filter = is_hidden
+        self._hidden_key_filter = hidden_key_filter
         self._start = start
         self._end = end
         # The archive isn't used for internal keys, which sort below ``FIRST_KEY``.
         self._archive = archive if start >= FIRST_KEY else None
-        self._memory_reader = RangeReader(store, revision, start, end, is_hidden)
+        self._memory_reader = RangeReader(store, revision, start, end, hidden_key_filter)
 
     @property
     def is_in_memory(self) -> bool:
@@ -111,7 +111,7 @@ class RangeView:
             step_limit = _FOLDERS_PER_STEP if delimiter else _ITEMS_PER_STEP
             if limit is not None:
                 step_limit = min(step_limit, limit - len(items) - len(folders))
-            part = await self._read_partial_page(
+            partial_page = await self._read_partial_page(
                 step_limit,
                 bound=bound,
                 reverse=reverse,
@@ -120,15 +120,15 @@ class RangeView:
                 max_bytes=None if max_bytes is None else max_bytes - size_bytes,
                 keys_only=keys_only,
             )
-            items += part.items
-            folders += part.folders
-            size_bytes += part.size_bytes
-            bound = part.next_bound
-            is_part_short = len(part.items) + len(part.folders) < step_limit
-            reached_max_bytes = is_part_short or size_bytes == max_bytes
+            items += partial_page.items
+            folders += partial_page.folders
+            size_bytes += partial_page.size_bytes
+            bound = partial_page.next_bound
+            ended_early = len(partial_page.items) + len(partial_page.folders) < step_limit
+            reached_max_bytes = ended_early or size_bytes == max_bytes
             reached_limit = len(items) + len(folders) == limit
-            # With ``hit_skip_limit``, the part is short only because the step did enough work, so continue.
-            is_page_full = (reached_max_bytes or reached_limit) and not part.hit_skip_limit
+            # ``hit_skip_limit`` means that the step ended early only to bound its work, so continue.
+            is_page_full = (reached_max_bytes or reached_limit) and not partial_page.hit_skip_limit
             if bound is None or is_page_full:
                 return ListingPage(items, folders, bound, size_bytes)
             await yield_to_event_loop()
@@ -140,9 +140,9 @@ class RangeView:
         if await self._try_catch_up_reader():
             return self._memory_reader.read_rows(limit, bound, reverse=reverse)
         start, end = self._remaining_range(bound, reverse=reverse)
-        reader, archive_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
-        rows, next_bound = reader.read_rows(limit, None, reverse=reverse)
-        return rows, next_bound or archive_bound
+        reader, remainder_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
+        rows, next_bound = reader.read_rows(limit, bound=None, reverse=reverse)
+        return rows, next_bound or remainder_bound
 
     def _remaining_range(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
         if bound is None:
@@ -150,7 +150,7 @@ class RangeView:
         return (self._start, bound) if reverse else (bound, self._end)
 
     async def _try_catch_up_reader(self) -> bool:
-        """Update the reader with the changes since the last step, and return whether it is usable.
+        """Update the in-memory reader with the changes since the last step, and return whether it is usable.
 
         False means that the changes are no longer in memory, so the caller must read from the archive.
         """
@@ -169,18 +169,20 @@ class RangeView:
         if await self._try_catch_up_reader():
             return self._memory_reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining_range(bound, reverse=reverse)
-        reader, next_bound = await self._open_archive_reader(
+        reader, remainder_bound = await self._open_archive_reader(
             start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
         )
-        part = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
-        if part.next_bound is not None or next_bound is None:
-            return part
+        partial_page = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
+        if partial_page.next_bound is not None or remainder_bound is None:
+            return partial_page
 
         # The reader's keys are exhausted, but the range continues. The last folder may continue too, so skip
         # the rest of it, or it would be listed twice.
-        if part.folders:
-            next_bound = _advance_bound_past_folder(next_bound, part.folders[-1], reverse=reverse)
-        return replace(part, next_bound=next_bound, hit_skip_limit=next_bound is not None)
+        if partial_page.folders:
+            remainder_bound = _advance_bound_past_folder(
+                remainder_bound, partial_page.folders[-1], reverse=reverse
+            )
+        return replace(partial_page, next_bound=remainder_bound, hit_skip_limit=remainder_bound is not None)
 
     async def _open_archive_reader(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
@@ -283,24 +285,27 @@ class ReadableDatabase(Protocol):
 
 
 async def get_item_at_revision(
-    database: ReadableDatabase, key: bytes, revision: int, reserve: Callable[[int], None] = lambda _: None
+    database: ReadableDatabase,
+    key: bytes,
+    revision: int,
+    reserve_memory: Callable[[int], None] = lambda _: None,
 ) -> Item | None:
     """Return an item like ``database.get_local``, but fall back to the archive for older revisions.
 
-    Before the archive is read, ``reserve`` is called with the bytes of memory that the read may need.
+    Before the archive is read, ``reserve_memory`` is called with the number of bytes that the read may need.
     """
     with suppress(RevisionCompacted):
         return database.get_local(key, revision)
     view = database.open_range(key, key + b"\0", revision)
-    reserve(ARCHIVE_READ_BYTES)
-    page = await view.read_page(1)
+    reserve_memory(ARCHIVE_READ_BYTES)
+    page = await view.read_page(limit=1)
     return next((item for _, item in page.items), None)
 
 
 def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
     """Return the oldest revision that a read can request, from memory or from the archive."""
-    in_memory = store.history.compacted_revision
-    return in_memory if archive is None else min(in_memory, archive.oldest_revision)
+    oldest_in_memory = store.history.compacted_revision
+    return oldest_in_memory if archive is None else min(oldest_in_memory, archive.oldest_revision)
 
 
 def merge_listings(

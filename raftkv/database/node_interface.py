@@ -105,10 +105,10 @@ class UnprivilegedNode(Protocol):
         ...
 
     def confirmed_age_ms(self) -> float | None:
-        """Return an age in ms such that this node has applied every write acknowledged longer ago.
+        """Return an age in ms such that this node has applied every write that was acknowledged longer ago.
 
-        Unlike ``staleness_ms``, this is a strict bound, because the leader has confirmed it. Returns None if
-        the node has never requested a confirmation, or knows that it isn't a member.
+        ``staleness_ms`` is an estimate, whereas the leader has confirmed this bound. Returns None if the node
+        has never requested a confirmation, or knows that it isn't a member.
         """
         ...
 

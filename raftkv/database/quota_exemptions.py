@@ -55,7 +55,6 @@ from raftkv.state_machine.store.store import Store
 
 # Exemption limits are computed as if the quota were at least this large.
 _MIN_QUOTA_BYTES = 16 << 20
-# The longest value that an ``Increment`` can store.
 _LONGEST_NUMBER = b"%d" % -(1 << 63)
 
 
@@ -63,6 +62,7 @@ class ExemptionKind(IntEnum):
     """A kind of exempt write. The value is its limit, in percent of the quota."""
 
     LEASES_AND_WAITERS = 2
+    # A *moved value* is one that a transaction deletes under one key and stores under another.
     CLAIMS_AND_MOVED_VALUES = 4
     ACCOUNTS = 5
     CREDITED_TRANSACTIONS = 8
@@ -163,8 +163,8 @@ class QuotaExemptionPolicy:
 
         Only single-key operations earn credit, and only if they run whenever ``txn`` writes anything.
         """
-        else_branch_writes = any(span.writes for operation in txn.otherwise for span in operation.spans())
-        if else_branch_writes:
+        has_else_branch_writes = any(span.writes for operation in txn.otherwise for span in operation.spans())
+        if has_else_branch_writes:
             return None
         freed_bytes_by_key = {
             operation.key: size_bytes

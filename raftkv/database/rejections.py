@@ -103,15 +103,15 @@ def _describe_condition(condition: Condition | None) -> str:
             return f"any revision but {revisions}"
 
 
-def encode_text_or_base64(name: str, data: bytes) -> dict[str, Any]:
-    """Encode bytes as a JSON field: ``{name: text}``, or ``{name_base64: ...}`` if they aren't UTF-8.
+def encode_text_or_base64(field_name: str, data: bytes) -> dict[str, Any]:
+    """Encode bytes as a JSON field: as text if they are UTF-8, or else under ``<field_name>_base64``.
 
     A large value also uses base64 if at least a quarter of it is control characters, such as NUL bytes. JSON
     escapes each such character as six bytes, which takes 40 ms per MiB.
     """
     if len(data) <= ALWAYS_TEXT_BYTES or len(data.translate(None, _CONTROL_CHARS)) > len(data) * 3 // 4:
         try:
-            return {name: data.decode()}
+            return {field_name: data.decode()}
         except UnicodeDecodeError:
             pass
-    return {f"{name}_base64": b64encode(data).decode()}
+    return {f"{field_name}_base64": b64encode(data).decode()}

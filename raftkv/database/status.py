@@ -4,10 +4,11 @@ Each field is declared once, in the ``TypedDict`` of the monitor that produces i
 here, and mypy will show where it must be produced.
 
 - The field names are a stable format. Clients read them, and other nodes read the fields of
-  ``StatusSummary``.
+  ``StatusReportForPeers``.
 - Read fields as ``status["name"]``. mypy accepts ``get`` with any name, and catches a misspelling only if the
   result is used where a specific type is required.
-- A peer's report (``PeerView.status``) doesn't use these types, because it may come from another release.
+- A report received from a peer (``PeerView.status``) doesn't use these types, because it may come from
+  another release.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class VersionReport(TypedDict):
 class MembershipReport(TypedDict):
     # The log index of the committed membership.
     members_index: int
-    # The committed members in a ``StatusSummary``, but the latest membership's members in a full status.
+    # The committed members in a report for peers, but the latest membership's members in a full status.
     members: Sequence[NodeId]
     # The ids of the voters' data directories.
     directories: dict[NodeId, str]
@@ -132,10 +133,12 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
     node: NodeId
     # A description of the problem if the members' data has diverged.
     alarm: str | None
+    # A description of each active alarm of etcd's API, by name.
     etcd_alarms: dict[str, str]
     knows_members: bool
     # Whether this node lost log entries to corruption, and has yet to receive them again.
     repairing: bool
+    # Whether this node currently ignores the leader's entries.
     replication_paused: bool
     damage: ScrubStatus
     # The peers that reject this node, with their reasons.

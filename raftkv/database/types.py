@@ -30,7 +30,8 @@ class Quota:
     limiting_member: str | None = None
     # The memory overhead that counts towards the limit, in addition to the keys and rows.
     overhead_bytes: int = 0
-    # The members whose full logs block writes, formatted for error messages, such as "n1 (the leader)".
+    # The members whose logs have reached their memory limit and block writes, or "" if there are none. It is
+    # formatted for error messages, such as "n1 (the leader)".
     blocking_members_text: str = ""
 
     @property

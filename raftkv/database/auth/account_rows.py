@@ -11,8 +11,8 @@ from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.auth.usage import UserLimits
 from raftkv.errors import BadRequest
 
-# A valid user or role name. Control characters are forbidden because they separate the name from idempotency
-# keys, and could be used to forge lines of output.
+# A valid user or role name. Control characters are forbidden because one separates a user's name from an
+# idempotency key in storage, and because they could be used to forge lines of output.
 NAME_PATTERN = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
 NAME_RULE_TEXT = "has 1 to 256 characters, and no control characters"
 # A name that is safe in an HTTP header.

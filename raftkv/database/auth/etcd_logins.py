@@ -1,7 +1,7 @@
 """Login tokens, which clients of etcd's API obtain in exchange for a password.
 
-A node accepts a token until it has been idle on that node for an hour, or the password changes. The log
-contains only the digests of tokens.
+Tokens are recorded in the state machine's *login table*. Like the log, it contains only their digests. A node
+accepts a token until it has been idle on that node for an hour, or the password changes.
 
 A user's logins in quick succession share one token. This prevents a user who logs in repeatedly, even without
 any permissions, from filling the log or evicting other users' tokens from the login table.

@@ -2,8 +2,8 @@
 
 Hashing deliberately takes a fraction of a second and 16 MiB, so it runs in a thread, one password at a time.
 The queue of pending checks is bounded, and one client address may fill at most half of it. Concurrent logins
-with the same user and password share one check. Failures are counted per client address, so that one client
-can't lock out another.
+with the same user and password share one check. Failures are counted per client address and per *source* (an
+address and a user name), so that one client can't lock out another.
 """
 
 from __future__ import annotations
@@ -39,8 +39,7 @@ _MAX_PENDING_CHECKS = 100
 _MAX_PENDING_CHECKS_PER_ADDRESS = 50
 _MAX_SHARING_PER_ADDRESS = 1_000
 
-# Limits on failed logins within ``_FAILURE_WINDOW_S``: for one user from one address, and for a whole
-# address.
+# Limits on failed logins within ``_FAILURE_WINDOW_S``.
 _MAX_FAILURES = 10
 _MAX_FAILURES_PER_ADDRESS = 100
 _FAILURE_WINDOW_S = 60.0
@@ -56,6 +55,8 @@ _ANY_USER = "\0"
 
 
 class _LoginAttempt(NamedTuple):
+    """The inputs of a password check. Concurrent logins with equal inputs share one check."""
+
     user: str
     password: str
     stored_hash: str
@@ -93,7 +94,8 @@ def _format_scrypt_hash(salt: bytes, digest: bytes) -> str:
 def verify_password(password: str, stored_hash: str) -> bool:
     """Return whether ``password`` matches ``stored_hash``.
 
-    An empty ``stored_hash`` takes just as long, so that the timing doesn't reveal which users exist.
+    Pass an empty ``stored_hash`` for an unknown user. It never matches, but takes just as long, so that the
+    timing doesn't reveal which users exist.
     """
     # Hashes that were imported from etcd use bcrypt.
     if stored_hash.startswith("$"):
@@ -171,8 +173,8 @@ class PasswordVerifier:
         """Return whether ``password`` matches ``stored_hash``. Raises ``TooManyLogins``."""
         self.check_rate_limit(source)
         address, user = source
-        login = _LoginAttempt(user, password, stored_hash)
-        task = self._pending_checks.get(login)
+        check_key = _LoginAttempt(user, password, stored_hash)
+        task = self._pending_checks.get(check_key)
         if task is not None:
             self._shared_logins_by_address[address] += 1
             try:
@@ -187,14 +189,14 @@ class PasswordVerifier:
         self._pending_count_by_source.update([source, _make_per_address_key(source)])
 
         # Shield the task: cancelling the request doesn't stop the thread, so the attempt must still count.
-        task = self._pending_checks[login] = asyncio.create_task(
+        task = self._pending_checks[check_key] = asyncio.create_task(
             self._verify_in_thread(source, password, stored_hash)
         )
-        task.add_done_callback(partial(self._on_check_done, login))
+        task.add_done_callback(partial(self._on_check_done, check_key))
         return await asyncio.shield(task)
 
-    def _on_check_done(self, login: _LoginAttempt, task: asyncio.Task[bool]) -> None:
-        del self._pending_checks[login]
+    def _on_check_done(self, check_key: _LoginAttempt, task: asyncio.Task[bool]) -> None:
+        del self._pending_checks[check_key]
         if not task.cancelled():
             # Mark the exception as retrieved, because no request may be awaiting the task anymore.
             task.exception()
@@ -224,23 +226,23 @@ class PasswordVerifier:
             (source, _MAX_FAILURES),
             (_make_per_address_key(source), _MAX_FAILURES_PER_ADDRESS),
         ):
-            failures, window_end_s = self._failures.get(key, _NO_FAILURES)
-            if failures >= limit and now_s < window_end_s:
+            failures, window_ends_at_s = self._failures.get(key, _NO_FAILURES)
+            if failures >= limit and now_s < window_ends_at_s:
                 raise TooManyLogins(
                     f"{failures} logins have failed from this address: wait, then try again",
-                    retry_after_ms=round((window_end_s - now_s) * 1000),
+                    retry_after_ms=round((window_ends_at_s - now_s) * 1000),
                 )
 
     def _increment_failures(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
-        failures, window_end_s = self._failures.pop(source, _NO_FAILURES)
-        if now_s >= window_end_s:
+        failures, window_ends_at_s = self._failures.pop(source, _NO_FAILURES)
+        if now_s >= window_ends_at_s:
             failures = 0
-            window_end_s = now_s + _FAILURE_WINDOW_S
+            window_ends_at_s = now_s + _FAILURE_WINDOW_S
         # Evict the sources whose last failure is oldest.
         while len(self._failures) >= _MAX_TRACKED_SOURCES:
             del self._failures[next(iter(self._failures))]
-        self._failures[source] = _FailureWindow(failures + 1, window_end_s)
+        self._failures[source] = _FailureWindow(failures + 1, window_ends_at_s)
 
 
 def _make_per_address_key(source: LoginSource) -> LoginSource:

@@ -183,7 +183,7 @@ def remove_permission(permissions: Iterable[Permission], revoked: Permission) ->
 
 
 class RequiredPermission(NamedTuple):
-    """A permission that a command needs: ``action`` on ``[start, end)``, or on the keys of ``lease``."""
+    """A permission that a command needs: ``action`` on ``[start, end)``, or on a nonzero ``lease``'s keys."""
 
     action: Action
     start: bytes = b""
@@ -239,8 +239,8 @@ def format_missing_permission(actions: Iterable[Action], start: bytes, end: byte
 
 def format_permission(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
     """Format a permission in CLI syntax: ``admin``, ``read,write:app/*``, ``read:key`` or ``read:a..b``."""
-    names = sorted(actions, key=list(Action).index)
-    if Action.ADMIN in names or (effective_range := to_ordinary_key_range(start, end)) is None:
+    sorted_actions = sorted(actions, key=list(Action).index)
+    if Action.ADMIN in sorted_actions or (effective_range := to_ordinary_key_range(start, end)) is None:
         return Action.ADMIN
     match range_to_selector(*effective_range):
         case {"key": key}:
@@ -249,4 +249,4 @@ def format_permission(actions: Iterable[Action], start: bytes = FIRST_KEY, end: 
             keys = prefix + b"*"
         case bounds:
             keys = bounds["start"] + b".." + bounds.get("end", b"")
-    return f"{','.join(names)}:{keys.decode('utf-8', 'backslashreplace')}"
+    return f"{','.join(sorted_actions)}:{keys.decode('utf-8', 'backslashreplace')}"

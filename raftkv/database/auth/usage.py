@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftkv.errors import UserLimitExceeded
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
 
-# A user may have this many more streaming calls of etcd's API than ``UserLimits.watches``.
+# The limit on a user's streaming calls to etcd's API is ``UserLimits.watches`` plus this number.
 _SPARE_STREAMS = 8
 
 
@@ -47,7 +47,6 @@ class UsageLimiter:
         self.limits = UserLimits()
         self._connections: set[Hashable] = set()
         self._watch_count = 0
-        # The open streams, by kind.
         self._streams: dict[Hashable, set[Hashable]] = {}
         # A token bucket for the request rate. It holds at most one second's worth of requests.
         self._bucket_tokens = 0.0
@@ -89,7 +88,7 @@ class UsageLimiter:
     def try_open_stream(self, kind: Hashable, stream: Hashable) -> bool:
         """Register a streaming call of etcd's API, or return False if the user has too many.
 
-        The stream counts until ``close_stream``. Each ``kind`` is limited separately.
+        The stream counts until ``unregister_stream``. Each ``kind`` is limited separately.
         """
         streams = self._streams.setdefault(kind, set())
         if self.limits.watches and len(streams) >= self.limits.watches + _SPARE_STREAMS:

@@ -71,7 +71,7 @@ class UnrestrictedExecutor(CommandExecutor, Protocol):
 
 
 class EtcdOperations:
-    """etcd's operations for one user. ``keyspace`` checks permissions, and ``unrestricted`` doesn't."""
+    """etcd's operations for one user, whose permissions ``keyspace`` checks."""
 
     def __init__(
         self, keyspace: AuthorizedKeyspace, unrestricted: UnrestrictedExecutor, machine: KvMachine

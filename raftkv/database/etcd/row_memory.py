@@ -21,10 +21,9 @@ _REFERENCE_BYTES = 16
 
 # Approximate amount of a large response that is encoded but not yet read by the client at any time.
 _SEND_BUFFER_BYTES = 2 << 20
-# Minimum interval between recounts.
 _RECOUNT_S = 1.0
 
-# Minimum interval between recounts, per page: about ten times the cost of recounting a page.
+# About ten times the cost of recounting a page.
 _RECOUNT_S_PER_PAGE = 0.002
 
 
@@ -61,10 +60,9 @@ class RowMemoryTracker:
         """Create a tracker.
 
         Args:
-            reserve: Called with the *total* bytes that the response is expected to need. Raises if they
-                aren't available.
-            charge: Called with the *additional* items and bytes that the response actually holds.
-            abort: Fails the request. Called when ``charge`` raises during a background recount.
+            reserve_total_bytes: Called with the response's expected size. Raises if that isn't available.
+            charge_additional: Called with the additional items and bytes that the response actually holds.
+            abort_request: Called when ``charge_additional`` raises during a background recount.
         """
         self.reserve_total_bytes = reserve
         self._charge_additional = charge

@@ -39,7 +39,7 @@ class KeyAtTime(NamedTuple):
     is_unavailable: bool = False
     # The key's next change or, in a query for deleted keys, its last deletion.
     change: ChangeRecord | None = None
-    # Set only for an unavailable state, if this much is known about it.
+    # True if the state is unavailable, but the key is known to have been either leased or absent.
     was_leased_or_absent: bool = False
 
     @property
@@ -200,13 +200,17 @@ class _MergedPastRange(NamedTuple):
             return KeyAtTime(None, is_unavailable=True, was_leased_or_absent=True)
         return state
 
-    def iter_first_unavailable_key_per_gap(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
+    def iter_first_unavailable_key_per_gap(
+        self, current_rows: dict[bytes, bytes], start: bytes
+    ) -> Iterator[bytes]:
         """Yield each gap's first unavailable key at or after ``start``."""
         for gap in self.gaps:
             key = max(start, gap.start)
             while (
                 gap.contains_key(key)
-                and not self.compute_key_state(key, _decode_optional_row(rows.get(key))).is_unavailable
+                and not self.compute_key_state(
+                    key, _decode_optional_row(current_rows.get(key))
+                ).is_unavailable
             ):
                 # The next possible key.
                 key += b"\0"
@@ -245,19 +249,19 @@ def merge_versions(
             return [], None
         row = records.pop(0).old
     versions: list[KeyVersion] = []
-    gap_revision = max((changes.gap.revision for changes in group_changes if changes.gap), default=0)
+    latest_gap_revision = max((changes.gap.revision for changes in group_changes if changes.gap), default=0)
     is_change_missing = False
     for record in records:
         if len(versions) == limit:
             return versions, versions[-1].revision
-        if not _is_result_of_change(row, record, gap_revision):
+        if not _is_result_of_change(row, record, latest_gap_revision):
             is_change_missing = True
             break
         versions.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
 
-    oldest_version_overflows = row is not None and len(versions) == limit
-    has_next_page = not is_change_missing and (has_older_records or oldest_version_overflows)
+    oldest_version_exceeds_limit = row is not None and len(versions) == limit
+    has_next_page = not is_change_missing and (has_older_records or oldest_version_exceeds_limit)
     if versions and has_next_page:
         return versions, versions[-1].revision
     if row is not None:
@@ -283,9 +287,9 @@ def _merge_change_records(group_changes: Sequence[KeyChanges]) -> tuple[list[Cha
     return records, has_older_records
 
 
-def _is_result_of_change(row: bytes | None, record: ChangeRecord, gap_revision: int) -> bool:
+def _is_result_of_change(row: bytes | None, record: ChangeRecord, latest_gap_revision: int) -> bool:
     """Return whether ``record`` certainly produced ``row`` (None: absent), with no change in between."""
-    if record.is_deletion and record.revision < gap_revision:
+    if record.is_deletion and record.revision < latest_gap_revision:
         # The key may have been recreated and deleted again within the gap.
         return False
     if row is None:

@@ -130,6 +130,7 @@ class HistoryReader:
         self._machine = machine
         self._store = machine.store
         self._shard_locator = sharding
+        # None if this node keeps no history on disk, in which case the ``_archive`` property raises.
         self._optional_archive = archive
         if archive is not None:
             # Let the archive know up to when the history is incomplete.
@@ -319,9 +320,9 @@ class HistoryReader:
         if point.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
             raise make_other_store_error()
 
-        # Only other groups have a position, so this group joined (or rejoined) after the pinning, and all its
-        # changes are later. If it has lost history since, by leaving or being restored, the home cluster
-        # rejects the query in ``_resolve_position``.
+        # The point is pinned, but not for this group. The group therefore joined (or rejoined) after the
+        # pinning, and all its changes are later. If it has lost history since, by leaving or being restored,
+        # the home cluster rejects the query in ``_resolve_position``.
         if point.pins:
             return HistoryPosition(timeline.start_after_revision)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
@@ -330,10 +331,12 @@ class HistoryReader:
         if earliest_ms >= timeline.last_entry_ms and timeline.covers_time(earliest_ms):
             # Pin the revision, because a later write may still get the same time.
             return HistoryPosition(self._store.revision)
-        return HistoryPosition(None, earliest_ms, min(latest_ms, timeline.last_entry_ms))
+        return HistoryPosition(
+            revision=None, earliest_ms=earliest_ms, latest_ms=min(latest_ms, timeline.last_entry_ms)
+        )
 
     async def _position_to_revision(self, position: HistoryPosition, deadline: float) -> int:
-        """Return the revision at which to read ``position``. All changes after that revision are later."""
+        """Return the revision at which to read ``position``. Every higher revision happened after it."""
         if (revision := position.revision) is None:
             return await self._archive.revision_at(position.earliest_ms, deadline)
         check_revision_applied(self._store, revision)

@@ -22,6 +22,8 @@ _ERROR_TYPE_END = re.compile(r"[:(]")
 
 
 class _TaskPayload(msgspec.Struct):
+    """The only field of a job's JSON payload that grouping needs."""
+
     task: str = ""
 
 

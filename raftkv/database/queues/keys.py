@@ -112,12 +112,12 @@ class JobKey(NamedTuple):
         return JobKey(int(position), job_id, int(attempts), int(crashes or 0))
 
 
-def encode_band_position(priority: int, due_ms: int) -> int:
-    """Return the position of a job with a non-zero priority that became due at ``due_ms``."""
+def encode_band_position(priority: int, due_at_ms: int) -> int:
+    """Return the position of a job with a non-zero priority that became due at ``due_at_ms``."""
     band = MAX_PRIORITY - priority
     if priority < 0:
         band -= 1  # Priority 0 has no band.
-    return band * _BAND_WIDTH + due_ms
+    return band * _BAND_WIDTH + due_at_ms
 
 
 def priority_band_range(priority: int) -> range:

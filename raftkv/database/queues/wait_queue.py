@@ -102,7 +102,7 @@ class ConsumerWaitQueue:
         await asyncio.sleep(0)
 
     async def enqueue_and_wait(
-        self, get_delay_s: Callable[[], float], until: float, *, in_front: bool = False
+        self, get_wait_s: Callable[[], float], until: float, *, in_front: bool = False
     ) -> int | None:
         """Join the wait queue (at its head if ``in_front``). Once first, act like ``wait_for_available_job``.
 
@@ -118,7 +118,7 @@ class ConsumerWaitQueue:
                         waiter.wakeup.clear()
                         if waiter is not self._first_waiter:
                             await waiter.wakeup.wait()
-                        elif (wait_s := get_delay_s()) > 0:
+                        elif (wait_s := get_wait_s()) > 0:
                             await self._wait_for_change(waiter.wakeup, wait_s)
                         else:
                             break
@@ -134,15 +134,15 @@ class ConsumerWaitQueue:
     def _first_waiter(self) -> _JobWaiter | None:
         return next(iter(self._waiters), None)
 
-    async def wait_for_available_job(self, get_delay_s: Callable[[], float], until: float) -> None:
-        """Wait until ``get_delay_s`` returns 0, or until the loop time ``until``. Raises ``ShuttingDown``.
+    async def wait_for_available_job(self, get_wait_s: Callable[[], float], until: float) -> None:
+        """Wait until ``get_wait_s`` returns 0, or until the loop time ``until``. Raises ``ShuttingDown``.
 
-        ``get_delay_s`` returns how long it will take until a job is available. It is called again whenever
-        the job queue or the permissions change, and when the delay that it returned has elapsed.
+        ``get_wait_s`` returns how long it will take until a job is available. It is called again whenever the
+        job queue or the permissions change, and when the time that it returned has elapsed.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
-                while (wait_s := get_delay_s()) > 0:
+                while (wait_s := get_wait_s()) > 0:
                     await self._wait_for_change(asyncio.Event(), wait_s)
 
     async def _wait_for_change(self, event: asyncio.Event, timeout_s: float) -> None:

@@ -30,7 +30,6 @@ class AccountSyncBarrier:
     """Waits until the local accounts have caught up with the home cluster's."""
 
     def __init__(self, sharding: ShardLocator, get_groups: Callable[[], GroupClients]) -> None:
-        """Create a barrier. ``get_groups`` returns a client for each of the store's groups, by name."""
         self._shard_locator = sharding
         self._get_group_clients = get_groups
         self._query_lock = asyncio.Lock()
@@ -46,7 +45,7 @@ class AccountSyncBarrier:
         Raises ``NoQuorum``, or ``GroupNotInStore`` if this group doesn't receive account changes.
         """
         if not self._shard_locator.has_store_wide_accounts:
-            # This raises, because only a group that isn't a member of the store lacks its accounts.
+            # This always raises here: every member of the store has the store-wide accounts.
             self._shard_locator.require_store_membership()
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _MAX_WAIT_S)):

@@ -40,7 +40,7 @@ GroupClients = Mapping[str, GroupClient]
 
 
 class GroupReport(NamedTuple):
-    """A group's response to the ``state`` RPC, and the shard state decoded from that response."""
+    """A group's response to ``GroupClient.get_state``, and the shard state decoded from that response."""
 
     state: GroupState
     shards: GroupShardState
@@ -132,21 +132,21 @@ async def publish_table_and_accounts(
     home = groups[table.home]
     accounts_version = await home.accounts_version(deadline=deadline)
     other_states = {name: report.state for name, report in reports.items() if name != table.home}
-    needs_accounts = {
+    groups_needing_accounts = {
         name for name, state in other_states.items() if state.accounts_version < accounts_version
     }
     accounts = None
-    if needs_accounts:
+    if groups_needing_accounts:
         accounts_version, accounts = await home.accounts(deadline=deadline)
     encoded_table = table._replace(accounts_version=accounts_version).encode()
-    # The ``keep`` RPC stores the copies. ``state.version`` is the version of the group's table.
+    # ``state.version`` is the version of the group's copy of the table.
     _, errors = await gather_group_calls(
         {
             name: groups[name].keep(
-                encoded_table, accounts if name in needs_accounts else None, deadline=deadline
+                encoded_table, accounts if name in groups_needing_accounts else None, deadline=deadline
             )
             for name, state in other_states.items()
-            if name in needs_accounts or state.version < table.version
+            if name in groups_needing_accounts or state.version < table.version
         }
     )
     return errors
@@ -160,8 +160,8 @@ async def confirm_waiting_groups(
     Return the names of the unresponsive groups that block the confirmation. Even if there are none, a
     concurrent change may leave a group unconfirmed until the next call.
     """
-    # The table must be read after the reports. A group neither gains nor loses a shard while it isn't a
-    # member.
+    # The table must be read after the reports were fetched. They stay accurate in the meantime, because a
+    # group neither gains nor loses a shard while it isn't a member.
     table = await _read_current_table(change_table, deadline)
     # Ignore the reports of incarnations that aren't the current ones in the table.
     reports = {
@@ -169,12 +169,12 @@ async def confirm_waiting_groups(
         for name, report in reports.items()
         if table.find_group_name(report.state.cluster_id) == name
     }
-    waiting = {
+    waiting_groups = {
         name: report.shards
         for name, report in reports.items()
         if needs_confirmation(table, name, report.shards)
     }
-    if aborting_owners := _plan_move_aborts(table, waiting):
+    if aborting_owners := _plan_move_aborts(table, waiting_groups):
         table = await save_shard_owners(change_table, table, aborting_owners, deadline)
     # All groups must learn of a new incarnation first, or they could still send requests to the old one.
     errors = await publish_table_and_accounts(table, groups, reports, deadline)
@@ -183,9 +183,9 @@ async def confirm_waiting_groups(
         for name in table.groups
         if (name in errors or name not in reports) and not _is_group_drained(table, name)
     ]
-    if unresponsive or _plan_move_aborts(table, waiting):
+    if unresponsive or _plan_move_aborts(table, waiting_groups):
         return unresponsive
-    await _send_confirmations(table, groups, waiting, deadline)
+    await _send_confirmations(table, groups, waiting_groups, deadline)
     return []
 
 
@@ -200,14 +200,17 @@ def _is_group_drained(table: ShardOwnerTable, name: str) -> bool:
 
 
 async def _send_confirmations(
-    table: ShardOwnerTable, groups: GroupClients, waiting: Mapping[str, GroupShardState], deadline: float
+    table: ShardOwnerTable,
+    groups: GroupClients,
+    waiting_groups: Mapping[str, GroupShardState],
+    deadline: float,
 ) -> None:
     # A shard's epoch is the sequence number of its last move.
     epochs = [owner.epoch for owner in table.owners]
 
     # The home cluster comes last, because clients wait for it.
-    for name in sorted(waiting, key=lambda name: name == table.home):
-        shards = waiting[name]
+    for name in sorted(waiting_groups, key=lambda name: name == table.home):
+        shards = waiting_groups[name]
         plans = (
             plan_shard_confirmation(table.owners[shard], name, local_shard)
             for shard, local_shard in enumerate(shards.local_shards)
@@ -231,14 +234,14 @@ def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardStat
 
 
 def _plan_move_aborts(
-    table: ShardOwnerTable, waiting: Mapping[str, GroupShardState]
+    table: ShardOwnerTable, waiting_groups: Mapping[str, GroupShardState]
 ) -> dict[int, ShardOwner]:
-    """Return the owner updates that abort the moves out of the ``waiting`` groups.
+    """Return the owner updates that abort the moves out of ``waiting_groups``.
 
     They must be stored before those groups can be confirmed.
     """
     updates = {}
-    for name, shards in waiting.items():
+    for name, shards in waiting_groups.items():
         for shard, owner in enumerate(table.owners):
             _, new_owner = plan_shard_confirmation(owner, name, shards.local_shards[shard])
             if new_owner != owner:
@@ -261,6 +264,7 @@ async def report_to_home_cluster(
     if local_report is None or not local_report.shards.is_member:
         return
     membership = local_report.shards.membership
+    # This group's status according to the others. It stays None if they can't tell.
     status = None
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:

@@ -5,11 +5,12 @@ when the group is restored from a backup. One group, the *home cluster*, maintai
 and the accounts, and controls the groups with commands called *steps*. A *row* is a key's stored value and
 metadata.
 
-``GroupRpcHandler`` serves the calls, and ``GroupClient`` makes them (``await group.steps(...)``), either to
-the local group or to a node of another group.
+``GroupRpcHandler`` serves the calls, and ``GroupClient`` makes them (``await group.apply_steps(...)``),
+either to the local group or to a node of another group.
 
-A call is sent as a method name and positional arguments, and the other group may run an earlier release.
-The names in ``_RPC_METHODS``, and the order of arguments and result fields, are therefore a wire format.
+A call is sent as a *wire name* (the method's key in ``_RPC_METHODS``) and positional arguments. The other
+group may run an earlier release, so these names, and the order of arguments and result fields, must not
+change.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ _decode_shards = lru_cache(maxsize=32)(GroupShardState.decode)
 
 
 class GroupState(NamedTuple):
-    """A cluster's response to the ``state`` RPC."""
+    """A cluster's response to ``GroupClient.get_state``."""
 
     cluster_id: str
     urls: Sequence[str]
@@ -109,12 +110,12 @@ class GroupRpcHandler:
         self._machine = machine
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        """Call an RPC method by name. Raises ``BadRequest`` for an unknown method or invalid arguments."""
+        """Call a method by its wire name. Raises ``BadRequest`` for an unknown name or invalid arguments."""
         handler = _RPC_METHODS.get(method)
         if handler is None:
             raise BadRequest(f"unknown method {method!r}")
 
-        # These two methods need no barrier, because the log orders them.
+        # ``apply_steps`` and ``freeze_shards`` need no barrier, because the log orders them.
         if method not in ("steps", "freeze"):
             await self._host.service.read_barrier(deadline)
         try:
@@ -149,8 +150,10 @@ class GroupRpcHandler:
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.list_page(after=MIN_ID - 1, limit=1))
 
-    async def steps(self, home: str, encoded_steps: Sequence[bytes], /, *, deadline: float) -> list[str]:
-        """Apply sharding steps sent by the home cluster incarnation ``home``.
+    async def steps(
+        self, home_incarnation: str, encoded_steps: Sequence[bytes], /, *, deadline: float
+    ) -> list[str]:
+        """Apply sharding steps that the home cluster has sent.
 
         Return each step's rejection reason, or "" if it was applied. If the imported rows don't fit, raise
         ``QuotaExceeded`` or ``DiskFull`` without applying any step.
@@ -158,7 +161,9 @@ class GroupRpcHandler:
         steps = [decode_sharding_step(data) for data in encoded_steps]
         if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
             await self._host.admit_shard_import(adds_bytes, deadline)
-        proposals = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
+        proposals = [
+            self._host.service.propose(encode(FromHome(home_incarnation, step)), deadline) for step in steps
+        ]
         results = await asyncio.gather(*proposals, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, InvalidMoveStep):
@@ -192,30 +197,32 @@ class GroupRpcHandler:
 
     async def freeze(
         self,
-        home: str,
+        home_incarnation: str,
         shard_epochs: Sequence[tuple[int, int]],
         since: Sequence[int],
-        copy_started_ms: int,
+        copy_started_at_ms: int,
         /,
         *,
         deadline: float,
     ) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
         """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
-        To save round trips, return the first results of ``changes`` (from the cursor ``since``) and of
-        ``rest``. Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
+        To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
+        ``read_metadata``. Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
         """
         await self.steps(
-            home, [encode(Freeze(*shard_epoch)) for shard_epoch in shard_epochs], deadline=deadline
+            home_incarnation,
+            [encode(Freeze(*shard_epoch)) for shard_epoch in shard_epochs],
+            deadline=deadline,
         )
         shards = frozenset(shard for shard, _ in shard_epochs)
-        metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_ms)
+        metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms)
         return copying.read_changed_rows(self._machine, shards, since), metadata
 
     async def rest(
         self,
         shard_epochs: Sequence[tuple[int, int]],
-        copy_started_ms: int,
+        copy_started_at_ms: int,
         after: Sequence[Any],
         /,
         *,
@@ -223,10 +230,10 @@ class GroupRpcHandler:
     ) -> copying.ShardMetadataPage:
         """Return the next page of the frozen shards' metadata, such as leases and idempotency keys.
 
-        ``copy_started_ms`` is this group's cluster time when the first rows were read, and ``after`` is the
-        previous page's cursor.
+        ``copy_started_at_ms`` is this group's cluster time when the first rows were read, and ``after`` is
+        the previous page's cursor.
         """
-        return copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_ms, after)
+        return copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms, after)
 
     async def left(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
@@ -269,7 +276,7 @@ class GroupRpcHandler:
     async def _try_store_table_and_accounts(
         self, table: ShardOwnerTable, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
     ) -> bool:
-        """Make one attempt at ``keep``. Return False on a conflict with a concurrent change.
+        """Make one attempt to store the copies. Return False on a conflict with a concurrent change.
 
         ``accounts`` are at the version ``table.accounts_version``.
         """
@@ -320,27 +327,27 @@ class GroupRpcHandler:
     async def fence(self, incarnation: str, /, *, deadline: float) -> None:
         """Permanently stop serving if this cluster is the replaced ``incarnation``."""
         if incarnation == self._host.service.cluster_id:
-            # Any cluster may send a ``Fence``, so it needs no home cluster id.
+            # Any cluster may send a ``FenceGroup`` step, so the home cluster's incarnation is left empty.
             await self.steps("", [encode(Fence())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
 
     async def report(
-        self, incarnation: str, home: str, urls: Sequence[str], /, *, deadline: float
+        self, incarnation: str, home_incarnation: str, urls: Sequence[str], /, *, deadline: float
     ) -> GroupStatus:
         """Handle another group's periodic report, and return that group's status.
 
-        The group sends its own ``incarnation``, the incarnation of the ``home`` cluster that it follows, and
-        its addresses. Only the home cluster records the addresses, and only it can determine that the group
-        was removed. Other groups return MEMBER unless they know that the group was replaced.
+        The group sends its own incarnation, that of the home cluster that it follows, and its addresses. Only
+        the home cluster records the addresses, and only it can determine that the group was removed. Other
+        groups return MEMBER unless they know that the group was replaced.
         """
         sharding = self._host.sharding
         table = self._get_home_table_copy()
 
         if table is not None and not table.find_group_name(incarnation):
             was_replaced = incarnation in table.fenced_incarnations
-            # Such a group was added after the backups from which the store was restored, so other groups now
-            # own its shards.
-            follows_replaced_home = home in table.fenced_incarnations
+            # An unknown group that follows a replaced home cluster was added after the backups from which the
+            # store was restored, so other groups now own its shards.
+            follows_replaced_home = home_incarnation in table.fenced_incarnations
             if was_replaced or follows_replaced_home:
                 return GroupStatus.REPLACED
         sharding.require_store_membership()
@@ -352,7 +359,7 @@ class GroupRpcHandler:
         return GroupStatus.MEMBER
 
 
-# The callable methods, by the name that is sent. These names are part of the protocol: never change them.
+# The callable methods, by wire name. These names are part of the protocol: never change them.
 _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "state": GroupRpcHandler.state,
     "table": GroupRpcHandler.table,

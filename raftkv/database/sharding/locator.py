@@ -89,7 +89,7 @@ class ForwardedRequest(NamedTuple):
 class ShardLayout(NamedTuple):
     """The shard state that determines which keys this group lists.
 
-    If the layout changes during a listing, the result may have extra or missing keys.
+    If it changes during a listing, the result may have extra or missing keys.
     """
 
     # One byte per shard, which is non-zero if this group serves the shard. Empty if the store isn't sharded.
@@ -186,8 +186,8 @@ class ShardLocator:
     @property
     def layout(self) -> ShardLayout:
         return ShardLayout(
-            b"" if self.shards is None else self.shards.serves_shard,
-            self.make_hidden_key_filter() is not None,
+            serving=b"" if self.shards is None else self.shards.serves_shard,
+            has_hidden_keys=self.make_hidden_key_filter() is not None,
         )
 
     @property
@@ -381,7 +381,10 @@ class ShardLocator:
             raise ShardMoved("the store was sharded during this read: repeat it", retry_after_ms=10)
 
     def shard_departure_revision(self, start: bytes, end: bytes | None) -> int | None:
-        """Return the revision at which a range's shard left this group: None if it is here, 0 if unknown."""
+        """Return the revision at which this group stopped serving a range's shard.
+
+        Return None if the group still serves the range, and 0 if the revision is unknown.
+        """
         if self.shards is None:
             return None
         shard = _require_single_shard(start, end)

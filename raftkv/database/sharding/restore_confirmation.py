@@ -1,7 +1,7 @@
 """The server side of ``raftkv shards confirm``, which reassembles a sharded store after a restore.
 
 The store consists of Raft clusters, called *groups*. One of them, the *home cluster*, maintains the table of
-groups and shard owners. Each group *follows* one home cluster, whose cluster id is in ``membership.home``.
+groups and shard owners. Each group *follows* one home cluster: it accepts only that cluster's commands.
 
 Restoring a group creates a new *incarnation*: a cluster with a new id, which follows no home cluster (""),
 and serves no clients until it is confirmed. An incarnation that it replaces is *fenced*: it permanently stops
@@ -53,7 +53,7 @@ GroupConnector = Callable[[Sequence[str], GroupIdentity | None], GroupClient]
 
 _Urls = tuple[str, ...]
 
-# The ``membership.home`` of a restored group.
+# The ``membership.home_incarnation`` of a restored group.
 _NO_HOME_CLUSTER = ""
 
 # The fraction of the remaining time allowed for calls to clusters that may no longer exist.
@@ -66,7 +66,7 @@ class DiscoveredCluster(NamedTuple):
     client: GroupClient
     urls: tuple[str, ...]
     state: GroupState
-    # None if the cluster isn't a group of a sharded store.
+    # Both are None if the cluster isn't a group of a sharded store.
     membership: GroupMembership | None
     table: ShardOwnerTable | None
     # Whether the cluster isn't a group, and has no keys or leases.
@@ -95,9 +95,10 @@ class ConfirmationResult(NamedTuple):
 
 async def probe_cluster(connect: GroupConnector, urls: Sequence[str], deadline: float) -> DiscoveredCluster:
     """Identify the cluster that is running at ``urls``. Raises ``RaftkvError``."""
+    # Connect without an expected identity, because it isn't known yet.
     state = await connect(urls, None).state(deadline=deadline)
     shards = state.decode_shards()
-    if shards is None:
+    if shards is None:  # not a group, so it has no store id or group id
         identity = GroupIdentity(store="", group="", incarnation=state.cluster_id)
     else:
         identity = GroupIdentity(shards.membership.store_id, shards.membership.group_id, state.cluster_id)
@@ -112,38 +113,38 @@ async def _fetch_cluster_details(
     if shards is None:
         is_empty = await client.is_empty(deadline=deadline)
         return DiscoveredCluster(client, urls, state, membership=None, table=None, is_empty=is_empty)
-    table = await client.table(deadline=deadline)
+    encoded_table = await client.table(deadline=deadline)
     return DiscoveredCluster(
         client,
         urls,
         state,
         shards.membership,
-        ShardOwnerTable.decode(table) if table else None,
+        ShardOwnerTable.decode(encoded_table) if encoded_table else None,
         is_empty=False,
     )
 
 
 class RestoreConfirmation:
-    """One run of ``raftkv shards confirm``, on a node of the home cluster."""
+    """Performs one run of ``raftkv shards confirm``, on a node of the home cluster."""
 
     def __init__(
         self,
-        local_group: GroupClient,
+        local_client: GroupClient,
         connect: GroupConnector,
         change_table: TableUpdater,
-        ancestors: Sequence[str],
+        ancestor_cluster_ids: Sequence[str],
         *,
         replace: bool,
     ) -> None:
         """Prepare a confirmation.
 
-        ``ancestors`` are the ids of the clusters that this cluster was restored from. With ``replace``, the
-        restored groups replace the old groups. Otherwise, they become a separate store.
+        Ancestors are the clusters that this cluster was restored from. With ``replace`` (the ``--replace``
+        option), the restored groups replace the old groups. Otherwise, they become a separate store.
         """
-        self._local_client = local_group
+        self._local_client = local_client
         self._connect = connect
         self._change_table = change_table
-        self._ancestor_cluster_ids = ancestors
+        self._ancestor_cluster_ids = ancestor_cluster_ids
         self._replaces_old_groups = replace
 
     async def commit_new_table(
@@ -159,8 +160,8 @@ class RestoreConfirmation:
         )
         _require_home_cluster(home, addresses)
         old_table, clusters = await self._discover_clusters(home, addresses, deadline)
-        new_groups = self._validate_and_find_new_groups(old_table, clusters)
-        if not new_groups:
+        restored_groups = self._validate_and_find_new_groups(old_table, clusters)
+        if not restored_groups:
             if all(cluster.is_store_member for cluster in clusters.values()):
                 raise ChangeRefused(
                     "all groups are serving, so there is nothing to confirm. If a restored one is elsewhere, "
@@ -171,7 +172,7 @@ class RestoreConfirmation:
         try:
             reports = await self._adopt_clusters(old_table, clusters, deadline)
             if self._replaces_old_groups:
-                await self._fence_old_incarnations(old_table, new_groups, deadline)
+                await self._fence_old_incarnations(old_table, restored_groups, deadline)
             table = await self._change_table(
                 lambda current: self._build_new_table(current, old_table, clusters, reports), deadline
             )
@@ -180,20 +181,20 @@ class RestoreConfirmation:
             error.outcome = Outcome.UNKNOWN
             raise
         shards_by_group = {
-            name: report.shards.local_shards for name, report in reports.items() if name in new_groups
+            name: report.shards.local_shards for name, report in reports.items() if name in restored_groups
         }
-        incomplete = [
+        incomplete_shards = [
             shard
             for shard, owner in enumerate(table.owners)
             if owner.group in shards_by_group and not shards_by_group[owner.group][shard].has_complete_copy
         ]
         logger.warning(
             "Restore confirmed",
-            groups=new_groups,
+            groups=restored_groups,
             replace=self._replaces_old_groups,
-            incomplete_shards=incomplete,
+            incomplete_shards=incomplete_shards,
         )
-        return ConfirmationResult(table, incomplete)
+        return ConfirmationResult(table, incomplete_shards)
 
     # -- discovering and validating clusters ---------------------------------------------------------------
 
@@ -257,14 +258,14 @@ class RestoreConfirmation:
         """Return this store's latest table, preferring the tables of live groups to those from backups."""
         # A group's id is the cluster id of its first incarnation. If this cluster's backup predates sharding,
         # it has no group id, so any of its ancestors may have become the home cluster.
-        home_ids = self._ancestor_cluster_ids if home.membership is None else [home.membership.group_id]
+        home_group_ids = self._ancestor_cluster_ids if home.membership is None else [home.membership.group_id]
         ranked_tables = []
         for cluster in (home, *others):
             table = cluster.table
             if table is None:
                 continue
             is_of_this_store = (
-                table.groups[table.home].id in home_ids
+                table.groups[table.home].id in home_group_ids
                 or table.home_incarnation in self._ancestor_cluster_ids
             )
             if is_of_this_store:
@@ -278,23 +279,23 @@ class RestoreConfirmation:
     def _validate_and_find_new_groups(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
     ) -> list[str]:
-        """Return the names of the groups whose clusters differ from those in ``old_table``.
+        """Return the names of the groups with a new cluster: a restored one, or an empty replacement.
 
         Raises ``ChangeRefused`` if the clusters can't form a store.
         """
-        home_id = clusters[old_table.home].state.cluster_id
-        new_groups = [
+        home_incarnation = clusters[old_table.home].state.cluster_id
+        restored_groups = [
             name
             for name, cluster in clusters.items()
             if old_table.find_group_name(cluster.state.cluster_id) != name
         ]
         for name, cluster in clusters.items():
-            if reason := self._find_rejection_reason(old_table, name, cluster, home_id):
+            if reason := self._find_rejection_reason(old_table, name, cluster, home_incarnation):
                 raise ChangeRefused(f"nothing was changed: the cluster at {','.join(cluster.urls)} {reason}")
-        if new_groups and not self._replaces_old_groups:
-            if live := [name for name in clusters if name not in new_groups]:
+        if restored_groups and not self._replaces_old_groups:
+            if live := [name for name in clusters if name not in restored_groups]:
                 raise ChangeRefused(
-                    f"nothing was changed: {', '.join(new_groups)} would serve together with "
+                    f"nothing was changed: {', '.join(restored_groups)} would serve together with "
                     f"{', '.join(live)} of the running store. To replace the old groups permanently, add "
                     "--replace. For a separate store, restore all groups, and name them with "
                     "--group NAME=URLS"
@@ -304,15 +305,12 @@ class RestoreConfirmation:
                     f"nothing was changed: the cluster for {unsharded[0]} was not restored from a backup of "
                     "this store. To use it anyway, add --replace"
                 )
-        return new_groups
+        return restored_groups
 
     def _find_rejection_reason(
-        self, old_table: ShardOwnerTable, name: str, cluster: DiscoveredCluster, home_id: str
+        self, old_table: ShardOwnerTable, name: str, cluster: DiscoveredCluster, home_incarnation: str
     ) -> str | None:
-        """Return why ``cluster`` can't serve as the group ``name``, or None if it can.
-
-        ``home_id`` is the id of the local cluster.
-        """
+        """Return why ``cluster`` can't serve as the group ``name``, or None if it can."""
         membership = cluster.membership
         table_entry = old_table.groups.get(name)
         cluster_id = cluster.state.cluster_id
@@ -321,20 +319,24 @@ class RestoreConfirmation:
             return "was permanently replaced. Restore it again"
         if membership is None:
             is_home_from_unsharded_backup = name == old_table.home
-            can_replace_lost_group = cluster.is_empty and table_entry is not None and cluster_id != home_id
+            can_replace_lost_group = (
+                cluster.is_empty and table_entry is not None and cluster_id != home_incarnation
+            )
             if is_home_from_unsharded_backup or can_replace_lost_group:
                 return None
             return f"is neither group {name}, nor an empty cluster that could replace it"
 
         if table_entry is None:
             # The group was removed after its backup, so the table has no group id to compare.
-            ids_match = membership.store_id == old_table.store_id or membership.home_incarnation == home_id
+            ids_match = (
+                membership.store_id == old_table.store_id or membership.home_incarnation == home_incarnation
+            )
         else:
             ids_match = membership.group_id == table_entry.id
         if membership.name != name or not ids_match:
             return f"is not group {name} of this store"
 
-        follows_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_id)
+        follows_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_incarnation)
         can_be_adopted = membership.status is GroupStatus.WAITING and not follows_other_home
         is_already_in_table = old_table.find_group_name(cluster_id) == name
         if can_be_adopted or is_already_in_table:
@@ -355,7 +357,7 @@ class RestoreConfirmation:
         If this home cluster was restored, the shard states no longer change afterwards, because the groups
         now reject the commands of the old home cluster.
         """
-        home_id = clusters[old_table.home].state.cluster_id
+        home_incarnation = clusters[old_table.home].state.cluster_id
         store_id = self._choose_store_id(old_table, clusters)
         # The revision that the clusters skip ahead to, past any that clients may remember from an old group.
         start_revision = max(cluster.state.restored_revision for cluster in clusters.values())
@@ -376,7 +378,7 @@ class RestoreConfirmation:
                 step = steps.Join(
                     name, store_id, old_table.groups[name].id, old_table.first_lease, start_revision
                 )
-            await apply_sharding_step_or_raise(cluster.client, home_id, step, deadline=deadline)
+            await apply_sharding_step_or_raise(cluster.client, home_incarnation, step, deadline=deadline)
         reports = await fetch_group_reports(
             {name: cluster.client for name, cluster in clusters.items()}, deadline
         )
@@ -396,7 +398,7 @@ class RestoreConfirmation:
         ``current_table`` is the home cluster's table. ``old_table`` is the table that ``clusters`` were
         validated against.
         """
-        home_id = clusters[old_table.home].state.cluster_id
+        home_incarnation = clusters[old_table.home].state.cluster_id
         groups = {
             name: GroupEntry(reports[name].shards.membership.group_id, cluster.state.cluster_id, cluster.urls)
             for name, cluster in clusters.items()
@@ -405,7 +407,7 @@ class RestoreConfirmation:
         if current_ids == _collect_cluster_ids(groups):
             # A concurrent run of the same command has already stored this table.
             return current_table
-        is_home_restored = current_table.home_incarnation != home_id
+        is_home_restored = current_table.home_incarnation != home_incarnation
         if not is_home_restored and current_ids != _collect_cluster_ids(old_table.groups):
             raise ChangeRefused("the groups were changed concurrently")
 
@@ -428,7 +430,7 @@ class RestoreConfirmation:
         )
 
     async def _fence_old_incarnations(
-        self, old_table: ShardOwnerTable, new_groups: Sequence[str], deadline: float
+        self, old_table: ShardOwnerTable, restored_groups: Sequence[str], deadline: float
     ) -> None:
         """Fence the old incarnations that respond, so that they permanently stop serving.
 
@@ -436,7 +438,7 @@ class RestoreConfirmation:
         """
         probe_deadline = _compute_probe_deadline(deadline)
         old_identities = {
-            name: old_table.group_identity(name) for name in new_groups if name in old_table.groups
+            name: old_table.group_identity(name) for name in restored_groups if name in old_table.groups
         }
         _, errors = await gather_group_calls(
             {

@@ -33,7 +33,7 @@ class ShardStats(NamedTuple):
     bytes: int
 
 
-EMPTY_SHARD_STATS = ShardStats(0, 0, 0)
+EMPTY_SHARD_STATS = ShardStats(requests=0, keys=0, bytes=0)
 
 
 def combine_shard_stats(stats_per_node: Iterable[Sequence[int]]) -> ShardStats:
