@@ -97,15 +97,17 @@ async def get_activity(request: Request) -> Response:
 
 def _build_local_report(request: Request) -> ActivityReport:
     stats = request.context.request_metrics.stats
-    node = request.database.service.node_id
-    name = _qualify_node_name(request, node)
+    node_id = request.database.service.node_id
+    qualified_name = _qualify_node_name(request, node_id)
     users, clients, prefixes = map(stats.most_common, DIMENSIONS)
-    slow_requests = [msgspec.structs.replace(slow_request, node=name) for slow_request in stats.slow_requests]
-    disk_warning = request.database.node.brief_status().get("warnings", {}).get(f"{node}/disk_slow")
+    slow_requests = [
+        msgspec.structs.replace(slow_request, node=qualified_name) for slow_request in stats.slow_requests
+    ]
+    disk_warning = request.database.node.brief_status().get("warnings", {}).get(f"{node_id}/disk_slow")
     # The warning reads "Slow disk on NODE: ...". Substitute the qualified name.
-    warnings = [disk_warning.replace(f" {node}:", f" {name}:")] if disk_warning else []
+    warnings = [disk_warning.replace(f" {node_id}:", f" {qualified_name}:")] if disk_warning else []
     return ActivityReport(
-        nodes={name: stats.count_recent_requests()},
+        nodes={qualified_name: stats.count_recent_requests()},
         users=users,
         clients=clients,
         prefixes=prefixes,
@@ -114,10 +116,10 @@ def _build_local_report(request: Request) -> ActivityReport:
     )
 
 
-def _qualify_node_name(request: Request, node: str) -> str:
+def _qualify_node_name(request: Request, node_id: str) -> str:
     """Prefix a member's id with this cluster's group, if any, because ids are only unique within a group."""
     shards = request.database.sharding.shards
-    return node if shards is None else f"{shards.group_name}/{node}"
+    return node_id if shards is None else f"{shards.group_name}/{node_id}"
 
 
 def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
@@ -162,26 +164,28 @@ def _merge_reports(reports: Sequence[ActivityReport]) -> ActivityReport:
     def sum_counts(dimension: Dimension) -> Counter[str]:
         return sum((Counter[str](getattr(report, dimension)) for report in reports), Counter[str]())
 
-    nodes = Counter({name: requests for report in reports for name, requests in report.nodes.items()})
-    slow = sorted(
+    requests_by_node = Counter(
+        {name: requests for report in reports for name, requests in report.nodes.items()}
+    )
+    slow_requests = sorted(
         (request for report in reports for request in report.slow), key=lambda request: request.time
     )
     return ActivityReport(
-        nodes=dict(nodes.most_common()),
+        nodes=dict(requests_by_node.most_common()),
         users=dict(sum_counts("users").most_common(_MAX_TOP_ENTRIES)),
         clients=dict(sum_counts("clients").most_common(_MAX_TOP_ENTRIES)),
         prefixes=_select_top_prefixes(sum_counts("prefixes")),
-        slow=slow[-MAX_SLOW_REQUESTS:],
+        slow=slow_requests[-MAX_SLOW_REQUESTS:],
         warnings=[warning for report in reports for warning in report.warnings],
     )
 
 
-def _select_top_prefixes(prefixes: Counter[str]) -> dict[str, int]:
+def _select_top_prefixes(requests_by_prefix: Counter[str]) -> dict[str, int]:
     """Return the busiest prefixes, omitting any prefix whose requests nearly all go to one longer prefix.
 
     For example, if ``app/`` has 100 requests and ``app/users/`` has 95 of them, ``app/`` is omitted.
     """
-    busiest = prefixes.most_common(_MAX_CANDIDATE_PREFIXES)
+    busiest = requests_by_prefix.most_common(_MAX_CANDIDATE_PREFIXES)
 
     def is_redundant(prefix: str, requests: int) -> bool:
         longer_prefix_counts = (

@@ -15,15 +15,14 @@ from raftkv.database import Database
 from raftkv.database.status import NodeStatus
 
 
-def select_internal_urls(database: Database, status: NodeStatus, host: str) -> dict[str, str]:
-    """Return the members' internal URLs by node id, or {} if the client needs the advertised URLs.
-
-    ``status`` is this node's status, and ``host`` is the request's ``Host`` header.
-    """
-    if "internal_url" not in status or not _is_internal_client(host, status["url"], status["internal_url"]):
+def select_internal_urls(database: Database, local_status: NodeStatus, host_header: str) -> dict[str, str]:
+    """Return the members' internal URLs by node id, or {} if the client needs the advertised URLs."""
+    if "internal_url" not in local_status or not _is_internal_client(
+        host_header, local_status["url"], local_status["internal_url"]
+    ):
         return {}
     statuses = {peer.node: peer.status or {} for peer in database.node.peers()}
-    statuses[status["node"]] = status
+    statuses[local_status["node"]] = local_status
     return {
         node: url
         for node, node_status in statuses.items()
@@ -31,17 +30,17 @@ def select_internal_urls(database: Database, status: NodeStatus, host: str) -> d
     }
 
 
-def _is_internal_client(host: str, advertised_url: str, internal_url: str) -> bool:
+def _is_internal_client(host_header: str, advertised_url: str, internal_url: str) -> bool:
     """Return whether the ``Host`` header shows that the client connected to the internal port.
 
     If the internal and advertised port numbers are equal, a loopback host indicates the published port.
     """
     try:
-        target = urlsplit(f"//{host}")
-        if target.port != urlsplit(internal_url).port:
+        requested_url = urlsplit(f"//{host_header}")
+        if requested_url.port != urlsplit(internal_url).port:
             return False
-        if target.port != urlsplit(advertised_url).port:
+        if requested_url.port != urlsplit(advertised_url).port:
             return True
-        return not Address(target.hostname or "", port=0).is_loopback
+        return not Address(requested_url.hostname or "", port=0).is_loopback
     except ValueError:
         return False

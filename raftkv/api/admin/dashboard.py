@@ -117,7 +117,7 @@ async def get_overview(request: Request) -> Response:
 def _describe_user(session: Session | None) -> dict[str, Any]:
     """Return the user's name and permitted key ranges. Without a session, access is unrestricted."""
     access = ADMIN_PERMISSIONS if session is None else session.permissions
-    permissions = {
+    ranges_by_action = {
         action.value: [
             encode_text_or_base64("start", to_client_key(start))
             | ({} if end is None else encode_text_or_base64("end", to_client_key(end)))
@@ -126,4 +126,4 @@ def _describe_user(session: Session | None) -> dict[str, Any]:
         for action in KEY_ACTIONS
     }
     name = None if session is None else session.user
-    return {"name": name, "is_admin": access.is_admin, "permissions": permissions}
+    return {"name": name, "is_admin": access.is_admin, "permissions": ranges_by_action}

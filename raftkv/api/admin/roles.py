@@ -168,8 +168,8 @@ async def _grant_or_revoke_permission(
     accounts = request.database.accounts
     name = request[_ROLE_NAME]
     permission = _parse_permission(await request.parse_body(PermissionRequest, _MAX_DOCUMENT_BYTES))
-    # A placeholder. ``update_role`` calls ``compute_permissions`` again after each conflict, so the last
-    # result is the one that was stored.
+    # ``compute_permissions`` overwrites this placeholder. ``update_role`` calls it again after each conflict,
+    # so its last result is the one that was stored.
     updated_role = account_rows.Role(name, ())
 
     def compute_permissions(current_role: account_rows.Role | None) -> Iterable[permissions.Permission]:
@@ -202,6 +202,7 @@ def _parse_permission(requested: PermissionRequest) -> permissions.Permission:
     """Convert a requested permission to its internal form, which has a range of stored keys."""
     actions = frozenset(requested.actions)
     if Action.ADMIN in actions:
+        # The two differ if the request sets any field besides ``actions``.
         selects_keys = requested != PermissionRequest(actions=requested.actions)
         if selects_keys or len(actions) > 1:
             raise BadRequest("admin allows everything: give no other actions, and no keys")

@@ -184,10 +184,11 @@ async def put_user(request: Request) -> Response:
     accounts = request.database.accounts
     name = request[_USER_NAME]
     body = await request.parse_body(PutUserRequest)
+    # None keeps the user's current roles.
     roles = None if body.roles is UNSET else body.roles
     password = body.password
-    # The conventions differ. In the request, UNSET keeps the current password, and None removes it. For
-    # ``accounts.put_user``, None keeps it, and "" removes it.
+    # In the request, UNSET keeps the current password, and None removes it. For ``accounts.put_user``, None
+    # keeps it, and "" removes it.
     password_hash: str | None = None
     if password is None:
         password_hash = ""

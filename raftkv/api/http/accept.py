@@ -87,8 +87,8 @@ def get_preferred_media_types(accept: str) -> tuple[str, ...]:
         for media_range in parse_media_ranges(accept)
         if media_range.weight and media_range.name != _PROBLEM_JSON
     ]
-    highest = max((media_range.weight for media_range in ranges), default=0.0)
-    return tuple(media_range.name for media_range in ranges if media_range.weight == highest)
+    highest_weight = max((media_range.weight for media_range in ranges), default=0.0)
+    return tuple(media_range.name for media_range in ranges if media_range.weight == highest_weight)
 
 
 @lru_cache(maxsize=128)

@@ -6,7 +6,7 @@ A request goes through these steps:
    its own ``RequestCredentials``. Permissions are checked by the database view that ``admit`` returns.
 2. ``AdmissionController.acquire_request_slot`` limits the user's concurrent requests. The slot is held until
    ``release_request_slot``. Only etcd's API skips this step.
-3. A ``MemoryReservation`` tracks the request's memory until ``release``.
+3. A ``RequestMemoryTracker`` counts the request's memory until ``release_all``.
 4. ``RequestMetrics`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
 An admitted request may carry nested requests, such as the messages of a stream. For these,
@@ -29,7 +29,7 @@ from raftkv.database.authorized import UserDatabase
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 
-# How long a status request (``shows_state``) waits for the accounts to catch up.
+# How long a status request waits for the accounts to catch up.
 _STATUS_TIMEOUT_S = 0.5
 
 
@@ -92,7 +92,7 @@ class AdmissionController:
         """Authenticate a request, and return a view of the database with the user's permissions.
 
         If this node may have missed account changes, it first catches up, for at most ``timeout_s``. A
-        request for node or cluster status (``shows_state``) waits only briefly, and needs no quorum unless
+        request that ``reports_status`` of the node or cluster waits only briefly, and needs no quorum unless
         its credentials require an account lookup (decision 119).
 
         While ``accounts.allows_anonymous`` is true, this returns the unrestricted database, so callers may
@@ -128,18 +128,19 @@ class AdmissionController:
         # rejection, catch up and retry once.
         version_at_first_attempt = accounts.version
         try:
-            database = await credentials.authenticate(deadline)
+            user_database = await credentials.authenticate(deadline)
         except (Unauthenticated, PermissionDenied):
             # Password hashing may have used up the timeout. If the leader is reachable, restart the timeout,
-            # so that a wrong password isn't reported as a timeout.
+            # so that a wrong password isn't reported as a timeout. Accounts are only recent enough for a
+            # write if this node has heard from the leader recently.
             has_recent_leader_contact = accounts.can_check_credentials(for_write=True)
             if has_recent_leader_contact:
                 deadline = asyncio.get_running_loop().time() + timeout_s
 
             # The credentials may have been created since this node last heard from a leader.
             accounts_may_be_stale = credentials.may_be_newly_created() or not has_recent_leader_contact
-            has_caught_up = must_catch_up
-            if accounts_may_be_stale and not has_caught_up and credentials.needs_account_lookup():
+            caught_up_before_attempt = must_catch_up
+            if accounts_may_be_stale and not caught_up_before_attempt and credentials.needs_account_lookup():
                 await self._catch_up_accounts(deadline)
 
             # In a sharded store, they may also have been created since the last sync with the home cluster.
@@ -150,14 +151,14 @@ class AdmissionController:
             # second guess.
             if accounts.version == version_at_first_attempt:
                 raise
-            database = await credentials.authenticate(deadline)
+            user_database = await credentials.authenticate(deadline)
 
         # 3. Require a role, and apply the user's limits, if it has any.
-        session = database.session
+        session = user_database.session
         session.require_any_role()
         if session.usage is not None:
             enforce_user_limits(session.usage, connection)
-        return database
+        return user_database
 
     async def _catch_up_accounts(self, deadline: float) -> None:
         """Wait until this node has applied all committed account changes."""

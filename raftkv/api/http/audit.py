@@ -78,15 +78,15 @@ class AuditRecord:
 class AuditLog:
     """Writes the audit log of one node. Use it only from the node's event loop."""
 
-    def __init__(self, path: Path, node: str) -> None:
+    def __init__(self, path: Path, node_id: str) -> None:
         self._path = path
-        self._node_id = node
+        self._node_id = node_id
         self._buffered_lines: list[bytes] = []
         self._buffered_bytes = 0
         # Records that were dropped or couldn't be written. The next batch reports their number.
         self._lost_record_count = 0
 
-        # The number of unauthenticated records in the one-second window starting at ``_window_start_s``.
+        # The number of unauthenticated records in the current one-second window.
         self._anonymous_record_count = 0
         self._window_start_s = 0.0
         self._flush_task: asyncio.Task[None] | None = None
@@ -166,13 +166,13 @@ class AuditLog:
             self._buffered_bytes = 0
             lost_count = self._lost_record_count
             self._lost_record_count = 0
-            trailer = (
+            lost_records_line = (
                 msgspec.json.encode({"node": self._node_id, "lost_records": lost_count}) + b"\n"
                 if lost_count
                 else b""
             )
             try:
-                await self._append_all(b"".join(lines) + trailer)
+                await self._append_all(b"".join(lines) + lost_records_line)
             except OSError as error:
                 logger.error("Audit records lost", path=str(self._path), reason=str(error))
                 self._lost_record_count += lost_count + len(lines)
@@ -180,6 +180,7 @@ class AuditLog:
 
     async def _append_all(self, data: bytes) -> None:
         """Append ``data``. For a pipe, keep trying until the log is closed. Raises ``OSError``."""
+        # Each attempt returns the part that is still unwritten.
         while data := await asyncio.to_thread(_append_to_file, self._path, data):
             if self._closing.is_set():
                 raise TimeoutError("the pipe wasn't read in time")

@@ -60,8 +60,9 @@ class RequestAuthenticator:
         self.database = database
         self._credential_verifier = Authenticator(database.accounts)
 
-        # Keyed by the ``Authorization`` header value, ``_COMMON_NAME_PREFIX`` plus a certificate's common
-        # name, ``_NODE_CERTIFICATE_KEY``, or ``_ETCD_LOGIN_PREFIX`` plus a token that was sent to etcd's API.
+        # The key is one of: the ``Authorization`` header value; ``_NODE_CERTIFICATE_KEY``;
+        # ``_COMMON_NAME_KEY_PREFIX`` plus a certificate's common name; ``_ETCD_TOKEN_KEY_PREFIX`` plus a
+        # token that was sent to etcd's API.
         self._database_cache: dict[str, UserDatabase] = {}
 
     def _get_cached_database(self, headers: MultiMapping[str]) -> UserDatabase | None:
@@ -226,8 +227,7 @@ class RequestAuthenticator:
         """
         login_tokens = self.database.etcd_tokens
         is_login_token = token.startswith(ETCD_LOGIN_PREFIX)
-        # ``validate_and_touch_token`` returns whether the token is known and unexpired, and resets its idle
-        # timer.
+        # Touching a token resets its idle timer.
         if is_login_token and not login_tokens.validate_and_touch_token(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)
@@ -249,7 +249,7 @@ class RequestAuthenticator:
     def _authenticate_cached(
         self, cache_key: str, create_session: Callable[..., Session], *args: str
     ) -> UserDatabase:
-        """Return the cached database if its session is valid, or else cache ``create_session(*args)``."""
+        """Return the cached database if its session is valid, or cache one for ``create_session(*args)``."""
         cached = self._database_cache.get(cache_key)
         if cached is not None and cached.session.is_valid:
             return cached
@@ -263,16 +263,16 @@ class RequestAuthenticator:
 
 
 class HttpCredentials:
-    """Implements ``admission.RequestCredentials`` for HTTP. Stores the user in the audit ``record``."""
+    """Implements ``admission.RequestCredentials`` for HTTP. Stores the user in ``audit_record``."""
 
     __slots__ = ("_audit_record", "_authenticator", "_http")
 
     def __init__(
-        self, authenticator: RequestAuthenticator, http: web.BaseRequest, record: AuditRecord
+        self, authenticator: RequestAuthenticator, http: web.BaseRequest, audit_record: AuditRecord
     ) -> None:
         self._authenticator = authenticator
         self._http = http
-        self._audit_record = record
+        self._audit_record = audit_record
 
     def needs_account_lookup(self) -> bool:
         return self._authenticator.needs_account_lookup(self._http)
@@ -344,6 +344,7 @@ def _parse_basic_auth(credentials: str) -> tuple[str, str]:
     try:
         name, separator, password = b64decode(credentials.strip(), validate=True).decode().partition(":")
     except (binascii.Error, ValueError):
+        # Rejected below, like credentials without a colon.
         separator = ""
     if not separator:
         raise Unauthenticated(f"{AUTHORIZATION_HEADER}: Basic must be followed by USER:PASSWORD in base64")

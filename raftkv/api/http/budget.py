@@ -64,9 +64,9 @@ class ByteBudget:
         """Whether any large read is waiting for memory."""
         return bool(self.client_pool.waiters or self.forwarded_pool.waiters)
 
-    def adjust_used_bytes(self, change_bytes: int) -> None:
-        """Add ``change_bytes``, which may be negative, to the memory in use."""
-        self.used_bytes += change_bytes
+    def adjust_used_bytes(self, delta_bytes: int) -> None:
+        """Add ``delta_bytes``, which may be negative, to the memory in use."""
+        self.used_bytes += delta_bytes
         self.is_exhausted = self.used_bytes >= self._limit_bytes
 
     def charge_user(self, user: str, size_bytes: int) -> None:

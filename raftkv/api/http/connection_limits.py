@@ -57,17 +57,17 @@ _CLEANUP_BATCH_SIZE = 32
 # A batch grows to 1/128 of the backlog if that is larger, so that cleanup keeps up with any disconnect rate.
 _CLEANUP_BACKLOG_DIVISOR = 128
 
-# Maximum connections held open for a 503 response, because they use reserved file descriptors.
+# A connection above the limit *lingers*: it is held open for a 503 response. Only a few may linger, because
+# they use reserved file descriptors.
 _MAX_REJECTED_CONNECTIONS = 32
-# How long such a connection is held open.
 _REJECTION_LINGER_S = 2.0
 
-# The SO_LINGER value that makes the kernel discard unsent data on close.
+# A ``struct linger`` with a timeout of 0, which makes the kernel discard unsent data on close.
 _LINGER_RESET = struct.pack("ii", 1, 0)
 
 
 class ClientConnection(Protocol):
-    """A client connection over HTTP/1 (``connection.HttpConnection``) or gRPC."""
+    """What ``ConnectionRegistry`` needs from an HTTP/1 (``connection.HttpConnection``) or gRPC connection."""
 
     has_sent_nothing: bool
     # Whether the connection carries a watch or another long-running stream. Always False for gRPC.
@@ -126,7 +126,7 @@ class ConnectionRegistry:
         self.accepts_websockets = limits.websocket
         self.budget = ByteBudget(limits.max_buffer_bytes)
 
-        # The number of open connections above the limit. See ``OverloadRejectionProtocol``.
+        # Maintained by ``OverloadRejectionProtocol``.
         self.open_rejected_count = 0
         self._limits = limits
         self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
@@ -218,12 +218,12 @@ class ConnectionRegistry:
         longest_idle = nsmallest(
             _CLOSE_BATCH_SIZE, idle_since_by_connection, key=idle_since_by_connection.__getitem__
         )
-        closed = [connection for connection in longest_idle if connection.evict_if_idle()]
-        if closed:
+        evicted = [connection for connection in longest_idle if connection.evict_if_idle()]
+        if evicted:
             logger.info(
-                "Closed idle connections to accept new ones", closed=len(closed), connections=len(self)
+                "Closed idle connections to accept new ones", closed=len(evicted), connections=len(self)
             )
-        for connection in closed:
+        for connection in evicted:
             self.unregister(connection)
 
     # -- unread responses ----------------------------------------------------------------------------------
@@ -300,15 +300,15 @@ class ConnectionRegistry:
         Connections with the least unread data come first. For example, if paused streams may hold 64 MiB, and
         three connections have 10, 20 and 40 MiB unread, the first two are exempt.
         """
-        unread_sizes = {
+        unread_by_connection = {
             connection: stall.unread_bytes
             for connection, stall in self._stalls.items()
             if connection.has_pausable_streams
         }
         exempt = set()
         available_bytes = self.budget.max_paused_stream_bytes
-        for connection in sorted(unread_sizes, key=unread_sizes.__getitem__):
-            available_bytes -= unread_sizes[connection]
+        for connection in sorted(unread_by_connection, key=unread_by_connection.__getitem__):
+            available_bytes -= unread_by_connection[connection]
             if available_bytes >= 0:
                 exempt.add(connection)
         return exempt

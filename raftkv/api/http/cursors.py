@@ -51,24 +51,24 @@ class PageCursor(NamedTuple):
     @staticmethod
     def parse(raw_cursor: bytes, _: ApiLimits) -> PageCursor:
         """Parse the output of ``encode``. Raises ``BadRequest`` if the cursor is invalid."""
-        position, *encoded_points = raw_cursor.split(b".")
+        encoded_head, *encoded_points = raw_cursor.split(b".")
         try:
-            data, *lookahead = map(_decode_base64, position.split(b"~", 1))
+            position, *lookahead_keys = map(_decode_base64, encoded_head.split(b"~", 1))
             points = tuple(PointInTime.parse(decode_utf8_lossy(point)) for point in encoded_points)
         except (binascii.Error, ValueError, BadRequest):
             # Rejected by the check below.
-            data = b""
-            lookahead = []
+            position = b""
+            lookahead_keys = []
             points = ()
-        direction = data[:1]
-        if direction not in (b"F", b"R") or len(data) < _HEADER_BYTES:
+        direction = position[:1]
+        if direction not in (b"F", b"R") or len(position) < _HEADER_BYTES:
             raise BadRequest("the cursor is invalid; start again without it")
         return PageCursor(
-            bound=data[_HEADER_BYTES:],
+            bound=position[_HEADER_BYTES:],
             reverse=direction == b"R",
-            revision=int.from_bytes(data[1:_HEADER_BYTES], "big"),
+            revision=int.from_bytes(position[1:_HEADER_BYTES], "big"),
             points_in_time=points,
-            lookahead_key=lookahead[0] if lookahead else None,
+            lookahead_key=lookahead_keys[0] if lookahead_keys else None,
         )
 
     def clamp_to_range(self, start: bytes, end: bytes | None) -> bytes:

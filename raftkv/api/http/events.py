@@ -50,8 +50,8 @@ class StreamEvent:
         """
         if media_type == NDJSON:
             if not self._encoded_ndjson:
-                head = {"event": self.name} | ({} if self.id is None else {"id": self.id})
-                self._encoded_ndjson = msgspec.json.encode(head | to_jsonable(self.data)) + b"\n"
+                metadata = {"event": self.name} | ({} if self.id is None else {"id": self.id})
+                self._encoded_ndjson = msgspec.json.encode(metadata | to_jsonable(self.data)) + b"\n"
             return self._encoded_ndjson
         if not self._encoded_sse:
             prefix = f"event: {self.name}\n" if self.id is None else f"id: {self.id}\nevent: {self.name}\n"

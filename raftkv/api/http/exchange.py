@@ -47,25 +47,25 @@ class HttpExchange:
     is_long_running = False
 
     def __init__(
-        self, http: web.BaseRequest, connection: HttpConnection, budget: ByteBudget, record: AuditRecord
+        self, http: web.BaseRequest, connection: HttpConnection, budget: ByteBudget, audit_record: AuditRecord
     ) -> None:
         # Use ``http`` to identify the client, and the fields below to read the request. For a socket call,
         # ``http`` is the WebSocket handshake.
         self.http = http
         self.method: str = http.method
         self.headers: MultiMapping[str] = http.headers
-        self.raw_path = record.path
+        self.raw_path = audit_record.path
         self.raw_query = http.rel_url.raw_query_string
 
         # The percent-encoded path for routing. It equals ``raw_path``, except that the dispatcher rewrites
         # the proxy-safe form ``/v1/named/kv/-?name=KEY`` to ``/v1/kv/KEY``.
-        self.path = record.path
+        self.path = audit_record.path
         self.connection = connection
         # The request's part of the byte budget, which is the node's limit on memory for clients.
         self.memory = MemoryReservation(budget, is_forwarded=FORWARDED_HEADER in http.headers)
 
-        # Written only if the audit log is enabled.
-        self.audit_record = record
+        # Always collected, but only logged if the audit log is enabled.
+        self.audit_record = audit_record
 
         # Headers to add to the response, even to an error response.
         self.extra_headers: Headers = {}

@@ -59,10 +59,10 @@ def to_jsonable(value: Any) -> Any:
     """
     if type(value) is list:
         return _try_decode_bytes_in_bulk(value) or [to_jsonable(element) for element in value]
-    if not (names := _find_fields_to_convert(value.__class__)):
+    if not (fields_to_convert := _find_fields_to_convert(value.__class__)):
         return value
     fields = msgspec.structs.asdict(value)
-    for name in names:
+    for name in fields_to_convert:
         field_value = fields[name]
         if type(field_value) is bytes:
             # The result has one entry: either ``{NAME: text}`` or ``{NAME_base64: base64}``.
@@ -101,13 +101,13 @@ def _try_decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
     if len(classes) != 1:
         return None
     cls = classes.pop()
-    names = _find_fields_to_convert(cls)
-    if not names:
+    fields_to_convert = _find_fields_to_convert(cls)
+    if not fields_to_convert:
         return None
     rows = map(msgspec.structs.astuple, documents)
     transposed = zip(*rows, strict=True)
     columns = dict(zip(cls.__struct_fields__, transposed, strict=True))
-    for name in names:
+    for name in fields_to_convert:
         column = columns[name]
         has_only_bytes = set(map(type, column)) == {bytes}
         if not has_only_bytes or max(map(len, column)) > ALWAYS_TEXT_BYTES:
@@ -229,13 +229,17 @@ def check_browser_body_type(headers: MultiMapping[str]) -> None:
         )
 
 
-def parse_document(headers: MultiMapping[str], body: bytes, cls: type[D]) -> D:
-    """Parse a request body as ``cls``. Raises ``BadRequest``, which names the invalid field."""
+def parse_document(headers: MultiMapping[str], body: bytes, document_type: type[D]) -> D:
+    """Parse a request body as ``document_type``. Raises ``BadRequest``, which names the invalid field."""
     is_msgpack = get_body_media_type(headers) == MSGPACK
     try:
-        return msgspec.msgpack.decode(body, type=cls) if is_msgpack else msgspec.json.decode(body, type=cls)
+        return (
+            msgspec.msgpack.decode(body, type=document_type)
+            if is_msgpack
+            else msgspec.json.decode(body, type=document_type)
+        )
     except msgspec.ValidationError as error:
-        raise _build_validation_error(str(error)[:_MAX_REASON_CHARS], cls) from None
+        raise _build_validation_error(str(error)[:_MAX_REASON_CHARS], document_type) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         reason = str(error)[:_MAX_REASON_CHARS]
     except RecursionError:

@@ -1,13 +1,14 @@
 """Per-request memory accounting for all APIs. The node-wide limit, the byte budget, is in ``budget.py``.
 
-Memory that is already in use counts towards the byte budget. ``charge_to_user`` also counts it towards a
-user's share, and raises at either limit. ``add_received_bytes`` and ``add_response_bytes`` never fail.
+Memory that is already in use is *charged* to the byte budget. ``adjust_received_bytes`` and
+``adjust_response_bytes`` do only that, and never fail. ``charge_to_user`` also charges a user's share of the
+budget, and raises at either limit.
 
 Memory that a large read is about to use is *reserved* from a pool, in FIFO order (decision 72). For example,
 to list 4 MiB of keys while the pool has only 1 MiB free:
 
 - The handler calls ``reserve`` as soon as it knows the size, and before it has changed anything.
-- ``MemoryUnavailable`` unwinds the handler, which frees the data that it has read.
+- ``MemoryUnavailableError`` unwinds the handler, which frees the data that it has read.
 - The server waits for the 4 MiB in ``wait_and_reserve``. (A stream calls this itself, between events.)
 - The server calls the handler again. The request now holds the 4 MiB, so ``reserve`` succeeds.
 
@@ -55,7 +56,7 @@ class MemoryUnavailable(Exception):
 
 
 class MemoryReservation:
-    """Tracks the memory that one request or stream uses and reserves. The owner must call ``release``."""
+    """Tracks the memory that one request or stream uses and reserves. The owner must call ``release_all``."""
 
     # Class-level defaults, because most requests never change these counters.
     reserved_bytes = 0
@@ -63,7 +64,7 @@ class MemoryReservation:
     response_bytes = 0
     _charged_bytes = 0
 
-    # The user whose share of the budget ``_charged_bytes`` counts towards.
+    # The user whose share of the budget ``_user_charged_bytes`` counts towards.
     _charged_user = NO_USER
 
     def __init__(self, budget: ByteBudget, *, is_forwarded: bool = False) -> None:
@@ -114,9 +115,9 @@ class MemoryReservation:
     def reserve(self, size_bytes: int) -> None:
         """Reserve at least ``size_bytes`` in total.
 
-        Raises ``MemoryUnavailable`` if the request would have to wait. Because the handler is then called
-        again, it must make its first reservation before it changes anything. Streams use ``wait_and_reserve``
-        instead.
+        Raises ``MemoryUnavailableError`` if the request would have to wait. Because the handler is then
+        called again, it must make its first reservation before it changes anything. Streams use
+        ``wait_and_reserve`` instead.
         """
         if size_bytes > MAX_UNRESERVED_BYTES and not self.try_reserve(size_bytes):
             raise MemoryUnavailable(size_bytes)
@@ -165,6 +166,6 @@ class MemoryReservation:
         self._pool.grant_waiting_reservations()
 
     def release_reservation(self) -> None:
-        """Release the reserved memory. Memory that is in use still counts, until ``release``."""
+        """Release the reserved memory. Memory that is in use stays charged, until ``release_all``."""
         if self.reserved_bytes:
             self.resize_reservation(0)

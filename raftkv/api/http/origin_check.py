@@ -55,22 +55,26 @@ _PRIVATE_SUFFIXES = (".localhost", ".local", ".internal", ".svc")
 
 
 class OriginCheck:
-    """Validates the host, origin and cluster id of requests.
+    """Validates the host, origin and cluster id of requests, and builds CORS responses.
 
-    ``hosts`` are accepted in addition to the cluster's own host names; ``*.example.com`` matches all
-    subdomains. ``origins`` are allowed to make cross-origin requests. In both lists, ``*`` matches
-    everything.
+    ``allowed_hosts`` are accepted in addition to the cluster's own host names; ``*.example.com`` matches all
+    subdomains. ``allowed_origins`` may make cross-origin requests. In both lists, ``*`` matches everything.
     """
 
     def __init__(
-        self, database: NodeDatabase, hosts: tuple[str, ...] = (), origins: tuple[str, ...] = ()
+        self,
+        database: NodeDatabase,
+        allowed_hosts: tuple[str, ...] = (),
+        allowed_origins: tuple[str, ...] = (),
     ) -> None:
         self._database = database
         self._service = database.service
         self._sharding = database.sharding
-        self._allowed_hosts = {host for host in hosts if not host.startswith("*.")}
-        self._allowed_host_suffixes = tuple(host.removeprefix("*") for host in hosts if host.startswith("*."))
-        self._allowed_origins = frozenset(origins)
+        self._allowed_hosts = {host for host in allowed_hosts if not host.startswith("*.")}
+        self._allowed_host_suffixes = tuple(
+            host.removeprefix("*") for host in allowed_hosts if host.startswith("*.")
+        )
+        self._allowed_origins = frozenset(allowed_origins)
 
     def check(self, http: web.BaseRequest) -> None:
         """Reject a request with a disallowed host or origin, or one that is meant for another cluster.
@@ -78,12 +82,12 @@ class OriginCheck:
         Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``.
         """
         headers = http.headers
-        hosts = headers.getall("Host", ())
-        if len(hosts) > 1 or (not hosts and http.version == HttpVersion11):
+        host_headers = headers.getall("Host", ())
+        if len(host_headers) > 1 or (not host_headers and http.version == HttpVersion11):
             raise BadRequest("a request must have one Host header")
         # The host in an absolute request target overrides the Host header (RFC 9112 section 3.2.2).
         is_absolute = not http.raw_path.startswith(("/", "*"))
-        header_host = hosts[0] if hosts else ""
+        header_host = host_headers[0] if host_headers else ""
         host = http.url.raw_authority if is_absolute else header_host
         self._check_host(host)
         is_forbidden_site = is_cross_site(headers, host) and not self._is_origin_allowed(
@@ -100,8 +104,8 @@ class OriginCheck:
         if requested_id != service.cluster_id and not self._sharding.is_current_or_replaced_group(
             requested_id
         ):
-            # This cluster was restored from these clusters, or has replaced them, so they are certainly
-            # wrong. Any other id may belong to a group that this node doesn't know about yet.
+            # An id is certainly wrong if this cluster was restored from that cluster, or has replaced it. Any
+            # other id may belong to a group that this node doesn't know about yet.
             previous_ids = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
             if requested_id not in previous_ids:
                 self._require_initial_catch_up()
@@ -202,8 +206,8 @@ class OriginCheck:
             "Access-Control-Allow-Methods": _ALLOWED_METHODS,
             "Access-Control-Max-Age": str(_PREFLIGHT_MAX_AGE_S),
         }
-        if names := headers.get("Access-Control-Request-Headers"):
-            cors_headers["Access-Control-Allow-Headers"] = names
+        if requested_headers := headers.get("Access-Control-Request-Headers"):
+            cors_headers["Access-Control-Allow-Headers"] = requested_headers
         if "Access-Control-Request-Private-Network" in headers:
             cors_headers["Access-Control-Allow-Private-Network"] = "true"
         return Response(headers=cors_headers if self._is_origin_allowed(headers.get("Origin")) else {})

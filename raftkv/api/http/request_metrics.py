@@ -27,13 +27,9 @@ class RequestMetrics:
         self.started_count = 0
         self.finished_count = 0
 
-    def record_duration(self, method: str, route: str, started_s: float) -> None:
-        """Record the duration of a completed request.
-
-        ``route`` is the metrics label. ``started_s`` is the ``perf_counter`` time at which the request
-        arrived.
-        """
-        self.node_metrics.request_latency[method, route].observe(perf_counter() - started_s)
+    def record_duration(self, method: str, route_label: str, started_at_s: float) -> None:
+        """Record the duration of a request that arrived at the ``perf_counter`` time ``started_at_s``."""
+        self.node_metrics.request_latency[method, route_label].observe(perf_counter() - started_at_s)
 
     def log_request(self, method: str, path: str, status: int) -> None:
         # Checking the level on the standard library's logger is cheaper than calling the structured logger

@@ -51,8 +51,7 @@ _MAX_GAP_S = 1.0
 # The weight of a request that isn't sampled, and is recorded only because it is slow.
 _UNSAMPLED_WEIGHT = 0
 
-# The number of names (of users, clients or key prefixes) reported per dimension. A bucket holds up to twice
-# as many.
+# The number of names reported per ``Dimension``. A bucket holds up to twice as many.
 _TOP_NAMES = 100
 _MAX_NAME_BYTES = 128
 
@@ -118,29 +117,32 @@ class _TimeBucket:
 
 
 class RequestStats:
-    """Statistics on recent client requests to ``node``. ``slow_requests`` is ordered oldest first."""
+    """Statistics on one node's recent client requests.
 
-    def __init__(self, node: str, node_metrics: NodeMetrics, trusted_proxies: Sequence[str]) -> None:
+    ``slow_requests`` is the *slow log*: the latest slow requests, oldest first.
+    """
+
+    def __init__(self, node_id: str, node_metrics: NodeMetrics, trusted_proxies: Sequence[str]) -> None:
         self.slow_requests = deque[SlowRequest](maxlen=MAX_SLOW_REQUESTS)
-        self._node_id = node
+        self._node_id = node_id
         self._trusted_proxies = [ip_network(proxy) for proxy in trusted_proxies]
         # The (start, end) times of recent periods in which the event loop was blocked.
         self._loop_stalls = node_metrics.loop_stalls
         self._buckets = deque([_TimeBucket(0)], maxlen=_BUCKET_COUNT)
 
         # Sample gaps are random, so that a client with a periodic pattern can't always fall between samples.
-        self._random = Random(node)  # noqa: S311 - not used for security
+        self._random = Random(node_id)  # noqa: S311 - not used for security
         self._sample_gap = self._requests_until_sample = 1
         # The ``perf_counter`` time at which the current gap ends early.
         self._sample_deadline_s = 0.0
         self._previous_bucket_requests = 0
 
-        # The durations of the slow requests recorded in the current second, for rate limiting.
+        # The state of the slow log's rate limit.
         self._rate_limit_second = 0
         self._slow_durations_s: list[float] = []
 
-    def sample_request(self, started_s: float) -> int | None:
-        """Decide whether to sample a finished request, which arrived at ``perf_counter`` time ``started_s``.
+    def sample_request(self, started_at_s: float) -> int | None:
+        """Decide whether to sample a finished request. ``started_at_s`` is a ``perf_counter`` time.
 
         Returns the weight to pass to ``record_request``, or None if the request is neither sampled nor slow.
         """
@@ -148,7 +150,7 @@ class RequestStats:
         self._requests_until_sample -= 1
         is_within_gap = self._requests_until_sample != 0
         if is_within_gap and now_s < self._sample_deadline_s:
-            is_slow = now_s - started_s >= SLOW_THRESHOLD_S
+            is_slow = now_s - started_at_s >= SLOW_THRESHOLD_S
             return _UNSAMPLED_WEIGHT if is_slow else None
 
         # If the deadline passed within the gap, a burst has ended. The skipped requests belong to that burst,
@@ -164,11 +166,11 @@ class RequestStats:
         The gap depends on the load in the current or the previous bucket, whichever is higher.
         """
         bucket = self._buckets[-1]
-        number = _current_bucket_number()
-        if bucket.number != number:
-            is_adjacent = bucket.number == number - 1
+        bucket_number = _current_bucket_number()
+        if bucket.number != bucket_number:
+            is_adjacent = bucket.number == bucket_number - 1
             self._previous_bucket_requests = bucket.total_requests if is_adjacent else 0
-            bucket = _TimeBucket(number)
+            bucket = _TimeBucket(bucket_number)
             self._buckets.append(bucket)
         bucket.total_requests += weight
         load = max(bucket.total_requests, self._previous_bucket_requests)
@@ -203,15 +205,15 @@ class RequestStats:
             is_long_running: Whether the request is meant to wait, like a watch. If so, it never counts as
                 slow.
         """
-        ended_s = perf_counter()
-        duration_s = ended_s - record.started_s
-        record_as_slow = (
+        ended_at_s = perf_counter()
+        duration_s = ended_at_s - record.started_s
+        should_log_as_slow = (
             not is_long_running
             and duration_s >= SLOW_THRESHOLD_S
             and self._try_acquire_slow_log_slot(duration_s)
         )
         is_sampled = weight != _UNSAMPLED_WEIGHT
-        if not (is_sampled or record_as_slow):
+        if not (is_sampled or should_log_as_slow):
             return
         session = None if record.database is None else record.database.session
         user = _NO_NAME if session is None else session.user
@@ -219,9 +221,9 @@ class RequestStats:
         keys = [_format_key(raw_key) for raw_key in _iter_request_keys(record, key)]
         if is_sampled:
             self._count_request(user, client, keys, weight)
-        if record_as_slow:
+        if should_log_as_slow:
             end_time = datetime.fromtimestamp(time(), UTC).isoformat(timespec="milliseconds")
-            phases_ms = self._compute_phases_ms(record, ended_s, "read" if is_read else "commit")
+            phases_ms = self._compute_phases_ms(record, ended_at_s, "read" if is_read else "commit")
             first_key = next(iter(keys), None)
             duration_ms = round(duration_s * 1000)
             self.slow_requests.append(
@@ -279,30 +281,30 @@ class RequestStats:
         self._slow_durations_s.append(duration_s)
         return True
 
-    def _compute_phases_ms(self, record: AuditRecord, ended_s: float, last_phase: str) -> dict[str, int]:
+    def _compute_phases_ms(self, record: AuditRecord, ended_at_s: float, last_phase: str) -> dict[str, int]:
         """Return the duration of each phase that took at least 1 ms, longest first.
 
         ``last_phase`` names the time after the phases in ``record``. Event loop stalls are reported
         separately: a commit of 300 ms that includes a stall of 200 ms gives ``{"busy": 200, "commit": 100}``.
         """
-        spent_s = defaultdict[str, float](float)
-        phase_start_s = record.started_s
-        for phase, phase_end_s in (*record.phase_end_times, (last_phase, ended_s)):
-            stalled_s = self._measure_stalled_s(phase_start_s, phase_end_s)
-            spent_s["busy"] += stalled_s
-            spent_s[phase] += phase_end_s - phase_start_s - stalled_s
-            phase_start_s = phase_end_s
-        longest_first = sorted(spent_s.items(), key=lambda pair: -pair[1])
+        spent_s_by_phase = defaultdict[str, float](float)
+        phase_started_at_s = record.started_s
+        for phase, phase_ended_at_s in (*record.phase_end_times, (last_phase, ended_at_s)):
+            stalled_s = self._measure_stalled_s(phase_started_at_s, phase_ended_at_s)
+            spent_s_by_phase["busy"] += stalled_s
+            spent_s_by_phase[phase] += phase_ended_at_s - phase_started_at_s - stalled_s
+            phase_started_at_s = phase_ended_at_s
+        longest_first = sorted(spent_s_by_phase.items(), key=lambda pair: -pair[1])
         return {phase: round(duration_s * 1000) for phase, duration_s in longest_first if duration_s >= 0.001}
 
-    def _measure_stalled_s(self, start_s: float, end_s: float) -> float:
-        """Return how long the event loop was blocked between ``start_s`` and ``end_s``."""
+    def _measure_stalled_s(self, since_s: float, until_s: float) -> float:
+        """Return how long the event loop was blocked between two ``perf_counter`` times."""
         overlaps_s = (
-            min(stall_end_s, end_s) - max(stall_start_s, start_s)
-            for stall_start_s, stall_end_s in self._loop_stalls
+            min(stalled_until_s, until_s) - max(stalled_since_s, since_s)
+            for stalled_since_s, stalled_until_s in self._loop_stalls
         )
         stalled_s = sum(overlap_s for overlap_s in overlaps_s if overlap_s > 0)
-        return min(stalled_s, end_s - start_s)
+        return min(stalled_s, until_s - since_s)
 
 
 def _current_bucket_number() -> int:

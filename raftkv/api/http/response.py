@@ -196,8 +196,8 @@ def error_response(error: RaftkvError) -> Response:
         headers.setdefault("WWW-Authenticate", AUTH_CHALLENGE)
     if isinstance(error, ShardMoved):
         headers[MOVED_HEADER] = "true"
-    if allow := error.extra.get("allow"):
-        headers["Allow"] = str(allow)
+    if allowed_methods := error.extra.get("allow"):
+        headers["Allow"] = str(allowed_methods)
     return Response(
         headers=headers, body=msgspec.json.encode(_build_problem_details(error)) + b"\n", status=error.status
     )

@@ -70,22 +70,23 @@ def _get_single_condition(conditions: list[Condition]) -> Condition | None:
 
 
 def _parse_conditional_headers(request: Request, etag_suffix: str | None) -> list[Condition]:
+    """Return a condition for each conditional header. An ``etag_suffix`` of None matches any format."""
     conditions = []
-    if (tags := request[IF_MATCH]) is not None:
-        if tags.strip() == "*":
+    if (etags := request[IF_MATCH]) is not None:
+        if etags.strip() == "*":
             conditions.append(Condition(ConditionKind.EXISTS))
         else:
-            conditions.append(Condition(ConditionKind.REVISION_IN, _parse_etag_revisions(tags, "If-Match")))
-    if (tags := request[IF_NONE_MATCH]) is not None:
-        if tags.strip() == "*":
+            conditions.append(Condition(ConditionKind.REVISION_IN, _parse_etag_revisions(etags, "If-Match")))
+    if (etags := request[IF_NONE_MATCH]) is not None:
+        if etags.strip() == "*":
             conditions.append(Condition(ConditionKind.ABSENT))
         else:
-            revisions = _parse_etag_revisions(tags, "If-None-Match", etag_suffix)
+            revisions = _parse_etag_revisions(etags, "If-None-Match", etag_suffix)
             conditions.append(Condition(ConditionKind.REVISION_NOT_IN, revisions))
     return conditions
 
 
-def _parse_etag_revisions(tags: str, header_name: str, etag_suffix: str | None = None) -> tuple[int, ...]:
+def _parse_etag_revisions(etags: str, header_name: str, etag_suffix: str | None = None) -> tuple[int, ...]:
     """Return the revisions in a list of ETags, ignoring ETags that contain no revision.
 
     Unless ``etag_suffix`` is None, ETags with a different suffix are ignored too.
@@ -93,18 +94,20 @@ def _parse_etag_revisions(tags: str, header_name: str, etag_suffix: str | None =
     revisions = []
     position = 0
     # Run at least once, so that an empty header is rejected.
-    while position < len(tags) or position == 0:
-        match = _ETAG.match(tags, position)
-        if match is None:
-            raise BadRequest(f'{header_name} must be * or a list of quoted revisions like "42", got {tags!r}')
+    while position < len(etags) or position == 0:
+        etag_match = _ETAG.match(etags, position)
+        if etag_match is None:
+            raise BadRequest(
+                f'{header_name} must be * or a list of quoted revisions like "42", got {etags!r}'
+            )
 
         # ``_ETAG_REVISION`` doesn't match "0", because revision 0 in a condition would match an absent key.
-        if tag := _ETAG_REVISION.fullmatch(match[1]):
-            revision = tag[1]
-            format_suffix = _strip_content_codings(tag[2] or "")
+        if revision_match := _ETAG_REVISION.fullmatch(etag_match[1]):
+            revision = revision_match[1]
+            format_suffix = _strip_content_codings(revision_match[2] or "")
             if etag_suffix is None or format_suffix == etag_suffix:
                 revisions.append(int(revision))
-        position = match.end()
+        position = etag_match.end()
     return tuple(revisions)
 
 

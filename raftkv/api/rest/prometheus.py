@@ -47,7 +47,7 @@ class TargetGroup(ApiDocument):
 
 
 class _TargetListing(NamedTuple):
-    """The targets that one Raft cluster of the store contributes."""
+    """The target groups that one Raft cluster of the store contributes."""
 
     targets: list[TargetGroup]
     # Set only for the local cluster.
@@ -65,7 +65,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
 
     async def read_local_targets() -> _TargetListing:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
-        page = await read_page_with_reservation(request, view, None)
+        page = await read_page_with_reservation(request, view, limit=None)
         rows = [(key, item.value) for key, item in page.items]
         return _TargetListing(await _build_target_groups(request, rows, page.size_bytes), view.revision)
 
@@ -108,13 +108,14 @@ async def _build_target_groups(
 def _build_target_group(key: bytes, value: bytes) -> TargetGroup:
     # The key consists of the ``SERVICE`` prefix, the service's name, a NUL byte and the instance's id.
     service, _, instance_id = key.removeprefix(SERVICE).decode(errors="backslashreplace").partition("\0")
-    stored = msgspec.json.decode(value, type=StoredInstance)
-    labels = {"service": service, "id": instance_id, "address": stored.address}
-    labels.update(_iter_meta_labels(msgspec.json.decode(stored.meta)))
+    instance = msgspec.json.decode(value, type=StoredInstance)
+    labels = {"service": service, "id": instance_id, "address": instance.address}
+    labels.update(_iter_meta_labels(msgspec.json.decode(instance.meta)))
     # A target is HOST:PORT, but an instance may have registered a URL.
-    url = _URL.match(stored.address)
+    url_match = _URL.match(instance.address)
     return TargetGroup(
-        [url[1] if url else stored.address], {_LABEL_PREFIX + name: labels[name] for name in labels}
+        [url_match[1] if url_match else instance.address],
+        {_LABEL_PREFIX + name: labels[name] for name in labels},
     )
 
 

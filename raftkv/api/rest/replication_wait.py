@@ -44,10 +44,12 @@ async def wait_for_replication(request: Request, revision: int) -> None:
     service = request.database.service
     shards = request.database.sharding.shards
     if unconfirmed_members := await service.wait_for_members_to_apply(request.deadline):
-        names = f"member{'s' if len(unconfirmed_members) > 1 else ''} {', '.join(unconfirmed_members)}"
+        members_phrase = (
+            f"member{'s' if len(unconfirmed_members) > 1 else ''} {', '.join(unconfirmed_members)}"
+        )
         group_suffix = "" if shards is None else f" of group {shards.group_name}"
         when = "before this node stopped" if service.stopping else "in time"
-        reason = f"{names}{group_suffix} did not confirm it {when}"
+        reason = f"{members_phrase}{group_suffix} did not confirm it {when}"
         raise _make_not_replicated_error(
             [reason], unconfirmed_members, [] if shards is None else [shards.group_name], revision
         )
@@ -71,20 +73,20 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
     reasons = list[str]()
     unconfirmed_members = list[str]()
     failed_groups = list[str]()
-    for name, result in zip(
+    for group_name, result in zip(
         group_names, await asyncio.gather(*confirmations, return_exceptions=True), strict=True
     ):
         if isinstance(result, NotReplicated):
             reasons.append(result.detail.removeprefix(_APPLIED_PREFIX))
             unconfirmed_members += cast(list[str], result.extra["members"])
         elif isinstance(result, RaftkvError):
-            reasons.append(f"group {name} could not confirm it ({result.title.lower()})")
+            reasons.append(f"group {group_name} could not confirm it ({result.title.lower()})")
         elif isinstance(result, BaseException):
             raise result
         else:
-            # The group ``name`` has confirmed the write.
+            # This group has confirmed the write.
             continue
-        failed_groups.append(name)
+        failed_groups.append(group_name)
     if failed_groups:
         raise _make_not_replicated_error(reasons, unconfirmed_members, failed_groups, revision)
 

@@ -166,9 +166,10 @@ async def list_instances(request: Request) -> AnyResponse:
         )
 
     if not request[_WATCH]:
-        live_entries = request.database.locks.get_entries(service)
-        request.reserve_memory(live_entries.size_bytes + ITEM_BYTES * len(live_entries))
-        entries = list(live_entries)
+        entries_view = request.database.locks.get_entries(service)
+        request.reserve_memory(entries_view.size_bytes + ITEM_BYTES * len(entries_view))
+        # Copy the entries, because they may change while they are decoded in time slices.
+        entries = list(entries_view)
         revision = request.database.revision
         instances = await TimeSlicer().collect(
             _decode_instance(service, entry, request.response_format) for entry in entries

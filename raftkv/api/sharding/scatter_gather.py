@@ -46,12 +46,12 @@ async def gather_from_groups(
     backoff = RetryBackoff(request.deadline)
     while True:
         freshness = await request.ensure_fresh()
-        layout = sharding.layout
+        layout_before = sharding.layout
         local_part = await read_local()
         # The local part is valid only if this group's shards didn't change during the read.
-        if layout == sharding.layout:
+        if layout_before == sharding.layout:
             if request.is_forwarded:
-                request.exchange.extra_headers[SERVED_SHARDS_HEADER] = layout.serving.hex()
+                request.exchange.extra_headers[SERVED_SHARDS_HEADER] = layout_before.serving.hex()
                 return [local_part]
             responses, owner_error = await _query_other_groups(
                 request, include_empty_groups=backoff.failed_attempts > 0
@@ -60,7 +60,7 @@ async def gather_from_groups(
             remote_serving = [
                 bytes.fromhex(headers[SERVED_SHARDS_HEADER.lower()]) for _, headers in responses
             ]
-            if is_each_shard_served_once([layout.serving, *remote_serving]):
+            if is_each_shard_served_once([layout_before.serving, *remote_serving]):
                 # A stale read reports the staleness of its stalest part.
                 if freshness.staleness_ms is not None:
                     remote_staleness_ms = [float(headers["raftkv-staleness-ms"]) for _, headers in responses]
@@ -113,20 +113,20 @@ async def _query_other_groups(
     # The shard table is missing if this group has only just joined.
     if table is None or shards is None:
         return [], None
-    owners = {owner.group for owner in table.owners}
-    names = [
+    owning_groups = {owner.group for owner in table.owners}
+    group_names = [
         name
         for name in table.groups
-        if name != shards.group_name and (include_empty_groups or name in owners)
+        if name != shards.group_name and (include_empty_groups or name in owning_groups)
     ]
-    calls = (request.context.forwarder.call_group(request, name) for name in names)
+    calls = (request.context.forwarder.call_group(request, name) for name in group_names)
     responses: list[Any] = []
     owner_error = None
-    for name, result in zip(names, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+    for name, result in zip(group_names, await asyncio.gather(*calls, return_exceptions=True), strict=True):
         if not isinstance(result, BaseException):
             responses.append(result)
         elif not isinstance(result, RaftkvError):
             raise result
-        elif name in owners and not isinstance(result, ShardMoved):
+        elif name in owning_groups and not isinstance(result, ShardMoved):
             owner_error = result
     return responses, owner_error
