@@ -14,7 +14,7 @@ import re
 
 import hpack
 
-# Maximum size of a request's headers. It equals the maximum HTTP/2 frame size.
+# Maximum size of a request's headers. It equals HTTP/2's default limit on the size of a frame.
 MAX_HEADERS_BYTES = 16 << 10
 
 # See RFC 9113, sections 3.4, 4.1 and 6.2.
@@ -28,11 +28,9 @@ _TYPE_OFFSET = 3
 _FLAGS_OFFSET = 4
 _STREAM_ID_OFFSET = 5
 
-# Frame types.
 _HEADERS = 1
 _CONTINUATION = 9
 
-# Frame flags.
 _END_STREAM = 1
 _END_HEADERS = 4
 _PADDED = 8

@@ -13,7 +13,7 @@ call's ``reservation`` tracks its share. For example, a read of 2 MiB goes throu
 
 - The handler *reserves* memory in advance. If there is none, it raises ``MemoryUnavailable``, and the server
   retries the handler later.
-- The handler *counts* the memory that the response really uses (``count_response_memory``).
+- The handler *charges* the memory that the response really uses (``charge_response_memory``).
 - The response is encoded in *chunks*, say 8 of 256 KiB, so that other calls can run in between.
 - The chunks are written in 4 *parts* of 512 KiB. After each part, the call waits for the client to read it.
 - The server releases the call's memory.
@@ -87,7 +87,7 @@ class RpcMethod:
     - ``allows_anonymous``: it needs no credentials.
     - ``reports_status``: it reports the state of the node or its cluster, even without a quorum.
     - ``is_long_running``: it may run indefinitely. Its handler must not raise ``MemoryUnavailable``.
-    - ``is_probe``: it doesn't use the store, and isn't audited.
+    - ``is_probe``: it is a gRPC health check, which doesn't use the store, and isn't audited.
     - ``has_large_request``: it is long-running, but its request may be large, so the handler calls
       ``release_request_memory`` before it starts to wait.
     """
@@ -124,11 +124,11 @@ GRPC_METHODS: dict[bytes, RpcMethod] = {}
 JSON_METHODS: dict[str, RpcMethod] = {}
 
 
-def rpc_method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handler]:
+def rpc_method(name: str, *json_paths: str, **flags: bool) -> Callable[[Handler], Handler]:
     """Return a decorator that registers a function as the handler of an RPC method.
 
-    ``name`` is the method's full name in ``etcd/formats/proto``. ``paths`` are its paths in the JSON gateway,
-    relative to ``/v3/``. ``options`` are the flags of ``RpcMethod``.
+    ``name`` is the method's full name in ``etcd/formats/proto``. ``json_paths`` are its paths in the JSON
+    gateway, relative to ``/v3/``. ``flags`` are passed to ``RpcMethod``.
     """
     descriptor = POOL.FindMethodByName(name)
     signature = (
@@ -140,10 +140,12 @@ def rpc_method(name: str, *paths: str, **options: bool) -> Callable[[Handler], H
 
     def register(handler: Handler) -> Handler:
         method = RpcMethod(
-            f"/{descriptor.containing_service.full_name}/{descriptor.name}", handler, *signature, **options
+            f"/{descriptor.containing_service.full_name}/{descriptor.name}", handler, *signature, **flags
         )
         GRPC_METHODS[method.grpc_path.encode()] = method
-        JSON_METHODS.update({f"/{version}/{path}": method for version in ("v3", "v3beta") for path in paths})
+        JSON_METHODS.update(
+            {f"/{version}/{path}": method for version in ("v3", "v3beta") for path in json_paths}
+        )
         return handler
 
     return register
@@ -152,14 +154,14 @@ def rpc_method(name: str, *paths: str, **options: bool) -> Callable[[Handler], H
 class ServerContext:
     """State shared by all etcd calls on a node. Its ``database`` performs no permission checks."""
 
-    def __init__(self, port: ClientPortContext) -> None:
-        self.database = port.database
-        self.service = port.database.service
-        self.limits = port.limits
-        self.authenticator = port.authenticator
-        self.request_metrics = port.request_metrics
-        self.audit = port.audit_log
-        self.budget = port.connections.budget
+    def __init__(self, port_context: ClientPortContext) -> None:
+        self.database = port_context.database
+        self.service = port_context.database.service
+        self.limits = port_context.limits
+        self.authenticator = port_context.authenticator
+        self.request_metrics = port_context.request_metrics
+        self.audit = port_context.audit_log
+        self.budget = port_context.connections.budget
         self.cluster_id = derive_etcd_id(self.service.cluster_id)
         self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
         self.max_message_bytes = self.limits.max_request_bytes + _REQUEST_SIZE_MARGIN_BYTES
@@ -223,7 +225,7 @@ class EtcdCall:
     abort_error: RaftkvError | None = None
     # The task that runs the handler; None before it starts and after it finishes.
     task: asyncio.Task[Any] | None = None
-    # Arrival time (``perf_counter``); 0 until the server has counted the call.
+    # Arrival time (``perf_counter``); 0 until the server starts to track the call.
     started_s = 0.0
     # When the credentials were checked (``perf_counter``); 0 if the call needs none.
     admitted_s = 0.0
@@ -292,16 +294,16 @@ class EtcdCall:
 
         Also clear ``operation`` and ``audit_query``, for a stream's next request.
         """
-        audit = self.context.audit
+        audit_log = self.context.audit
         stats = self.context.request_metrics.stats
         method = self.method
         # The number of requests that this one represents in the sampled statistics; None to skip it.
         sample_weight = stats.sample_request(self.started_s)
-        if (audit is not None or sample_weight is not None) and not method.is_probe:
+        if (audit_log is not None or sample_weight is not None) and not method.is_probe:
             record = self._make_audit_record(error)
             status = 200 if error is None else error.status
-            if audit is not None:
-                audit.write(record, status, error)
+            if audit_log is not None:
+                audit_log.write(record, status, error)
             if sample_weight is not None:
                 stats.record_request(
                     record,
@@ -464,7 +466,7 @@ class EtcdCall:
             raise invalid_argument_error("request is too large")
 
     def release_request_memory(self) -> None:
-        """Stop counting the request against the byte budget. Call this once nothing refers to it."""
+        """Return the request's memory to the byte budget. Call this once nothing refers to the request."""
         raise NotImplementedError
 
     def admit_within_rate_limit(self, max_count: int) -> int:
@@ -495,21 +497,21 @@ class EtcdCall:
         self.is_throttled = False
         self.wake()
 
-    def abort(self, failure: RaftkvError) -> None:
-        """Cancel the handler, and fail the call with ``failure``. Only the first abort has an effect."""
+    def abort(self, error: RaftkvError) -> None:
+        """Cancel the handler, and fail the call with ``error``. Only the first abort has an effect."""
         if self.abort_error is None:
-            self.abort_error = failure
+            self.abort_error = error
             if self.task is not None:
                 self.task.cancel()
 
     # -- responses -----------------------------------------------------------------------------------------
 
     def count_response_memory(self, item_count: int, size_bytes: int) -> None:
-        """Count additional keys and bytes of the next response against the byte budget."""
+        """Charge additional keys and bytes of the next response to the byte budget."""
         self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
 
     def count_response_memory_or_fail(self, item_count: int, size_bytes: int) -> None:
-        """Count memory like ``count_response_memory``, but fail a large response if the budget runs out."""
+        """Like ``charge_response_memory``, but fail a large response if the budget runs out."""
         self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
         if self.context.budget.is_exhausted and self._is_response_large:
             if self.reservation.response_bytes > self.context.limits.max_buffer_bytes // 2:
@@ -585,7 +587,7 @@ class EtcdCall:
         if is_small_response or (node_has_capacity and is_within_share):
             self.count_response_memory(item_count=0, size_bytes=len(data))
             return data
-        # Count only the overhead of the ``DeferredChunk``.
+        # Charge only the overhead of the ``DeferredChunk``.
         self.count_response_memory(item_count=1, size_bytes=0)
         return DeferredChunk(len(data), encode)
 
@@ -594,7 +596,7 @@ class EtcdCall:
         await self.send_encoded(await self.encode_response(response))
 
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
-        """Write an encoded message, and then stop counting it against the byte budget."""
+        """Write an encoded message, and then return its memory to the byte budget."""
         await self.write_message(chunks)
         self.reservation.add_response_bytes(-self.reservation.response_bytes)
 

@@ -31,10 +31,10 @@ _PATH_RE = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 class EtcdApi:
     """The ``api.extension.ApiExtension`` for etcd's JSON gateway and gRPC."""
 
-    def __init__(self, port: ClientPortContext) -> None:
+    def __init__(self, port_context: ClientPortContext) -> None:
         # None until the first request.
         self.gateway: JsonGateway | None = None
-        self._port_context = port
+        self._port_context = port_context
         self._import_future: asyncio.Future[None] | None = None
 
     def serves_path(self, path: str) -> bool:

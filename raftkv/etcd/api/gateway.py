@@ -48,9 +48,9 @@ _JSON_SIZE_FACTOR = 2
 class JsonGateway:
     """Translates HTTP and WebSocket requests into calls to the ``EtcdServer``."""
 
-    def __init__(self, port: ClientPortContext) -> None:
-        self.server = EtcdServer(port)
-        self._origin_check = port.origin_check
+    def __init__(self, port_context: ClientPortContext) -> None:
+        self.server = EtcdServer(port_context)
+        self._origin_check = port_context.origin_check
 
     async def handle(self, exchange: HttpExchange) -> web.StreamResponse:
         http_request = exchange.http
@@ -88,7 +88,6 @@ class JsonGateway:
         return await call_class(self.server, method, exchange).serve()
 
     async def _handle_probe(self, http_request: web.BaseRequest) -> web.Response:
-        """Respond to ``/version`` or ``/health``."""
         if http_request.path == "/version":
             versions = {
                 "etcdserver": ETCD_VERSION,
@@ -126,13 +125,13 @@ class _HttpCall(EtcdCall):
 
     def __init__(self, server: EtcdServer, method: RpcMethod, exchange: HttpExchange) -> None:
         super().__init__(server.context, method, exchange.connection)
-        http = exchange.http
-        self.token = http.headers.get("Authorization", "")
+        http_request = exchange.http
+        self.token = http_request.headers.get("Authorization", "")
         self.forwarded_for = exchange.forwarded_for.encode("ascii", "replace")
-        self.needs_leader = http.headers.get("Grpc-Metadata-Hasleader") == "true"
+        self.needs_leader = http_request.headers.get("Grpc-Metadata-Hasleader") == "true"
         self._server = server
         self._exchange = exchange
-        self._http_request = http
+        self._http_request = http_request
         # None until ``write_part`` starts streaming. A call that never streams responds with
         # ``_buffered_body``.
         self._streamed_response: web.StreamResponse | None = None
@@ -170,18 +169,18 @@ class _HttpCall(EtcdCall):
         """Run the call, while a background task reads its requests."""
         reader_task = asyncio.create_task(self._read_requests_or_abort())
         connection = self.connection
-        task = asyncio.current_task()
+        call_task = asyncio.current_task()
         connection.has_pausable_streams = self.method.is_long_running
         if self.method.is_long_running or self.method.server_streaming:
             # Cancel the call when the client disconnects or the node shuts down. If ``is_abandoned`` is set,
             # that has already happened.
-            connection.tasks_to_cancel.add(task)
+            connection.tasks_to_cancel.add(call_task)
             if connection.is_abandoned:
                 self.abort(GrpcError(StatusCode.CANCELED, "context canceled"))
         try:
             await self._server.run_call(self)
         finally:
-            connection.tasks_to_cancel.discard(task)
+            connection.tasks_to_cancel.discard(call_task)
             connection.is_watcher = False
             connection.has_pausable_streams = False
             reader_task.cancel()

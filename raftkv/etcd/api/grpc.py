@@ -45,7 +45,7 @@ _OK_TRAILERS = ((b"grpc-status", b"0"),)
 # The characters that need no percent-encoding in ``grpc-message``.
 _PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
-# The HTTP/2 flow control window, for the connection and for each stream.
+# Applies to the connection, and to each stream.
 _WINDOW_BYTES = 4 << 20
 # An unknown method's path is truncated to this length in the error message.
 _MAX_REPORTED_PATH_BYTES = 200
@@ -56,14 +56,14 @@ _READ_BYTES = 4 << 10
 # Maximum number of bytes to write per event loop iteration.
 _WRITE_BYTES = 1 << 20
 
-# The memory that a call is assumed to use. Messages up to this size aren't counted individually.
+# The memory that a call is assumed to use. Messages up to this size aren't charged individually.
 _BASE_CALL_BYTES = 4 << 10
 
 # Concurrent calls per connection that are accepted even if the byte budget is exhausted.
 _GUARANTEED_CALLS = 8
 _SETTINGS = {ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000, ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES}
 _CONFIGURATION = ngh2.Configuration(
-    # Allow a high rate of stream resets, because clients close every watch with a reset.
+    # (burst, resets per second). The limit is high because clients close every watch with a reset.
     stream_reset_rate_limit=(20_000, 2_000),
     max_inbound_header_list_size=MAX_HEADERS_BYTES,
 )
@@ -352,10 +352,10 @@ class _GrpcCall(EtcdCall):
 
     def _count_request_memory(self, size_bytes: int) -> None:
         """Increase the request's share of the byte budget to ``size_bytes``. May raise ``Overloaded``."""
-        counted_bytes = self.reservation.received_bytes
-        if size_bytes > max(counted_bytes, _BASE_CALL_BYTES) and not self.method.has_small_requests:
+        charged_bytes = self.reservation.received_bytes
+        if size_bytes > max(charged_bytes, _BASE_CALL_BYTES) and not self.method.has_small_requests:
             self.context.budget.check_capacity()
-            self.reservation.add_received_bytes(size_bytes - counted_bytes)
+            self.reservation.add_received_bytes(size_bytes - charged_bytes)
 
     def decompress(self, request: bytes) -> bytes:
         if type(request) is not _GzippedRequest:

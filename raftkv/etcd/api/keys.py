@@ -5,7 +5,7 @@ Requests are validated as in etcd, with etcd's error messages, and converted to 
 
 The node's *byte budget* limits the memory of requests and responses. A handler first *reserves* the memory
 that it expects to need. If that fails, the server waits for the memory, and calls the handler again. The
-handler then *counts* the memory that its response really uses.
+handler then *charges* the memory that its response really uses.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
 async def stream_range(call: EtcdCall, request: Message) -> None:
     """Send a ``Range`` result in several messages. As in etcd, only the last has fields besides ``kvs``."""
 
-    async def send(page: Iterable[KeyItem], **extra_fields: Any) -> None:
+    async def send_page(page: Iterable[KeyItem], **extra_fields: Any) -> None:
         response = {"range_response": {"kvs": _to_key_value_messages(page), **extra_fields}}
         await call.write_message([call.codec.encode(call.method.response_type, response)])
 
@@ -120,12 +120,15 @@ async def stream_range(call: EtcdCall, request: Message) -> None:
     result = await call.database.etcd.read_range(query, call.get_row_tracker())
     slicer = TimeSlicer()
     pages = _iter_pages(result.items)
+    # Send each page only once the next is known, so that the last page can be recognized.
     pending_page = next(pages, ())
     for page in pages:
-        await send(pending_page)
+        await send_page(pending_page)
         await slicer.maybe_yield()
         pending_page = page
-    await send(pending_page, header=call.make_header(result.revision), more=result.more, count=result.count)
+    await send_page(
+        pending_page, header=call.make_header(result.revision), more=result.more, count=result.count
+    )
 
 
 @rpc_method("etcdserverpb.KV.Put", "kv/put")
@@ -219,9 +222,9 @@ def _reserve_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
 
 
 async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
-    """Count a write's result against the byte budget, and return the result.
+    """Charge a write's result to the byte budget, and return the result.
 
-    Reads don't need this, because their results are counted as they are read.
+    Reads don't need this, because their results are charged as they are read.
     """
     if type(result) is TxnResult:
         for nested_result in result.results or ():
@@ -230,7 +233,7 @@ async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
         # A ``RangeCollector`` holds the items in pages, which only refer to the store's keys and values.
         if isinstance(items, RangeCollector):
             sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.iter_pages())
-            # Count the overhead of at most two pages of items, because they are converted page by page. Two
+            # Charge the overhead of at most two pages of items, because they are converted page by page. Two
             # pages are enough for the response to be treated as large, and so encoded in chunks.
             call.count_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
         else:
@@ -295,6 +298,7 @@ def _parse_put_request(request: Message, call: EtcdCall) -> EtcdPut:
     key = parse_writable_key(call, request.key)
     value = request.value
     lease = request.lease
+    # In an ``EtcdPut``, None keeps the key's current value or lease.
     if request.ignore_value:
         if value:
             raise invalid_argument_error("value is provided")
@@ -387,6 +391,7 @@ class _TxnParser:
                     self.has_linearizable_read = True
                 return _parse_range_request(query)
             case _:
+                # This is etcd's message for an empty operation.
                 raise invalid_argument_error("key not found")
 
 
@@ -455,7 +460,7 @@ async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any,
             responses.append({field_name: await _build_response(call, nested, nested_result, nested_header)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     items = result.items
-    # Count the response's own overhead as one item without data.
+    # Charge the response's own overhead as one item without data.
     call.count_response_memory(item_count=1, size_bytes=0)
     kvs = await _build_kvs_field(call, items) if items else None
     match operation:

@@ -45,21 +45,23 @@ async def revoke_lease(call: EtcdCall, request: Message) -> Fields:
 async def keep_alive(call: EtcdCall) -> None:
     """Renew the leases that a stream requests, in concurrent batches, and respond in request order."""
 
-    async def renew(lease: int) -> Fields:
+    async def renew(lease_id: int) -> Fields:
         try:
-            renewed: LeaseResult = await call.database.execute(KeepAlive(lease), deadline=call.fresh_deadline)
+            renewed: LeaseResult = await call.database.execute(
+                KeepAlive(lease_id), deadline=call.fresh_deadline
+            )
             ttl_s = _ttl_to_seconds(renewed.ttl_ms)
         except NoSuchLease:
             # A TTL of 0 tells the client that the lease no longer exists.
             ttl_s = 0
-        return {"header": call.make_header(), "ID": lease, "TTL": ttl_s}
+        return {"header": call.make_header(), "ID": lease_id, "TTL": ttl_s}
 
-    while leases := [request.ID for request in await call.receive_batch(_MAX_CONCURRENT_RENEWALS)]:
-        call.audit_query = "&".join(f"ID={lease}" for lease in leases)
+    while lease_ids := [request.ID for request in await call.receive_batch(_MAX_CONCURRENT_RENEWALS)]:
+        call.audit_query = "&".join(f"ID={lease_id}" for lease_id in lease_ids)
         renewals: dict[int, asyncio.Task[Fields]] = {}
         try:
-            for lease in dict.fromkeys(leases):
-                renewals[lease] = asyncio.create_task(renew(lease))
+            for lease_id in dict.fromkeys(lease_ids):
+                renewals[lease_id] = asyncio.create_task(renew(lease_id))
                 # For an authenticated user, each renewal checks permissions for all of its lease's keys, so
                 # yield to the event loop in between.
                 if call.database.session is not None:
@@ -67,8 +69,8 @@ async def keep_alive(call: EtcdCall) -> None:
         finally:
             await asyncio.gather(*renewals.values())
         call.record_audit_and_stats()
-        for lease in leases:
-            await call.send(renewals[lease].result())
+        for lease_id in lease_ids:
+            await call.send(renewals[lease_id].result())
 
 
 @rpc_method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)
@@ -83,7 +85,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
         return {"header": call.make_header(), "ID": request.ID, "TTL": -1}
     keys = list(call.database.iter_leased_keys(request.ID, FIRST_KEY)) if request.keys else []
     size_bytes = _REFERENCE_BYTES * len(keys) + sum(map(len, keys))
-    # Reserve memory for the response, and then count it as used.
+    # Reserve memory for the response, and then charge it as used.
     call.reservation.reserve(size_bytes)
     call.count_response_memory_or_fail(item_count=1, size_bytes=size_bytes)
     return {
@@ -102,11 +104,11 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
 async def list_leases(call: EtcdCall, request: Message) -> Fields:
     await call.database.etcd.catch_up(call.fresh_deadline)
     call.reservation.reserve(ITEM_BYTES * call.context.database.statistics().leases)
-    ids = await call.database.etcd.list_lease_ids()
-    call.count_response_memory_or_fail(item_count=len(ids), size_bytes=0)
+    lease_ids = await call.database.etcd.list_lease_ids()
+    call.count_response_memory_or_fail(item_count=len(lease_ids), size_bytes=0)
     return {
         "header": call.make_header(),
-        "leases": await TimeSlicer().collect({"ID": lease} for lease in ids),
+        "leases": await TimeSlicer().collect({"ID": lease_id} for lease_id in lease_ids),
     }
 
 

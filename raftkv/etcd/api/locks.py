@@ -92,6 +92,7 @@ async def campaign(call: EtcdCall, request: Message) -> Fields:
 @rpc_method("v3electionpb.Election.Proclaim", "election/proclaim")
 async def proclaim(call: EtcdCall, request: Message) -> Fields:
     key, create_revision = _parse_leader_key(call, request)
+    # ``lease=None`` keeps the key's current lease.
     put = EtcdPut(key, request.value, lease=None)
     result = await apply_write(
         call, _make_guarded_txn(key, create_revision, put), adds_bytes=len(key) + len(request.value)
@@ -124,7 +125,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     """Stream each new leader of an election, and each value that the leader proclaims.
 
     An observer that falls behind the in-memory history skips ahead to the current leader. The stream ends if
-    the cluster starts to require credentials, or becomes sharded (``has_stale_admission``).
+    the cluster starts to require credentials, or becomes sharded.
     """
     await call.database.service.read_barrier(call.fresh_deadline)
     query = _make_oldest_candidate_query(call, request.name)
@@ -278,6 +279,7 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
                 await call.wait_until_woken()
                 predecessor_watch.skip_pending_changes()
                 candidate_watch.skip_pending_changes()
+    # The caller's key is gone. etcd's message calls the key's lease a session.
     raise GrpcError(StatusCode.UNKNOWN, "mutex: session is expired")
 
 

@@ -76,15 +76,15 @@ async def defragment(call: EtcdCall, request: Message) -> Fields:
 async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
     """Activate or deactivate an alarm, or list the active alarms. An alarm is a (member ID, type) pair."""
     etcd = call.database.etcd
-    requested = (request.memberID, request.alarm)
+    requested_alarm = (request.memberID, request.alarm)
     await call.database.service.read_barrier(call.fresh_deadline)
     if request.action in (_ACTIVATE, _DEACTIVATE):
         etcd.require_admin()
         should_activate = request.action == _ACTIVATE
         alarms = []
-        if request.alarm in ALARM_NAMES and (should_activate or requested in etcd.alarms):
-            alarms = [requested]
-            await etcd.set_alarm(*requested, call.fresh_deadline, is_raised=should_activate)
+        if request.alarm in ALARM_NAMES and (should_activate or requested_alarm in etcd.alarms):
+            alarms = [requested_alarm]
+            await etcd.set_alarm(*requested_alarm, call.fresh_deadline, is_raised=should_activate)
     else:
         alarms = [
             (member, alarm_type)
@@ -164,11 +164,11 @@ async def _build_kv_hash_response(call: EtcdCall, revision: int) -> Fields:
         # keys at ``revision``.
         omit_replaced = snapshot.compact_revision > 0 and await snapshot.has_keys_at_revision(revision)
         checksum = google_crc32c.value(snapshot_file.KEY_BUCKET)
-        extend = google_crc32c.extend
+        extend_checksum = google_crc32c.extend
         for revision_key, value in snapshot_file.encode_key_bucket(
             snapshot.iter_versions(revision, omit_replaced=omit_replaced)
         ):
-            checksum = extend(checksum, revision_key + value)
+            checksum = extend_checksum(checksum, revision_key + value)
             if slicer.should_yield:
                 await slicer.maybe_yield()
     return {

@@ -36,14 +36,14 @@ async def add_member(call: EtcdCall, request: Message) -> Fields:
     The new node must be started with that name as its id.
     """
     call.database.etcd.require_admin()
-    name = NodeId(f"n{token_hex(4)}")
+    node_id = NodeId(f"n{token_hex(4)}")
     address = _parse_peer_address(request)
     if any(member["address"] == address for member in call.database.node.members()["members"]):
         raise failed_precondition_error("Peer URLs already exists")
     # Every member starts as a learner. With ``promote``, it becomes a voter once it has caught up.
-    change = AddLearner(name, address, promote=not request.isLearner, replaces=None)
+    change = AddLearner(node_id, address, promote=not request.isLearner, replaces=None)
     response = await _change_membership(call, change)
-    added = next((member for member in response["members"] if member["name"] == name), None)
+    added = next((member for member in response["members"] if member["name"] == node_id), None)
     return {"header": response["header"], "member": added, "members": response["members"]}
 
 
@@ -61,19 +61,19 @@ async def update_member(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
 async def promote_member(call: EtcdCall, request: Message) -> Fields:
-    name = await _resolve_member_id(call, request.ID)
-    if name not in call.database.node.status()["learners"]:
+    node_id = await _resolve_member_id(call, request.ID)
+    if node_id not in call.database.node.status()["learners"]:
         raise failed_precondition_error("can only promote a learner member")
-    return await _change_membership(call, PromoteLearner(name))
+    return await _change_membership(call, PromoteLearner(node_id))
 
 
 @rpc_method("etcdserverpb.Maintenance.MoveLeader", "maintenance/transfer-leadership")
 async def move_leader(call: EtcdCall, request: Message) -> Fields:
     try:
-        name = await _resolve_member_id(call, request.targetID)
+        node_id = await _resolve_member_id(call, request.targetID)
     except GrpcError:
         raise failed_precondition_error("bad leader transferee") from None
-    await call.database.node.transfer_leadership(name, call.fresh_deadline)
+    await call.database.node.transfer_leadership(node_id, call.fresh_deadline)
     return {}
 
 

@@ -36,7 +36,7 @@ _ReadBatch = OrderedDict[EtcdCall, None]
 
 
 class ReadBatcher:
-    """Batches the ``Range`` calls of one node. ``run`` must run a call to completion without raising."""
+    """Batches one node's ``Range`` calls. ``run_call`` must run a call to completion without raising."""
 
     def __init__(self, context: ServerContext, run: Callable[[EtcdCall], Coroutine[Any, Any, None]]) -> None:
         self._context = context
@@ -65,10 +65,10 @@ class ReadBatcher:
         return False
 
     async def _run_batch(self) -> None:
-        arrived, self._open_batch = self._open_batch, OrderedDict()
+        arrived_calls, self._open_batch = self._open_batch, OrderedDict()
         batch: _ReadBatch = OrderedDict()
         capacity = self._remaining_capacity()
-        for call in arrived:
+        for call in arrived_calls:
             if len(batch) < capacity and _can_be_batched(call):
                 batch[call] = None
             else:

@@ -42,6 +42,7 @@ from raftkv.etcd.formats.messages import Fields, Message, make_key_value, split_
 from raftkv.state_machine.commands.etcd import EtcdRange
 from raftkv.state_machine.store.row import MAX_REVISION, to_client_key, unpack_item
 
+# The watch id in a response that belongs to no particular watch: a rejection, or the whole stream's progress.
 _NO_WATCH_ID = -1
 
 # Event types. The filters that exclude them (NOPUT and NODELETE) have the same values.
@@ -71,7 +72,10 @@ _MAX_EXTRA_PULLS = 16
 
 # Messages up to this size are sent even if the node's buffer memory (``--max-buffer-bytes``) is exhausted.
 _BUDGET_EXEMPT_BYTES = 16 << 10
+
+# Maximum number of ids that a stream remembers for watches that were cancelled by compaction.
 _MAX_COMPACTED_IDS = 100
+
 _POLL_S = 0.05
 
 # A watch normally waits indefinitely for a blocked archive. A client that sent etcd's ``hasleader`` metadata
@@ -121,13 +125,12 @@ class _WatchSubscription:
     # this revision have no previous values.
     compact_revision: int
     # For a watch that starts exactly at ``compact_revision``: that revision's changes, until they are sent.
-    # ``watch`` only returns later changes.
+    # ``database_watch`` only returns later changes.
     initial_changes: Sequence[Change]
-    # Whether no event has been sent since the last heartbeat, the periodic tick for progress notifications.
+    # Sending an event clears this. Each heartbeat, the periodic tick for progress notifications, sets it.
     is_idle: bool = True
     # The event loop time since which the watch has been waiting for a blocked archive.
     blocked_since_s: float | None = None
-    # Timer for the next attempt to read the archive.
     retry_timer: asyncio.TimerHandle | None = None
 
 
@@ -222,6 +225,7 @@ class _WatchStream:
         """Create a watch and confirm it to the client, or send a rejection."""
         call = self._call
         database = self._call.database
+        # An empty key stands for the smallest valid key.
         key = request.key or b"\0"
         if reason := self._find_rejection_reason(request, key):
             return await call.send(_make_rejection_response(call, reason))
@@ -298,15 +302,15 @@ class _WatchStream:
         )
 
     async def _deliver_next_batch(self, subscription: _WatchSubscription, until: int = MAX_REVISION) -> None:
-        """Send a watch's next batch of changes, up to revision ``until``, and release the reserved memory."""
+        """Send a watch's next changes, up to ``until_revision``, and release the reserved memory."""
         try:
             await self._pull_and_send_changes(subscription, until)
         finally:
             self._call.reservation.release_reservation()
             self._call.unsent_bytes = 0
 
-    async def _pull_and_send_changes(self, subscription: _WatchSubscription, until: int) -> None:
-        """Send the next batch, or retry later if it is unavailable. Cancel a watch that can't continue."""
+    async def _pull_and_send_changes(self, subscription: _WatchSubscription, until_revision: int) -> None:
+        """Send the next changes, or retry later if they are unavailable. Cancel a watch that can't go on."""
         call = self._call
         database_watch = subscription.watch
         await self._slicer.maybe_yield()
@@ -319,22 +323,22 @@ class _WatchStream:
         if database_watch.is_awaiting_backfill:
             await asyncio.sleep(_POLL_S)
             return self._wake_watch(subscription.id)
-        if size_bytes := database_watch.max_prefetch_bytes:
-            await call.reservation.wait_and_reserve(size_bytes)
+        if prefetch_bytes := database_watch.max_prefetch_bytes:
+            await call.reservation.wait_and_reserve(prefetch_bytes)
         try:
             await database_watch.prefetch_from_archive(with_previous=subscription.with_previous)
         except TimedOut as error:
             return self._handle_archive_timeout(subscription, error)
         subscription.blocked_since_s = None
         try:
-            changes, has_more = database_watch.pull_changes(until)
+            changes, has_more = database_watch.pull_changes(until_revision)
 
             # Pull more to fill the message. A stream that was ever paused keeps its messages small instead,
             # so that it holds little memory if it is paused again.
             max_extra_pulls = 0 if call.was_paused else _MAX_EXTRA_PULLS
             for _ in range(max_extra_pulls):
                 if has_more and len(changes) < _MAX_MESSAGE_REVISIONS:
-                    next_changes, has_more = database_watch.pull_changes(until)
+                    next_changes, has_more = database_watch.pull_changes(until_revision)
                     changes += next_changes
         except CompactedError as error:
             return await self._cancel_compacted_watch(subscription, error.oldest_revision)
@@ -346,7 +350,7 @@ class _WatchStream:
             self._wake_watch(subscription.id)
         changes = [*subscription.initial_changes, *changes]
         subscription.initial_changes = ()
-        await self._send_as_events(subscription, changes, min(until, database_watch.position))
+        await self._send_as_events(subscription, changes, min(until_revision, database_watch.position))
         # Send the periodic progress notification, if the watch is idle and up to date.
         if database_watch.consume_heartbeat():
             was_idle = subscription.is_idle
@@ -377,8 +381,8 @@ class _WatchStream:
     def _handle_archive_timeout(self, subscription: _WatchSubscription, error: TimedOut) -> None:
         """Schedule another archive read for this watch, without blocking the stream's other watches.
 
-        Raises ``GrpcError`` to terminate the stream if it has ``needs_leader``, and the watch has been
-        blocked for ``_MAX_BLOCKED_S``.
+        Raises ``GrpcError`` to terminate the stream if its call has ``needs_leader``, and the watch has been
+        blocked for ``_MAX_ARCHIVE_WAIT_S``.
         """
         loop = asyncio.get_running_loop()
         if subscription.blocked_since_s is None:
@@ -394,7 +398,8 @@ class _WatchStream:
         call = self._call
         context = call.context
 
-        # Measure only the first changes. A full sample already exceeds all three thresholds below.
+        # Estimate the size from the first changes. That suffices for the three thresholds below, because
+        # ``max_sample_count`` changes always exceed them.
         max_sample_count = LARGE_BYTES // _EVENT_OVERHEAD_BYTES + 1
         sample = changes[:max_sample_count]
         sample_bytes = sum(map(_estimate_event_bytes, sample))
@@ -440,9 +445,9 @@ class _WatchStream:
 
             event_bytes = _estimate_event_bytes(change, with_previous=with_previous)
             is_new_revision = revision != last_revision
-            is_full = revision_count == _MAX_MESSAGE_REVISIONS or message_bytes >= _FULL_MESSAGE_BYTES
-            exceeds_fragment = message_bytes + event_bytes > max_fragment_bytes
-            if (is_new_revision and is_full) or (events and exceeds_fragment):
+            is_message_full = revision_count == _MAX_MESSAGE_REVISIONS or message_bytes >= _FULL_MESSAGE_BYTES
+            exceeds_fragment_limit = message_bytes + event_bytes > max_fragment_bytes
+            if (is_new_revision and is_message_full) or (events and exceeds_fragment_limit):
                 header_revision = (
                     last_revision if revision_count < _MAX_MESSAGE_REVISIONS else _CURRENT_REVISION
                 )
@@ -516,23 +521,25 @@ def _event_cache_key(call: EtcdCall, change: Change, with_previous: bool) -> Has
 
 
 def _encode_events(call: EtcdCall, changes: Sequence[Change], *, with_previous: bool) -> bytes:
-    events = []
+    encoded_events = []
     for revision, key, old_row, new_row in changes:
         change = revision, key, old_row if with_previous else None, new_row
         cache_key = _event_cache_key(call, change, with_previous)
-        events.append(
+        encoded_events.append(
             call.context.event_cache.get_or_create(
                 cache_key, partial(_encode_event, call, change), _estimate_event_bytes(change)
             )
         )
-    return call.codec.separator.join(events)
+    return call.codec.separator.join(encoded_events)
 
 
 def _encode_event(call: EtcdCall, change: Change) -> bytes:
     revision, key, old_row, new_row = change
-    event: Fields = {"type": _DELETE, "kv": {"key": to_client_key(key), "mod_revision": revision}}
-    if new_row is not None:
-        # ``_PUT`` is the default type.
+    event: Fields
+    if new_row is None:
+        event = {"type": _DELETE, "kv": {"key": to_client_key(key), "mod_revision": revision}}
+    else:
+        # The type is omitted, because ``_PUT`` is the default.
         event = {"kv": make_key_value(key, unpack_item(new_row))}
     event["prev_kv"] = None if old_row is None else make_key_value(key, unpack_item(old_row))
     return call.codec.encode_element(call.method.response_type, "events", event)

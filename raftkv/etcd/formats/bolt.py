@@ -78,8 +78,8 @@ class _LeafPage(NamedTuple):
 class BoltReader:
     """Reads a bbolt file from bytes or an ``mmap``.
 
-    Methods raise ValueError if they detect corruption. Its message refers to the file as "it", so the caller
-    should add the file's name.
+    Methods raise ValueError if they detect corruption. The message doesn't name the file ("it is
+    incomplete"), so the caller should add the name.
     """
 
     def __init__(self, data: Any) -> None:
@@ -87,10 +87,10 @@ class BoltReader:
         first_meta = self._read_meta_page(0)
         # The second meta page's offset is the page size, which must be guessed if the first is invalid.
         page_sizes = [first_meta.page_bytes] if first_meta else _POSSIBLE_PAGE_SIZES
-        metas = list(filter(None, [first_meta, *map(self._read_meta_page, page_sizes)]))
-        if not metas:
+        valid_meta_pages = list(filter(None, [first_meta, *map(self._read_meta_page, page_sizes)]))
+        if not valid_meta_pages:
             raise ValueError("it isn't a snapshot of etcd")
-        current_meta = max(metas, key=lambda meta: meta.transaction_id)
+        current_meta = max(valid_meta_pages, key=lambda meta: meta.transaction_id)
         self._page_bytes = current_meta.page_bytes
         if current_meta.page_count * self._page_bytes > len(data):
             raise ValueError("it is incomplete")
@@ -117,12 +117,12 @@ class BoltReader:
         return sum(len(leaf.element_offsets) for leaf in self._iter_bucket_leaves(bucket))
 
     def _iter_bucket_leaves(self, bucket: bytes) -> Iterator[_LeafPage]:
-        if (value := self._buckets.get(bucket)) is None:
+        if (bucket_value := self._buckets.get(bucket)) is None:
             return iter(())
-        if root_page := int.from_bytes(value[:_PAGE_ID_BYTES], "little"):
-            return self._iter_leaves(self._data, root_page * self._page_bytes, set())
+        if root_page := int.from_bytes(bucket_value[:_PAGE_ID_BYTES], "little"):
+            return self._iter_leaves(self._data, root_page * self._page_bytes, seen=set())
         # An inline bucket: its only page is part of the value.
-        return self._iter_leaves(value, _BUCKET_HEADER.size, set())
+        return self._iter_leaves(bucket_value, _BUCKET_HEADER.size, seen=set())
 
     def _iter_leaves(self, data: Any, offset: int, seen: set[int], depth: int = 0) -> Iterator[_LeafPage]:
         """Yield each leaf of the subtree whose root page is at ``offset``.
@@ -150,18 +150,18 @@ class BoltReader:
     def _iter_leaf_pairs(self, leaves: Iterable[_LeafPage]) -> Iterator[KeyValuePair]:
         for data, element_offsets in leaves:
             for element_offset in element_offsets:
-                _, key_offset, key_bytes, value_bytes = _LEAF_ELEMENT.unpack_from(data, element_offset)
+                _, key_offset, key_size, value_size = _LEAF_ELEMENT.unpack_from(data, element_offset)
                 key_start = element_offset + key_offset
-                value_start = key_start + key_bytes
-                yield data[key_start:value_start], data[value_start : value_start + value_bytes]
+                value_start = key_start + key_size
+                yield data[key_start:value_start], data[value_start : value_start + value_size]
 
 
 class BoltWriter:
     """Writes a bbolt file without holding it in memory.
 
     The meta pages at the start of the file contain its size, so writing takes two passes: first exhaust
-    ``lay_out_pages``, then write the output of ``iter_pages``. ``buckets`` maps each bucket name to a
-    function that returns the bucket's (key, value) pairs, sorted by key.
+    ``lay_out_pages`` and discard its output, then write the output of ``iter_pages``. Each pass calls the
+    functions in ``pair_factories_by_bucket``, which must return a bucket's (key, value) pairs, sorted by key.
     """
 
     def __init__(self, buckets: Mapping[bytes, Callable[[], Iterable[KeyValuePair]]]) -> None:
@@ -196,8 +196,10 @@ class BoltWriter:
                 page_count=self._page_count,
                 transaction_id=page_id,
             )
-            meta = _META.pack(*meta_page)
-            yield _encode_page(page_id, _TYPE_META, count=0, content=meta + _fnv1a_checksum(meta))
+            packed_meta = _META.pack(*meta_page)
+            yield _encode_page(
+                page_id, _TYPE_META, count=0, content=packed_meta + _fnv1a_checksum(packed_meta)
+            )
         yield _encode_page(_FREE_LIST_PAGE, _TYPE_FREE_LIST, count=0, content=b"")
         yield from self.lay_out_pages()
 
@@ -206,16 +208,16 @@ class BoltWriter:
     ) -> Generator[bytes, None, int]:
         """Yield the pages of a tree from the leaves up, and return the id of its root page.
 
-        ``has_buckets`` marks the file's root tree, whose values are bucket headers.
+        With ``is_root_tree``, the values are flagged as buckets.
         """
         page_type = _TYPE_LEAF
         while True:
             # Each iteration builds one level. The level above gets a (first key, page id) pair for each page.
-            children = []
+            parent_pairs = []
             for page_pairs in _split_into_pages(pairs):
                 page_id = self._page_count
                 first_key = page_pairs[0][0] if page_pairs else b""
-                children.append((first_key, page_id.to_bytes(_PAGE_ID_BYTES, "little")))
+                parent_pairs.append((first_key, page_id.to_bytes(_PAGE_ID_BYTES, "little")))
                 page = _encode_page(
                     page_id,
                     page_type,
@@ -224,9 +226,9 @@ class BoltWriter:
                 )
                 self._page_count += len(page) // PAGE_BYTES
                 yield page
-            if len(children) == 1:
+            if len(parent_pairs) == 1:
                 return page_id
-            pairs = children
+            pairs = parent_pairs
             page_type = _TYPE_BRANCH
 
 
@@ -236,36 +238,36 @@ def _split_into_pages(pairs: Iterable[KeyValuePair]) -> Iterator[list[KeyValuePa
     NB: bbolt requires at least two elements on every branch page, including the last, so two pairs are always
     carried over to the next page.
     """
-    group: list[KeyValuePair] = []
+    page_pairs: list[KeyValuePair] = []
     size_bytes = 0
     for pair in pairs:
-        group.append(pair)
+        page_pairs.append(pair)
         size_bytes += _LEAF_ELEMENT.size + len(pair[0]) + len(pair[1])
-        if size_bytes > PAGE_BYTES and len(group) >= 2 * _MIN_BRANCH_ELEMENTS:
-            yield group[:-_MIN_BRANCH_ELEMENTS]
-            group = group[-_MIN_BRANCH_ELEMENTS:]
-            size_bytes = sum(_LEAF_ELEMENT.size + len(key) + len(value) for key, value in group)
-    yield group
+        if size_bytes > PAGE_BYTES and len(page_pairs) >= 2 * _MIN_BRANCH_ELEMENTS:
+            yield page_pairs[:-_MIN_BRANCH_ELEMENTS]
+            page_pairs = page_pairs[-_MIN_BRANCH_ELEMENTS:]
+            size_bytes = sum(_LEAF_ELEMENT.size + len(key) + len(value) for key, value in page_pairs)
+    yield page_pairs
 
 
 def _encode_page_body(pairs: list[KeyValuePair], page_type: int, *, has_buckets: bool) -> bytes:
     elements = []
-    data = []
+    payloads = []
     key_offset = len(pairs) * _LEAF_ELEMENT.size
     for key, value in pairs:
         if page_type == _TYPE_LEAF:
             elements.append(_LEAF_ELEMENT.pack(has_buckets, key_offset, len(key), len(value)))
-            data.append(key + value)
+            payloads.append(key + value)
         else:
             elements.append(_BRANCH_ELEMENT.pack(key_offset, len(key), int.from_bytes(value, "little")))
-            data.append(key)
+            payloads.append(key)
         # A key's offset is relative to its element, and the next element starts one element size later.
-        key_offset += len(data[-1]) - _LEAF_ELEMENT.size
-    return b"".join(elements + data)
+        key_offset += len(payloads[-1]) - _LEAF_ELEMENT.size
+    return b"".join(elements + payloads)
 
 
 def _encode_page(page_id: int, page_type: int, count: int, content: bytes) -> bytes:
-    """Add the header for ``count`` elements to ``content``, and pad the result to whole pages."""
+    """Prefix ``content`` with a page header, and pad the result to whole pages."""
     overflow_page_count = (_PAGE_HEADER.size + len(content) - 1) // PAGE_BYTES
     header = _PAGE_HEADER.pack(page_id, page_type, count, overflow_page_count)
     return (header + content).ljust((1 + overflow_page_count) * PAGE_BYTES, b"\0")

@@ -34,7 +34,7 @@ from raftkv.etcd.formats.messages import (
 
 Converter = Callable[[Any], Any]
 
-# Maximum number of JSON values per request. Parsing more would delay other clients.
+# Parsing more JSON values than this would delay other clients.
 _MAX_VALUES = 50_000
 # Maximum length of the client's input that an error message repeats.
 _MAX_QUOTED_CHARS = 100
@@ -98,8 +98,10 @@ class JsonCodec:
         """Encode a large message in chunks, so that the caller can yield to the event loop between them."""
         yield b"{"
         # Zero values are omitted, but an empty nested message (a dict) is not.
-        present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
-        for field_index, (name, value) in enumerate(present):
+        present_fields: list[Any] = [
+            (name, value) for name, value in fields.items() if value or type(value) is dict
+        ]
+        for field_index, (name, value) in enumerate(present_fields):
             field = descriptor.fields_by_name[name]
             to_json = _get_field_encoders(descriptor)[name]
             comma = b"," if field_index else b""
@@ -120,15 +122,15 @@ class JsonCodec:
             yield b"]" if field.is_repeated else b""
         yield b"}"
 
-    def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
-        return self.encode(descriptor.fields_by_name[name].message_type, fields)
+    def encode_element(self, descriptor: Descriptor, field_name: str, fields: Fields) -> bytes:
+        return self.encode(descriptor.fields_by_name[field_name].message_type, fields)
 
     def encode_with_elements(
-        self, descriptor: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+        self, descriptor: Descriptor, fields: Fields, field_name: str, elements: list[Chunk]
     ) -> list[Chunk]:
-        """Encode ``fields``, followed by the pre-encoded ``elements`` of the repeated field ``name``."""
+        """Encode ``fields``, followed by the pre-encoded ``elements`` of a repeated field."""
         # Replace the object's closing brace with the start of the list.
-        head = b'%b,"%b":[' % (self.encode(descriptor, fields)[:-1], name.encode())
+        head = b'%b,"%b":[' % (self.encode(descriptor, fields)[:-1], field_name.encode())
         separated = [chunk for element in elements for chunk in (self.separator, element)]
         return [head, *separated[1:], b"]}"]
 
@@ -225,7 +227,7 @@ def _parse_first_value(text: str) -> Any:
         if error.pos >= len(text) or error.msg.startswith("Unterminated"):
             raise ValueError("unexpected EOF") from None
         position = error.pos
-        context = next(
+        go_explanation = next(
             (
                 go_wording
                 for python_prefix, go_wording in _GO_SYNTAX_ERRORS.items()
@@ -241,9 +243,11 @@ def _parse_first_value(text: str) -> Any:
                 )
                 if matched_length:
                     position += matched_length
-                    context = f"in literal {word} (expecting {word[matched_length]!r})"
+                    go_explanation = f"in literal {word} (expecting {word[matched_length]!r})"
         raise ValueError(
-            f"invalid character {text[position]!r} {context}" if position < len(text) else "unexpected EOF"
+            f"invalid character {text[position]!r} {go_explanation}"
+            if position < len(text)
+            else "unexpected EOF"
         ) from None
 
 

@@ -2,6 +2,9 @@
 
 The message types are loaded from the compiled descriptors in ``proto/`` (decision 47). Decoded messages are
 protobuf objects (``Message``). Messages to be encoded are plain dicts (``Fields``), which is faster.
+
+A large message is encoded as a series of byte strings, called *chunks*. The *elements* of each repeated field
+are split into *batches*, and each batch becomes one chunk.
 """
 
 from __future__ import annotations
@@ -56,14 +59,14 @@ def make_key_value(key: bytes, item: Item) -> Fields:
     ``key`` is in its stored form, in which a leading NUL byte is escaped. Only such keys need
     ``to_client_key``.
     """
-    value, created, modified, version, _, lease = item
+    value, create_revision, mod_revision, version, _, lease_id = item
     return {
         "key": key if key[0] else to_client_key(key),
-        "create_revision": created,
-        "mod_revision": modified,
+        "create_revision": create_revision,
+        "mod_revision": mod_revision,
         "version": version,
         "value": value,
-        "lease": lease,
+        "lease": lease_id,
     }
 
 
@@ -118,6 +121,7 @@ class LazyRepeatedField:
 
     @staticmethod
     def from_values(value: LazyRepeatedField | Iterable[Any] | None) -> LazyRepeatedField:
+        """Split plain values into batches. None means no values, and a lazy field is returned unchanged."""
         return (
             value
             if isinstance(value, LazyRepeatedField)
@@ -147,17 +151,17 @@ class MessageCodec(Protocol):
         """
         ...
 
-    def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
-        """Encode one element of the repeated field ``name``.
+    def encode_element(self, descriptor: Descriptor, field_name: str, fields: Fields) -> bytes:
+        """Encode one element of the repeated field ``field_name``.
 
         The result can be reused in many messages through ``encode_with_elements``.
         """
         ...
 
     def encode_with_elements(
-        self, descriptor: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+        self, descriptor: Descriptor, fields: Fields, field_name: str, elements: list[Chunk]
     ) -> list[Chunk]:
-        """Encode ``fields``, followed by the pre-encoded ``elements`` of the repeated field ``name``.
+        """Encode ``fields``, followed by the pre-encoded ``elements`` of a repeated field.
 
         Neither ``fields`` nor ``elements`` may be empty.
         """
@@ -228,15 +232,15 @@ class ProtobufCodec:
         yield from nested_chunks
 
     def _encode_element_batch(
-        self, descriptor: Descriptor, name: str, repeated: LazyRepeatedField, batch: Any
+        self, descriptor: Descriptor, field_name: str, repeated: LazyRepeatedField, batch: Any
     ) -> bytes:
-        return self.encode(descriptor, {name: repeated.to_elements(batch)})
+        return self.encode(descriptor, {field_name: repeated.to_elements(batch)})
 
-    def encode_element(self, descriptor: Descriptor, name: str, fields: Fields) -> bytes:
-        return self.encode(descriptor, {name: [fields]})
+    def encode_element(self, descriptor: Descriptor, field_name: str, fields: Fields) -> bytes:
+        return self.encode(descriptor, {field_name: [fields]})
 
     def encode_with_elements(
-        self, descriptor: Descriptor, fields: Fields, name: str, elements: list[Chunk]
+        self, descriptor: Descriptor, fields: Fields, field_name: str, elements: list[Chunk]
     ) -> list[Chunk]:
         return [self.encode(descriptor, fields), *elements]
 

@@ -36,7 +36,7 @@ _PAGE_ALIGNMENT_BYTES = 512
 # ``_MESSAGE_REUSE_COUNT`` versions.
 _LARGE_ROW_BYTES = 512
 _MESSAGE_REUSE_COUNT = 256
-# Keys in the ``meta`` bucket. Their values have the ``_REVISION_KEY`` format.
+# Keys in the ``meta`` bucket. Their values have the ``_REVISION_KEY_FORMAT``.
 _COMPACT_REVISION_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
 # The buckets that are written without any entries.
 _EMPTY_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
@@ -47,8 +47,8 @@ _Lease = find_message_class("mvccpb.StoredLease")
 class EtcdSnapshot:
     """Reads a snapshot from bytes or an ``mmap``.
 
-    Methods raise ValueError if they detect corruption. In its message, "it" is the file, which the caller
-    names.
+    Methods raise ValueError if they detect corruption. The message doesn't name the file ("its checksum is
+    wrong"), so the caller should add the name.
     """
 
     def __init__(self, data: Any) -> None:
@@ -128,22 +128,22 @@ def make_snapshot_writer(
 
     ``leases`` is a sorted list of (id, TTL in seconds).
     """
-    meta = [
+    meta_pairs = [
         (name, _REVISION_KEY.pack(compact_revision, b"_", 0))
         for name in _COMPACT_REVISION_KEYS
         if compact_revision
     ]
 
     # Bucket keys are sorted as bytes, which puts negative ids last.
-    negative_count = bisect_left(leases, (0, 0))
+    negative_id_count = bisect_left(leases, (0, 0))
 
     def encode_leases() -> Iterator[bolt.KeyValuePair]:
-        for lease, ttl_s in leases[negative_count:] + leases[:negative_count]:
-            yield pack(">q", lease), _Lease(ID=lease, TTL=ttl_s).SerializeToString()
+        for lease_id, ttl_s in leases[negative_id_count:] + leases[:negative_id_count]:
+            yield pack(">q", lease_id), _Lease(ID=lease_id, TTL=ttl_s).SerializeToString()
 
     # The writer needs a function for each bucket, because it iterates over the entries twice.
-    buckets: dict[bytes, Any] = dict.fromkeys(_EMPTY_BUCKETS, list)
-    return bolt.BoltWriter(
-        buckets
-        | {KEY_BUCKET: lambda: encode_key_bucket(get_versions()), b"lease": encode_leases, b"meta": meta.copy}
-    )
+    pair_factories: dict[bytes, Any] = dict.fromkeys(_EMPTY_BUCKETS, list)
+    pair_factories[KEY_BUCKET] = lambda: encode_key_bucket(get_versions())
+    pair_factories[b"lease"] = encode_leases
+    pair_factories[b"meta"] = meta_pairs.copy
+    return bolt.BoltWriter(pair_factories)

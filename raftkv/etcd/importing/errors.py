@@ -8,7 +8,7 @@ class ImportFailed(Exception):
 
 
 class EtcdSourceError(ImportFailed):
-    """A request to etcd failed. ``code`` is the gRPC status code, or 0 if etcd didn't respond."""
+    """A request to etcd failed. ``grpc_code`` is 0 if there is no gRPC status, as after a timeout."""
 
     def __init__(self, message: str, code: int = 0) -> None:
         super().__init__(message)

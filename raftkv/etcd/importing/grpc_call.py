@@ -17,7 +17,7 @@ try:
 except ImportError:
     raise NotInstalled(f"Reading a running etcd needs gRPC. {format_install_hint('etcd')}") from None
 
-# Socket timeout: a call fails if no data arrives for this long.
+# A call fails if no data arrives for this long.
 _TIMEOUT_S = 10.0
 _WINDOW_BYTES = 4 << 20
 _READ_BYTES = 256 << 10
@@ -26,8 +26,10 @@ _READ_BYTES = 256 << 10
 _PREFIX_BYTES = 5
 
 
-def call_grpc(url: str, tls: TlsContextLoader, path: str, request: bytes, token: str) -> Iterator[bytes]:
-    """Make a call, and yield the encoded responses as they arrive. ``token`` is etcd's auth token, or "".
+def call_grpc(
+    url: str, tls_loader: TlsContextLoader, path: str, request: bytes, auth_token: str
+) -> Iterator[bytes]:
+    """Make a call, and yield the encoded responses as they arrive. An empty ``auth_token`` isn't sent.
 
     Raises ``EtcdSourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
     ``ValueError`` if the server doesn't speak gRPC.
@@ -35,18 +37,20 @@ def call_grpc(url: str, tls: TlsContextLoader, path: str, request: bytes, token:
     target = urlsplit(url)
     http2 = ngh2.Connection(ngh2.Role.CLIENT)
     headers = {":method": "POST", ":scheme": target.scheme, ":authority": target.netloc, ":path": path}
-    headers |= {"content-type": "application/grpc", "te": "trailers"} | ({"token": token} if token else {})
+    headers |= {"content-type": "application/grpc", "te": "trailers"} | (
+        {"token": auth_token} if auth_token else {}
+    )
     http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})
     http2.set_local_window_size(_WINDOW_BYTES)
-    stream = http2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])
+    stream_id = http2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])
     # Padding the length to five bytes leaves the compression flag at 0.
-    http2.send_data(stream, len(request).to_bytes(_PREFIX_BYTES) + request, end_stream=True)
+    http2.send_data(stream_id, len(request).to_bytes(_PREFIX_BYTES) + request, end_stream=True)
     with ExitStack() as stack:
         address = target.hostname, target.port or (443 if target.scheme == "https" else 80)
         connection = stack.enter_context(socket.create_connection(address, _TIMEOUT_S))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if target.scheme == "https":
-            context = tls.get_context()
+            context = tls_loader.get_context()
             context.set_alpn_protocols(["h2"])
             connection = stack.enter_context(context.wrap_socket(connection, server_hostname=target.hostname))
         yield from _iter_responses(url, _iter_http2_events(connection, http2))
@@ -69,13 +73,13 @@ def _iter_http2_events(connection: socket.socket, http2: ngh2.Connection) -> Ite
 
 def _iter_responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
     """Reassemble gRPC messages from HTTP/2 events, and check the call's final status."""
-    pending = bytearray()
+    buffer = bytearray()
     for event in events:
         if isinstance(event, ngh2.DataReceived):
-            pending += event.data
-            while len(pending) >= (end := _PREFIX_BYTES + int.from_bytes(pending[1:_PREFIX_BYTES])):
-                yield bytes(pending[_PREFIX_BYTES:end])
-                del pending[:end]
+            buffer += event.data
+            while len(buffer) >= (message_end := _PREFIX_BYTES + int.from_bytes(buffer[1:_PREFIX_BYTES])):
+                yield bytes(buffer[_PREFIX_BYTES:message_end])
+                del buffer[:message_end]
         elif isinstance(event, ngh2.ResponseReceived | ngh2.TrailersReceived):
             headers: dict[Any, Any] = dict(event.headers)
             if not headers.get(b"content-type", b"application/grpc").startswith(b"application/grpc"):
@@ -83,7 +87,7 @@ def _iter_responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
             if code := int(headers.get(b"grpc-status", 0)):
                 raise EtcdSourceError(f"etcd at {url}: {unquote(headers.get(b'grpc-message', b''))}", code)
             # Status 0 means OK, provided that no partial message is left.
-            if b"grpc-status" in headers and not pending:
+            if b"grpc-status" in headers and not buffer:
                 return
         elif isinstance(event, ngh2.StreamClosed):
             break

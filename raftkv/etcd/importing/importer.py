@@ -1,5 +1,8 @@
 """The client side of ``raftkv import``: copies etcd's keys, history, leases and accounts to a cluster.
 
+An import copies a snapshot, and can then follow etcd's changes until the *cutover*, when the operator
+switches from etcd to raftkv.
+
 Keys, history and leases are sent as a sequence of numbered commands, called *parts*. See
 ``state_machine/engine/etcd/importing.py`` for how the cluster applies them.
 
@@ -49,8 +52,8 @@ from raftkv.state_machine.commands.etcd import (
 from raftkv.state_machine.store.lease import MIN_TTL_MS
 from raftkv.state_machine.store.row import to_stored_key
 
-# Maximum number of changes or leases per part. ``SHORT_WORK`` is the amount of work that a command can do
-# without noticeably delaying other clients.
+# Maximum number of changes or leases per part. ``SHORT_COMMAND_STEPS`` is the amount of work that a command
+# can do without noticeably delaying other clients.
 _MAX_PART_CHANGES = SHORT_WORK // 2
 
 # The higher limit for a part that contains only one revision.
@@ -99,14 +102,14 @@ def finish_pending_import(client: Client) -> int:
 
 
 class EtcdImporter:
-    """One import from etcd. Call ``load_snapshot``, optionally ``follow_changes``, and then ``finish``.
+    """Runs one import. Call ``import_snapshot``, optionally ``follow_changes``, and then ``finish``.
 
     These methods raise ``ImportFailed`` and ``RaftkvError``.
     """
 
     def __init__(self, client: Client, progress: ShowProgress, notify: Callable[[str], None]) -> None:
         """Create an importer. ``notify`` receives warnings and status messages for the operator."""
-        # The etcd revision up to which all changes have been copied.
+        # The etcd revision up to which all changes have been copied. An empty etcd is at revision 1.
         self.copied_revision = 1
         self.change_count = self.user_count = self.role_count = 0
         self.lease_ttls_s: dict[int, int] = {}  # TTL in seconds, by lease id
@@ -161,16 +164,16 @@ class EtcdImporter:
 
         This runs before any key is copied, so that the operator can still abort the import.
         """
-        etcd = SecuritySettings(
+        etcd_settings = SecuritySettings(
             requires_credentials=snapshot.requires_credentials,
             requires_certificates=None if source is None else source.probe_requires_certificates(),
             uses_tls=None if source is None else source.uses_tls,
         )
-        target = probe_security_settings(self._client)
-        self.warnings = find_security_downgrades(etcd, target)
+        target_settings = probe_security_settings(self._client)
+        self.warnings = find_security_downgrades(etcd_settings, target_settings)
         for warning in self.warnings:
             self._notify(f"Warning: {warning}.")
-        if etcd.requires_credentials and not target.requires_credentials:
+        if etcd_settings.requires_credentials and not target_settings.requires_credentials:
             self._notify(
                 "Warning: etcd requires credentials, but raftkv doesn't until the import is finished. To "
                 "protect it meanwhile, start its nodes with --root-token-file.",
@@ -196,20 +199,22 @@ class EtcdImporter:
             self._compact_revision = revision
             self.copied_revision = max(self.copied_revision, revision)
 
-    def _sync_leases(self, leases: dict[int, int]) -> None:
-        """Send the leases that changed since the last call. ``leases`` maps ids to TTLs in seconds.
+    def _sync_leases(self, lease_ttls_s: dict[int, int]) -> None:
+        """Given the TTLs of all of etcd's leases by id, send those that changed since the last call.
 
         A lease that is gone is sent with ``MIN_TTL_MS``, which is less than the 1 s minimum of a live lease.
         """
-        changed = [(lease, MIN_TTL_MS) for lease in self.lease_ttls_s if lease not in leases]
-        changed += [
-            (lease, max(1, ttl) * 1000)
-            for lease, ttl in leases.items()
-            if self.lease_ttls_s.get(lease) != ttl
+        changed_ttls_ms = [
+            (lease_id, MIN_TTL_MS) for lease_id in self.lease_ttls_s if lease_id not in lease_ttls_s
         ]
-        for start in range(0, len(changed), _MAX_PART_CHANGES):
-            self._send_part(ImportLeases(changed[start : start + _MAX_PART_CHANGES]))
-        self.lease_ttls_s = leases
+        changed_ttls_ms += [
+            (lease_id, max(1, ttl_s) * 1000)
+            for lease_id, ttl_s in lease_ttls_s.items()
+            if self.lease_ttls_s.get(lease_id) != ttl_s
+        ]
+        for start in range(0, len(changed_ttls_ms), _MAX_PART_CHANGES):
+            self._send_part(ImportLeases(changed_ttls_ms[start : start + _MAX_PART_CHANGES]))
+        self.lease_ttls_s = lease_ttls_s
 
     def _import_versions(
         self, versions: Iterable[KeyVersion], advance: AdvanceProgress = lambda _: None
@@ -225,33 +230,33 @@ class EtcdImporter:
 
     def follow_changes(self, source: EtcdSource, cutover: threading.Event) -> None:
         """Copy etcd's changes continuously until ``cutover`` is set, and then catch up one last time."""
-        changes = ChangeQueue(_MAX_QUEUED_REVISIONS)
-        # The message about the latest poll of etcd, if that failed. It is reported only when it changes.
-        failure: str | None = None
+        change_queue = ChangeQueue(_MAX_QUEUED_REVISIONS)
+        # None while syncing succeeds. The operator is notified only when this changes.
+        failure_message: str | None = None
         threading.Thread(
-            target=_watch_source, args=(source, self.copied_revision, changes), daemon=True
+            target=_watch_source, args=(source, self.copied_revision, change_queue), daemon=True
         ).start()
         while not cutover.is_set():
-            next_poll_at_s = time.monotonic() + _CHECK_INTERVAL_S
-            while time.monotonic() < next_poll_at_s and not cutover.is_set():
-                self._import_queued_changes(changes)
-            previous_failure = failure
+            next_sync_at_s = time.monotonic() + _CHECK_INTERVAL_S
+            while time.monotonic() < next_sync_at_s and not cutover.is_set():
+                self._import_queued_changes(change_queue)
+            previous_failure_message = failure_message
             try:
                 self._sync_compaction_and_leases(source)
-                failure = None
+                failure_message = None
             except EtcdSourceError as error:
-                failure = f"{error}. Retrying."
-            if failure != previous_failure:
-                self._notify(failure or "etcd is responding again.")
+                failure_message = f"{error}. Retrying."
+            if failure_message != previous_failure_message:
+                self._notify(failure_message or "etcd is responding again.")
         try:
-            self._catch_up_for_cutover(source, changes)
+            self._catch_up_for_cutover(source, change_queue)
         except EtcdSourceError as error:
             raise ImportFailed(
                 f"{error}. Changes after revision {self.copied_revision} may be missing, so raftkv stays "
                 "read-only. Run the import again, or accept this with: raftkv import finish"
             ) from None
 
-    def _catch_up_for_cutover(self, source: EtcdSource, changes: ChangeQueue) -> None:
+    def _catch_up_for_cutover(self, source: EtcdSource, change_queue: ChangeQueue) -> None:
         """Copy everything up to etcd's current revision, as the last step before the cutover."""
         if source.has_accounts() or self._accounts_snapshot.users or self._accounts_snapshot.roles:
             # The users and roles may have changed since the first snapshot.
@@ -260,7 +265,7 @@ class EtcdImporter:
         target_revision = source.fetch_revision()
         last_progress_at_s = time.monotonic()
         while self.copied_revision < target_revision:
-            if self._import_queued_changes(changes):
+            if self._import_queued_changes(change_queue):
                 last_progress_at_s = time.monotonic()
             elif time.monotonic() > last_progress_at_s + _CATCH_UP_TIMEOUT_S:
                 raise EtcdSourceError("timed out waiting for etcd's latest changes")
@@ -276,12 +281,12 @@ class EtcdImporter:
         )
         self._sync_leases(source.fetch_lease_ttls(self.lease_ttls_s))
 
-    def _import_queued_changes(self, changes: ChangeQueue) -> bool:
+    def _import_queued_changes(self, change_queue: ChangeQueue) -> bool:
         """Import a batch of queued revisions, and return whether there were any."""
         versions: list[KeyVersion] = []
         with suppress(queue.Empty):
             while len(versions) < _MAX_PART_CHANGES:
-                item = changes.get(block=not versions, timeout=_POLL_S)
+                item = change_queue.get(block=not versions, timeout=_POLL_S)
                 if isinstance(item, Exception):
                     raise item
                 versions += item
@@ -333,7 +338,7 @@ class EtcdImporter:
         """Call etcd's Auth API on the target cluster, and return whether the call succeeded.
 
         ``path`` is relative to ``/v3/auth/``. The request is the protobuf message ``message_name`` with these
-        ``fields``. A failure is added to ``skipped``, labeled with ``description``.
+        ``fields``. A failure is added to ``skip_messages``, labeled with ``description``.
         """
         body = JsonCodec().encode(find_message_class(f"etcdserverpb.{message_name}").DESCRIPTOR, fields)
         try:
@@ -355,45 +360,45 @@ def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int
 
     part_bytes = 0
     # The length and size of the prefix of ``part`` that consists of complete revisions.
-    complete_count = 0
-    complete_bytes = 0
+    complete_prefix_length = 0
+    complete_prefix_bytes = 0
     for revision, _, key, row in versions:
         if not key:
             raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
         if part and part[-1][0] != revision:
             # A new revision starts, so all earlier ones are complete.
-            complete_count = len(part)
-            complete_bytes = part_bytes
+            complete_prefix_length = len(part)
+            complete_prefix_bytes = part_bytes
         change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
         # If this change doesn't fit, emit the complete revisions. If it still doesn't, split its revision.
         while part:
-            max_changes = _MAX_PART_CHANGES if complete_count else _MAX_SINGLE_REVISION_CHANGES
+            max_changes = _MAX_PART_CHANGES if complete_prefix_length else _MAX_SINGLE_REVISION_CHANGES
             if len(part) < max_changes and part_bytes + change_bytes <= _MAX_PART_BYTES:
                 break
-            if complete_count:
-                yield part[:complete_count]
-                part = part[complete_count:]
-                part_bytes -= complete_bytes
+            if complete_prefix_length:
+                yield part[:complete_prefix_length]
+                part = part[complete_prefix_length:]
+                part_bytes -= complete_prefix_bytes
             else:
                 yield part[:]
                 part = []
                 part_bytes = 0
-            complete_count = 0
+            complete_prefix_length = 0
         part.append((revision, to_stored_key(key), row))
         part_bytes += change_bytes
     if part:
         yield part
 
 
-def _watch_source(source: EtcdSource, after_revision: int, changes: ChangeQueue) -> None:
+def _watch_source(source: EtcdSource, after_revision: int, change_queue: ChangeQueue) -> None:
     """Feed etcd's changes into the queue, reconnecting as needed. Runs in a daemon thread."""
     try:
         while True:
             # Errors are expected here, because the stream also times out after a few idle seconds.
             with suppress(EtcdSourceError):
                 for versions in source.watch_changes(after_revision):
-                    changes.put(versions)
+                    change_queue.put(versions)
                     after_revision, _, _, _ = versions[0]
             time.sleep(_POLL_S)
     except Exception as error:
-        changes.put(error)
+        change_queue.put(error)

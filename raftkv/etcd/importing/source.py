@@ -34,6 +34,7 @@ class EtcdSource:
         self._tls_settings = tls
         self._tls_loader = TlsContextLoader(tls)
         self._credentials = {"name": user, "password": password} if user else None
+        # Empty until the next login.
         self._auth_token = ""
         self._cluster_id = _NO_CLUSTER_ID
 
@@ -58,18 +59,18 @@ class EtcdSource:
         compacted_count = bisect_left(range(min_revision, max_revision), True, key=is_readable)
         return min_revision + compacted_count
 
-    def fetch_lease_ttls(self, cached: dict[int, int]) -> dict[int, int]:
-        """Return the TTLs in seconds, by lease id. Those in ``cached``, an earlier result, are reused."""
-        ttls = {}
+    def fetch_lease_ttls(self, cached_ttls_s: dict[int, int]) -> dict[int, int]:
+        """Return the TTLs in seconds, by lease id. Those in ``cached_ttls_s`` aren't fetched again."""
+        ttls_s = {}
         for lease in self._call_with_failover("Lease.LeaseLeases").leases:
             ttl_s = (
-                cached.get(lease.ID)
+                cached_ttls_s.get(lease.ID)
                 or self._call_with_failover("Lease.LeaseTimeToLive", ID=lease.ID).grantedTTL
             )
             # A TTL of 0 means that the lease has ended since it was listed.
             if ttl_s:
-                ttls[lease.ID] = ttl_s
-        return ttls
+                ttls_s[lease.ID] = ttl_s
+        return ttls_s
 
     @property
     def uses_tls(self) -> bool:
@@ -120,7 +121,7 @@ class EtcdSource:
                         for sub_revision, event in enumerate(events)
                     ]
 
-    def _call_with_failover(self, method: str, **request: Any) -> Message:
+    def _call_with_failover(self, method_name: str, **request: Any) -> Message:
         """Make a unary call. After a failure, move on to the next member and authenticate again."""
         # Try each member, and then the first one again, whose only problem may have been an expired token.
         for retries_left in range(len(self._urls), -1, -1):
@@ -128,22 +129,23 @@ class EtcdSource:
                 if self._credentials and not self._auth_token:
                     (login,) = self._call_current_member("Auth.Authenticate", self._credentials)
                     self._auth_token = login.token
-                (response,) = self._call_current_member(method, request)
+                (response,) = self._call_current_member(method_name, request)
                 return response
             except EtcdSourceError as error:
                 if error.code == _OUT_OF_RANGE or not retries_left:
                     raise
-                self._auth_token, self._urls = "", [*self._urls[1:], self._urls[0]]
+                self._auth_token = ""
+                self._urls = [*self._urls[1:], self._urls[0]]
         raise AssertionError("the last try raises")
 
-    def _call_current_member(self, name: str, request: Fields) -> Iterator[Message]:
+    def _call_current_member(self, method_name: str, request: Fields) -> Iterator[Message]:
         """Call a method such as ``KV.Range`` once on the current member, and yield its responses."""
-        method = POOL.FindMethodByName(f"etcdserverpb.{name}")
+        method = POOL.FindMethodByName(f"etcdserverpb.{method_name}")
         url = self._urls[0]
-        path = f"/etcdserverpb.{name.replace('.', '/')}"
-        encoded = _CODEC.encode(method.input_type, request)
+        path = f"/etcdserverpb.{method_name.replace('.', '/')}"
+        encoded_request = _CODEC.encode(method.input_type, request)
         try:
-            for response in call_grpc(url, self._tls_loader, path, encoded, self._auth_token):
+            for response in call_grpc(url, self._tls_loader, path, encoded_request, self._auth_token):
                 message = _CODEC.decode(method.output_type, response)
                 self._pin_or_check_cluster_id(url, message.header.cluster_id)
                 yield message
