@@ -94,12 +94,12 @@ def parse_cluster(text: str) -> dict[NodeId, Address]:
     """Parse ``n1=host:port,n2=host:port`` into a mapping sorted by node id."""
     members: dict[NodeId, Address] = {}
     for part in _split_on_commas([text]):
-        name, equals, address = part.partition("=")
-        if not equals:
+        node_id, separator, address = part.partition("=")
+        if not separator:
             raise BadConfig(f"--cluster expects ID=HOST:PORT, separated by commas; got {part!r}")
-        if name in members:
-            raise BadConfig(f"--cluster names {name!r} twice")
-        members[NodeId(name)] = Address.parse(address, f"the address of {name!r} in --cluster")
+        if node_id in members:
+            raise BadConfig(f"--cluster names {node_id!r} twice")
+        members[NodeId(node_id)] = Address.parse(address, f"the address of {node_id!r} in --cluster")
     return dict(sorted(members.items()))
 
 

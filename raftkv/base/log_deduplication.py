@@ -25,6 +25,8 @@ _MAX_VARIANTS = 20
 
 
 class LogMessage(NamedTuple):
+    """What identifies a log message, regardless of its fields."""
+
     logger_name: str
     level: str
     text: str
@@ -58,15 +60,18 @@ class LogDeduplicator:
 
     def should_log(self, message: LogMessage, fields: Mapping[str, Any]) -> bool:
         """Return whether to log this warning. If not, count it for the summary."""
-        details = tuple(str(value) for value in fields.values() if not isinstance(value, int | float))
+        non_numeric_values = tuple(
+            str(value) for value in fields.values() if not isinstance(value, int | float)
+        )
         with self._lock:
-            key = message, details
-            if key not in self._state_by_variant and self._variant_counts[message] >= _MAX_VARIANTS:
-                key = message, ()
-            if key not in self._state_by_variant:
-                self._state_by_variant[key] = _SuppressionState(_MAX_SIMILAR_WARNINGS)
+            variant = message, non_numeric_values
+            if variant not in self._state_by_variant and self._variant_counts[message] >= _MAX_VARIANTS:
+                # Merge all further variants into one that has no field values.
+                variant = message, ()
+            if variant not in self._state_by_variant:
+                self._state_by_variant[variant] = _SuppressionState(_MAX_SIMILAR_WARNINGS)
                 self._variant_counts[message] += 1
-            state = self._state_by_variant[key]
+            state = self._state_by_variant[variant]
             if state.remaining_quota:
                 state.remaining_quota -= 1
                 return True
@@ -77,7 +82,9 @@ class LogDeduplicator:
     def flush_summaries(self) -> list[SuppressionSummary]:
         """Return the summaries of this interval's suppressed warnings, and start the next interval."""
         with self._lock:
-            summaries = {key: state.summary for key, state in self._state_by_variant.items() if state.summary}
-            self._state_by_variant = {key: _SuppressionState(remaining_quota=0) for key in summaries}
+            summaries = {
+                variant: state.summary for variant, state in self._state_by_variant.items() if state.summary
+            }
+            self._state_by_variant = {variant: _SuppressionState(remaining_quota=0) for variant in summaries}
             self._variant_counts = Counter(message for message, _ in summaries)
         return list(summaries.values())

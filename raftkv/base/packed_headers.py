@@ -23,22 +23,21 @@ _PACKED_HEADER_LOWER = PACKED_HEADER.lower()
 _CACHE_HEADERS = frozenset({"cache-control", "etag", "vary"})
 
 
-def prefers_packed_headers(lines: Iterable[str]) -> bool:
-    """Return whether these ``Prefer`` header lines request packed headers."""
-    return PACKED_PREFERENCE in map(str.strip, ",".join(lines).lower().split(","))
+def prefers_packed_headers(prefer_header_lines: Iterable[str]) -> bool:
+    return PACKED_PREFERENCE in map(str.strip, ",".join(prefer_header_lines).lower().split(","))
 
 
 def pack_headers(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[str, str]]:
     """Return the packed form of a response's ``headers``. ``method`` is the request's HTTP method."""
     result = []
-    pairs = []
+    packed_pairs = []
     for name, value in headers:
-        lower = name.lower()
-        if lower.startswith(_PREFIX):
-            pairs.append(f"{lower.removeprefix(_PREFIX)}={value}")
-        elif lower not in _CACHE_HEADERS:
+        lower_name = name.lower()
+        if lower_name.startswith(_PREFIX):
+            packed_pairs.append(f"{lower_name.removeprefix(_PREFIX)}={value}")
+        elif lower_name not in _CACHE_HEADERS:
             result.append((name, value))
-    result.append((PACKED_HEADER, " ".join(pairs)))
+    result.append((PACKED_HEADER, " ".join(packed_pairs)))
 
     # A cache must not serve this response to another client. Responses to other methods aren't cached by
     # default.

@@ -38,14 +38,11 @@ class RecentEventLog:
             }
         )
 
-    def record_link_changes(self, connected: Collection[str]) -> None:
-        """Add an event for each peer that has connected or disconnected since the last call.
-
-        ``connected`` contains the currently connected peers.
-        """
-        for peer in sorted({*connected} ^ {*self._connected_peers}):
-            self.add("link_up" if peer in connected else "link_down", peer=peer)
-        self._connected_peers = connected
+    def record_link_changes(self, connected_peers: Collection[str]) -> None:
+        """Add an event for each peer that has connected or disconnected since the last call."""
+        for peer in sorted({*connected_peers} ^ {*self._connected_peers}):
+            self.add("link_up" if peer in connected_peers else "link_down", peer=peer)
+        self._connected_peers = connected_peers
 
     def get_recent(self, within_s: float) -> dict[str, Any]:
         """Return the events of the last ``within_s`` seconds, oldest first, and this node's current time.

@@ -63,7 +63,7 @@ def start_lookup(host: str, port: int, *, family: int = 0, flags: int = 0) -> as
 
 
 class _CacheEntry:
-    """The in-flight lookup for one host and port, and the result of the previous lookup."""
+    """Resolves one host and port. It shares the lookup in flight, and caches the previous result."""
 
     def __init__(self, host: str, port: int, family: int) -> None:
         self._host = host
@@ -122,7 +122,7 @@ class _CacheEntry:
             self._has_warned = False
 
 
-# One event loop's entries, keyed by (host, port, address family).
+# One event loop's host resolvers, keyed by (host, port, address family).
 _Cache = dict[tuple[str, int, int], _CacheEntry]
 _caches = WeakKeyDictionary[asyncio.AbstractEventLoop, _Cache]()
 
@@ -139,7 +139,7 @@ def _get_or_create_cache_entry(host: str, port: int, family: int) -> _CacheEntry
 
 
 def _evict_expired_entries(cache: _Cache, loop: asyncio.AbstractEventLoop) -> None:
-    expired_keys = [key for key, entry in cache.items() if entry.is_evictable(loop.time())]
+    expired_keys = [key for key, resolver in cache.items() if resolver.is_evictable(loop.time())]
     for key in expired_keys:
         del cache[key]
 

@@ -34,7 +34,7 @@ class ReloadableSecret(ABC, Generic[T]):
         self._paths = paths
         # The files' contents when ``current`` was loaded, and at the latest poll.
         self._loaded_contents = self._polled_contents = self._read_files()
-        # Retries don't log the same error again.
+        # Keeps retries from logging the same error again. Empty if the next error must be logged.
         self._last_logged_error = ""
         self._reload_requested = asyncio.Event()
         self.current = self._load()

@@ -63,7 +63,7 @@ class BackgroundLineWriter(io.RawIOBase):
         self._buffer: deque[bytes] = deque()
         self._buffered_bytes = 0
 
-        # Number of lines dropped from the front of the buffer.
+        # Lines dropped from the front of the buffer since the thread last took this count to report it.
         self._dropped_lines = 0
         self._is_writing = False
         # Whether ``flush_at_exit`` has run, after which writes bypass the thread.
