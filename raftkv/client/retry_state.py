@@ -52,18 +52,19 @@ class RetryState:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
         retries_at_startup: Whether transient errors are also retried during startup. Set by the operation.
-        deadline: The ``now()`` time after which ``backoff_or_raise`` always raises. The operation may set it.
+        deadline: The ``clock()`` time after which ``backoff_or_raise`` always raises. Set by the operation,
+            if it has one.
     """
 
     def __init__(
-        self, description: str, now: Callable[[], float], background_errors: dict[RetryState, RaftkvError]
+        self, description: str, clock: Callable[[], float], background_errors: dict[RetryState, RaftkvError]
     ) -> None:
         """``background_errors`` is shared within a client, and maps each operation to its latest error."""
         self.description = description
         self.has_started = False
         self.retries_at_startup = False
         self.deadline = inf
-        self._clock = now
+        self._clock = clock
         self._background_errors = background_errors
         self._consecutive_failures = 0
         # The error codes logged since the last success, so that each code is logged only once.

@@ -46,7 +46,7 @@ _CLUSTER_SWITCH_REASON = "the cluster was restored from a backup or recovered"
 
 
 class LeaseClient(Protocol):
-    """The part of ``AsyncClient`` that ``AsyncKeptLease`` uses. Private members are package-internal."""
+    """The part of ``AsyncClient`` that ``AsyncKeptLease`` uses, including some of its private members."""
 
     @property
     def _known_cluster(self) -> ClusterIdTracker:
@@ -109,6 +109,7 @@ class AsyncKeptLease(BackgroundService):
         # Whether the lease was stopped or marked as lost.
         self._has_ended = False
         self._end_notifier = Notifier(self._runtime)
+        # Empty until the lease is marked as lost.
         self._loss_reason = ""
         # The previous renewal's error, if it was rejected. It explains a loss better than the final timeout.
         self._last_rejection: RaftkvError | None = None
@@ -221,17 +222,16 @@ class AsyncKeptLease(BackgroundService):
         self._has_ended = False
         self._tracked_fencing_tokens = frozenset()
 
-        # Retry if the client switches clusters mid-request, because either cluster may have granted the
-        # lease.
-        cluster = self._client._known_cluster
+        # Retry after a cluster switch during the request, because either cluster may have granted the lease.
+        cluster_tracker = self._client._known_cluster
         while True:
-            cluster_id_before_grant = cluster.id
+            cluster_id_before_grant = cluster_tracker.id
             is_first_contact = not cluster_id_before_grant
-            lease, sent_at = await self._grant(timeout)
-            if is_first_contact or cluster.id == cluster_id_before_grant:
+            lease_id, sent_at = await self._grant(timeout)
+            if is_first_contact or cluster_tracker.id == cluster_id_before_grant:
                 break
-        self._lease_id = lease
-        self._granting_cluster_id = cluster.id if is_first_contact else cluster_id_before_grant
+        self._lease_id = lease_id
+        self._granting_cluster_id = cluster_tracker.id if is_first_contact else cluster_id_before_grant
 
         # A slow grant uses up much of the TTL, so renew immediately. This happens if one node hung and
         # another granted the lease later.
@@ -323,13 +323,13 @@ class AsyncKeptLease(BackgroundService):
 
         The delay never extends past ``valid_until``.
         """
-        now = time.monotonic()
+        now_s = time.monotonic()
         if delay_s is None:
             # The interval starts when the last renewal was sent, not when its response arrived. Otherwise the
             # latencies of two renewals would add up.
-            last_sent_at = self.renewed_until - self.ttl_s
-            delay_s = last_sent_at + self.ttl_s / _RENEWALS_PER_TTL - now
-        remaining_s = self.valid_until - now
+            last_sent_at_s = self.renewed_until - self.ttl_s
+            delay_s = last_sent_at_s + self.ttl_s / _RENEWALS_PER_TTL - now_s
+        remaining_s = self.valid_until - now_s
 
         # The runtime may queue renewals with the same ``pool_key`` behind each other, for up to
         # ``max_delay_s``. The key combines the Raft group and the approximate TTL, so that all renewals in
@@ -382,6 +382,7 @@ class AsyncKeptLease(BackgroundService):
         """Return why the lease counts as lost although ``renewal`` succeeded, or None if it is valid."""
         if self._has_switched_cluster:
             return _CLUSTER_SWITCH_REASON
+        # None if the node is too old to report the tokens.
         held_tokens = renewal.fencing_tokens
         if held_tokens is not None and not tracked_tokens.issubset(held_tokens):
             # The lease no longer holds a lock or leadership that was passed to ``track_lock``.

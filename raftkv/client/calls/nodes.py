@@ -127,5 +127,7 @@ class AsyncNodes(ApiNamespace):
 
         # The "status" field explains why the node isn't ready, except in a problem document (an error
         # response), where it is the HTTP status code.
-        state = (report or {}).get("status")
-        return Probe(endpoint, None, state if isinstance(state, str) else f"answered {response.status}")
+        status_field = (report or {}).get("status")
+        return Probe(
+            endpoint, None, status_field if isinstance(status_field, str) else f"answered {response.status}"
+        )

@@ -5,11 +5,11 @@ is a tuple of all events of one revision. An empty batch is a progress report fr
 
 ``AsyncWatch`` passes them through a chain of generators::
 
-    stream_events()           raw server-sent events, grouped by revision
-      -> _decoded_batches     parsed into batches; ``start`` may prefetch the first one
-      -> _batches             the prefetched batch, followed by the rest
-      -> _events              single events, for ``async for`` and ``poll``
-         or _tracked_batches  whole batches, for ``together``
+    stream_events()             raw server-sent events, grouped by revision
+      -> _decoded_batches       parsed into batches; ``start`` may prefetch the first one
+      -> _batches               the prefetched batch, followed by the rest
+      -> _events                single events, for ``async for`` and ``poll``
+         or _delivered_batches  whole batches, for ``together``
 
 The watch's ``revision`` counts only fully delivered batches. Suppose that a transaction at revision 7 writes
 the keys a and b. After the event for a, ``revision`` is 6, so a watch that resumes from ``revision + 1``
@@ -58,14 +58,14 @@ class AsyncWatch:
     def __init__(
         self,
         executor: RequestExecutor,
-        iterate: IteratorFactory,
+        iterate_until_stopped: IteratorFactory,
         query: QueryParams,
         from_revision: int | None,
         **options: Unpack[StreamOptions],
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
         self._runtime = executor.runtime
-        self._iterate_until_stopped = iterate
+        self._iterate_until_stopped = iterate_until_stopped
         start_query = build_query(**{"from": from_revision})
         # Whether the starting point is fixed, by ``from_revision`` or by the first batch received.
         self._has_start_revision = from_revision is not None
@@ -91,7 +91,8 @@ class AsyncWatch:
         # Like ``_batches``, but calls ``_mark_delivered`` itself.
         self._tracked_batches = self._iter_and_mark_delivered(self._batches)
 
-        # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost.
+        # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost. Its
+        # result is None if the stream has ended.
         self._poll_task: Task[Event | None] | None = None
 
     async def start(self, *, timeout: Duration | None = None) -> None:

@@ -56,7 +56,7 @@ def split_origin_and_prefix(endpoint: str) -> tuple[str, str]:
 
 
 class _Failure(NamedTuple):
-    """An endpoint's last error. The error itself would keep the request alive through its traceback."""
+    """A summary of an endpoint's last error, whose traceback would keep the request alive if stored."""
 
     reason: str
     error_type: type[Exception]
@@ -129,11 +129,11 @@ class EndpointPool:
 
         TLS errors come first, because they show that a node is running.
         """
-        by_failure: dict[_Failure, list[str]] = {}
+        endpoints_by_failure: dict[_Failure, list[str]] = {}
         for endpoint in self.all:
             if failure := self._failures.get(endpoint):
-                by_failure.setdefault(failure, []).append(endpoint)
-        failures = [(", ".join(urls), reason, cls) for (reason, cls), urls in by_failure.items()]
+                endpoints_by_failure.setdefault(failure, []).append(endpoint)
+        failures = [(", ".join(urls), reason, cls) for (reason, cls), urls in endpoints_by_failure.items()]
         tls_errors = "; ".join(
             f"{urls}: {reason}" for urls, reason, cls in failures if cls is TlsHandshakeFailed
         )

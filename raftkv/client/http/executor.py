@@ -72,8 +72,8 @@ class RequestExecutor:
     ) -> None:
         """Create an executor.
 
-        ``learn`` enables the discovery of cluster members, ``idempotent`` the generation of idempotency keys
-        for writes, and ``websocket`` the use of WebSockets.
+        ``discover`` enables the discovery of cluster members, ``idempotent`` the generation of idempotency
+        keys for writes, and ``websocket`` the use of WebSockets.
         """
         self.runtime = runtime
         self.endpoints = endpoints
@@ -133,14 +133,14 @@ class RequestExecutor:
                 return await self._send(request, timeout_s)
             # The call has to queue. Only such calls adjust the limit, by reporting their latency.
             request, timeout_s = await limiter.acquire(ticket, request, timeout_s)
-            started_at = self.runtime.time()
+            admitted_at_s = self.runtime.time()
             try:
                 response = await self._send(request, timeout_s)
             except RaftkvError as error:
                 # An infinite latency stands for no response.
-                limiter.adjust_limit(inf if is_unavailable(error) else self.runtime.time() - started_at)
+                limiter.adjust_limit(inf if is_unavailable(error) else self.runtime.time() - admitted_at_s)
                 raise
-            limiter.adjust_limit(self.runtime.time() - started_at)
+            limiter.adjust_limit(self.runtime.time() - admitted_at_s)
             return response
         finally:
             limiter.release(ticket)
@@ -151,7 +151,7 @@ class RequestExecutor:
                 return self._send_with_idempotency_key(request, timeout_s, self._key_generator)
             # Without an idempotency key, sending the write twice could apply it twice.
             request = request._replace(repeatable=False)
-        # Only a generated idempotency key limits the retry period, so it is infinite here.
+        # The resend window (see ``retries``) is infinite, because only a generated idempotency key limits it.
         return send_with_retries(self.sender, request, timeout_s, inf)
 
     async def _send_with_idempotency_key(

@@ -65,8 +65,8 @@ _RANK_THIS_CLUSTER = 2
 class FailureTracker:
     """The errors collected from the attempts of one call.
 
-    Pass each error to ``normalize_and_record_outcome``, and then to ``record_or_raise_if_final`` unless the
-    same node is retried immediately.
+    Pass each error to ``record_outcome_or_raise_if_applied``, and then to ``record_or_raise_if_final`` unless
+    the same node is retried immediately.
     """
 
     def __init__(self, request: Request) -> None:

@@ -46,7 +46,7 @@ _MAX_SHORT_GAP = 1 << 26
 # would otherwise fill the nodes' table of client ids.
 _MIN_ID_RESET_INTERVAL_S = 60.0
 
-# The last use of a client id that must be replaced. The id then counts as idle for too long.
+# Setting ``_last_used_at_s`` to this forces a new client id, because the old one counts as idle for too long.
 _INFINITELY_LONG_AGO = -inf
 
 
@@ -157,8 +157,8 @@ class _PendingKey:
         return self._key
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
-        # ``IdempotencyKeyReleased`` means that the nodes consider this write acknowledged. This process never
-        # acknowledges a pending write, so a clone must have done so.
+        # ``IdempotencyKeyReleased`` means that the nodes were told that this write will never be resent. This
+        # process never says so about a pending write, so a clone must have.
         self._generator.release_key(
             self._client_id, self._number, is_id_shared=exc_type is IdempotencyKeyReleased
         )

@@ -21,6 +21,7 @@ from raftkv.client.forks import register_fork_listener
 from raftkv.client.requests import Request
 from raftkv.client.runtime.interface import Runtime
 
+# Each kind of request has its own limit. A request is "ordinary" unless it is one of these:
 # - urgent: renews a lease.
 # - release: releases a lease, lock or job.
 # - poll: a long or short poll.
@@ -33,7 +34,7 @@ MAX_LONG_POLLS = 64
 # The upper bound for the adaptive limit in ``admission``, for calls that each need their own connection.
 MAX_CALLS = 64
 
-# Per-endpoint limits. The "poll" limit leaves spare capacity for short polls.
+# The "poll" limit leaves spare capacity for short polls.
 MAX_REQUESTS: dict[RequestKind, int] = {
     "ordinary": 32,
     "urgent": 8,
@@ -63,7 +64,10 @@ def classify_request(request: Request) -> RequestKind:
 
 
 class FifoSemaphore:
-    """A fair semaphore: a queue of permits, of which the first ``size`` are admitted."""
+    """The state of a fair semaphore: a queue, whose first ``size`` permits are admitted.
+
+    ``Permit`` has the operations.
+    """
 
     def __init__(self, runtime: Runtime, size: int) -> None:
         self.runtime = runtime
@@ -81,6 +85,7 @@ class Permit:
 
     def __init__(self, semaphore: FifoSemaphore) -> None:
         self._semaphore = semaphore
+        # Set only while the holder is blocked in ``wait``.
         self._wake: Callable[[], object] | None = None
 
     def __enter__(self) -> Self:
@@ -129,7 +134,7 @@ class LongPollPermit(Permit):
     def choose_long_or_short_poll(self, request: Request) -> Request:
         """Return the request, converted from a long poll to a short poll if the permit isn't admitted.
 
-        The choice is recorded for ``wait_for_next_poll``, so call this method first.
+        The choice is recorded for ``pause_after_short_poll``, so call this method first.
         """
         self._is_short_poll = request.is_long_poll and not self.is_admitted
         if not self._is_short_poll:
@@ -137,7 +142,10 @@ class LongPollPermit(Permit):
         return request._replace(query=(*request.query, ("wait", "1ms")), is_long_poll=False)
 
     async def wait_for_next_poll(self, remaining_s: float) -> None:
-        """Wait after a short poll until the next is due or the permit is admitted, up to ``remaining_s``."""
+        """Wait until the next short poll is due or the permit is admitted, for up to ``remaining_s``.
+
+        After a long poll, this returns immediately.
+        """
         if self._is_short_poll:
             interval_s = max(_POLL_INTERVAL_S, len(self._semaphore.permits) / _MAX_POLLS_PER_S)
             await self.wait(min(remaining_s, interval_s))
@@ -146,9 +154,9 @@ class LongPollPermit(Permit):
 class ConcurrencyLimits:
     """The semaphores of one client. The caller must enter each new permit in a ``with`` statement."""
 
-    def __init__(self, runtime: Runtime, get_group: Callable[[Request], str]) -> None:
+    def __init__(self, runtime: Runtime, get_group_name: Callable[[Request], str]) -> None:
         self._runtime = runtime
-        self._get_group_name = get_group
+        self._get_group_name = get_group_name
         self._semaphores: dict[Hashable, FifoSemaphore] = {}
         register_fork_listener(self)
 

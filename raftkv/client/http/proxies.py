@@ -73,8 +73,8 @@ def _read_proxy_env(name: str) -> str:
 def _parse_proxy_url(setting: str) -> Proxy:
     parts = urlsplit(setting if "://" in setting else f"http://{setting}")
     # An "@" after the host belongs to a password that wasn't percent-encoded.
-    has_bare_password = "@" in parts.path + parts.query + parts.fragment
-    if parts.scheme != "http" or not parts.hostname or parts.port == 0 or has_bare_password:
+    has_unescaped_password = "@" in parts.path + parts.query + parts.fragment
+    if parts.scheme != "http" or not parts.hostname or parts.port == 0 or has_unescaped_password:
         raise ValueError
     url = f"http://{parts.netloc.rpartition('@')[2]}"
     if parts.username is None:

@@ -108,13 +108,13 @@ class RequestSender:
         expected_cluster_id = self.cluster_tracker.id
         if not request.repeatable and (error := await self._probe_if_unconfirmed(attempt)):
             return error
-        started_at = self.runtime.time()
+        started_at_s = self.runtime.time()
         attempt.after_permit_wait = partial(self._try_switch_to_websocket, request, endpoint)
         try:
             response = await self.send_once(request, endpoint, attempt.timeout_s, attempt)
         except _SwitchedToWebSocket as switched:
             with closing(switched.call):
-                return await self.finish_websocket_attempt(switched.call, started_at, attempt)
+                return await self.finish_websocket_attempt(switched.call, started_at_s, attempt)
         except (RequestNotSent, NoResponse) as failure:
             return _to_client_error(failure, request, endpoint)
         # If the request carried no cluster id, the node couldn't check it, so the client does. The first id
@@ -146,16 +146,16 @@ class RequestSender:
             raise _SwitchedToWebSocket(call)
 
     async def finish_websocket_attempt(
-        self, call: WebSocketCall, sent_at: float, attempt: RequestAttempt
+        self, call: WebSocketCall, sent_at_s: float, attempt: RequestAttempt
     ) -> BufferedResponse | RaftkvError:
         """Wait for a WebSocket call, and return the successful response or the error.
 
-        The attempt's time limit counts from ``sent_at``. If the WebSocket can't carry the call, the request
+        The attempt's time limit counts from ``sent_at_s``. If the WebSocket can't carry the call, the request
         is sent over REST in the remaining time.
         """
         request = attempt.request
         endpoint = attempt.endpoint
-        deadline = sent_at + attempt.timeout_s
+        deadline = sent_at_s + attempt.timeout_s
         if call.result is None:
             with suppress(TimeoutError):
                 async with self.runtime.timeout(deadline - self.runtime.time()):
@@ -204,7 +204,7 @@ class RequestSender:
         there is no other endpoint.
         """
         endpoint = attempt.endpoint
-        started_at = self.runtime.time()
+        started_at_s = self.runtime.time()
         if len(self.endpoints) == 1 or self.endpoints.is_confirmed_node(endpoint):
             return None
         try:
@@ -213,7 +213,7 @@ class RequestSender:
             error = _to_client_error(failure, _PROBE_REQUEST, endpoint)
             error.outcome = Outcome.NOT_APPLIED
             return error
-        attempt.timeout_s -= self.runtime.time() - started_at
+        attempt.timeout_s -= self.runtime.time() - started_at_s
         return None
 
     async def send_once(

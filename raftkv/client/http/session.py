@@ -67,21 +67,22 @@ class HttpSession:
         self,
         runtime: Runtime,
         transport: Transport,
-        tls: TlsContextProvider,
+        get_tls_context: TlsContextProvider,
         *,
         only_nodes: bool = False,
         limits: ConcurrencyLimits | None = None,
     ) -> None:
         """Create a session.
 
-        With ``only_nodes``, a response from a server that isn't a raftkv node raises ``NonNodeResponse``.
-        With ``limits``, a request may have to wait for a permit, which counts against its connect timeout.
+        With ``requires_node_response``, a response from a server that isn't a raftkv node raises
+        ``NonNodeResponseError``. ``limits`` caps the concurrent requests: each may have to wait for a
+        *permit*, and that wait counts against its connect timeout.
         """
         self._limits = limits
         self._requires_node_response = only_nodes
         self._runtime = runtime
         self._transport = transport
-        self._get_tls_context = tls
+        self._get_tls_context = get_tls_context
         # The most recent TLS context with which a node responded.
         self._last_accepted_context: ssl.SSLContext | None = None
         # For each endpoint that rejected the new certificate, the time at which to try it again.
@@ -109,10 +110,10 @@ class HttpSession:
                 response.close()
             return response.status, response.headers, b"".join(chunks)
 
-        connect_s = inf if attempt is None else attempt.connect_timeout_s
-        after_wait = None if attempt is None else attempt.after_permit_wait
+        connect_timeout_s = inf if attempt is None else attempt.connect_timeout_s
+        after_permit_wait = None if attempt is None else attempt.after_permit_wait
         return await self._request(
-            request, endpoint, read_response, timeout_s, connect_s, after_wait=after_wait
+            request, endpoint, read_response, timeout_s, connect_timeout_s, after_wait=after_permit_wait
         )
 
     async def open_stream(
@@ -126,7 +127,7 @@ class HttpSession:
     ) -> StreamingResponse:
         """Send a request, and return the response as soon as its headers arrive.
 
-        The headers must arrive within ``headers_timeout_s``, which includes up to ``connect_s`` for
+        The headers must arrive within ``headers_timeout_s``, which includes up to ``connect_timeout_s`` for
         connecting. Each chunk of the body must then arrive within ``stall_s``. Raises ``RequestNotSent`` or
         ``NoResponse``.
         """
@@ -151,14 +152,14 @@ class HttpSession:
         endpoint: str,
         handle_response: Callable[[StreamingResponse], Awaitable[T]],
         timeout_s: float,
-        connect_s: float,
+        connect_timeout_s: float,
         *,
         after_wait: Callable[[], None] | None = None,
     ) -> T:
         """Send a request and return the result of ``handle_response``, all within ``timeout_s``.
 
-        The connection must be established within ``connect_s``. If the request has to wait for a permit,
-        ``after_wait`` is called before sending, and may raise to prevent that.
+        The connection must be established within ``connect_timeout_s``. If the request has to wait for a
+        permit, ``after_permit_wait`` is called before sending, and may raise to prevent that.
         """
         _check_headers_printable(request.headers)
         endpoint, path_prefix = split_origin_and_prefix(endpoint)
@@ -181,8 +182,10 @@ class HttpSession:
 
         try:
             async with runtime.timeout(timeout_s) as overall_timeout:
-                if connect_s < timeout_s:
-                    connect_timer = runtime.call_at(runtime.time() + connect_s, expire_if_not_connected)
+                if connect_timeout_s < timeout_s:
+                    connect_timer = runtime.call_at(
+                        runtime.time() + connect_timeout_s, expire_if_not_connected
+                    )
                 with permit_context as permit:
                     if permit is not None and not permit.is_admitted:
                         await permit.wait()
@@ -267,7 +270,8 @@ class HttpSession:
 async def _require_node_response(response: StreamingResponse) -> StreamingResponse:
     """Check by its body that a response without raftkv headers is from a node, and return the response.
 
-    Raises ``NonNodeResponse`` otherwise. The read is bounded, because another server's body may never end.
+    Raises ``NonNodeResponseError`` otherwise. The read is bounded, because another server's body may never
+    end.
     """
     body = b""
     with closing(response):
@@ -286,7 +290,7 @@ async def _require_node_response(response: StreamingResponse) -> StreamingRespon
 
 
 def _check_headers_printable(headers: Mapping[str, str]) -> None:
-    """Reject headers with control characters before the HTTP library does, whose error leaks credentials."""
+    """Reject headers with control characters. The HTTP library's own error would reveal credentials."""
     for name, value in headers.items():
         if not value.isprintable():
             value_suffix = "" if name == AUTHORIZATION_HEADER else f": {value!r}"

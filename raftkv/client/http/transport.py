@@ -190,6 +190,9 @@ def _find_root_cause(error: BaseException) -> BaseException:
 
 @runtime_checkable
 class VirtualNetworkLoop(Protocol):
-    """An event loop without real sockets, such as the simulator's."""
+    """The interface of an event loop that has no real sockets, such as the simulator's.
+
+    Such a loop supplies the transport that clients must use.
+    """
 
     def client_transport(self) -> Transport: ...

@@ -5,9 +5,9 @@
 | ``barriers/{NAME}/state`` | a ``_BarrierState`` as JSON, updated only by compare-and-set |
 | ``barriers/{NAME}/parties/LEASE`` | empty, and attached to the party's lease |
 
-A party that is listed in the state but whose key is missing has died. The first party to notice *breaks* the
-round, which makes it fail for all parties. Each round thus ends with a single write to the state, so all
-parties agree on whether they passed.
+From its first arrival until it leaves, a party is listed in the state as a *member*. A member whose key is
+missing has died. The first party to notice *breaks* the round, which makes it fail for all parties. Each
+round thus ends with a single write to the state, so all parties agree on whether they passed.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class _BarrierState:
     # The number of parties that must arrive in each round.
     parties: int
     round: int = 1
-    # The lease ids of the *members*: the parties that have arrived in any round, and haven't left.
+    # The members' lease ids.
     members: tuple[int, ...] = ()
     # The number of parties that have arrived in this round.
     arrived: int = 0
@@ -184,8 +184,8 @@ class AsyncBarrier:
         except TimeoutError:
             # Break the round, unless another party ends it first.
             while (snapshot := await self._read_snapshot()).state.round == round_number:
-                broken = snapshot.state.with_broken_round("a party has waited until its timeout")
-                await self._compare_and_set_state(snapshot, broken)
+                broken_state = snapshot.state.with_broken_round("a party has waited until its timeout")
+                await self._compare_and_set_state(snapshot, broken_state)
             state = snapshot.state
         if break_reason := state.get_break_reason(round_number):
             raise BarrierBroken(f"round {round_number} of {self} is broken: {break_reason}")
@@ -217,9 +217,9 @@ class AsyncBarrier:
         """Watch the barrier until the round ends, and return the resulting state."""
         async with (
             AsyncView(self._runtime, self._client, self._prefix) as view,
-            aclosing(view._iter_states()) as changes,
+            aclosing(view._iter_states()) as view_states,
         ):
-            async for items in changes:
+            async for items in view_states:
                 snapshot = self._parse_snapshot(items)
                 if snapshot.has_dead_member:
                     snapshot = await self._break_round_if_member_died()
@@ -246,7 +246,7 @@ class AsyncBarrier:
         await self._release_lease()
 
     async def _release_lease(self) -> None:
-        """Revoke the lease, which deletes the party's key. If it is still a member, it counts as dead."""
+        """Revoke the lease, which deletes the party's key. A party that hasn't left then counts as dead."""
         lease, self._kept_lease = self._kept_lease, None
         if lease is not None:
             await lease.stop()
@@ -263,6 +263,7 @@ class AsyncBarrier:
         return self._parse_snapshot({item.key: item async for item in self._client.scan(self._prefix)})
 
     def _parse_snapshot(self, items: dict[str, Item]) -> _BarrierSnapshot:
+        """Parse the barrier's keys. This removes the state's key from ``items``."""
         state_item = items.pop(self._state_key, None)
         live_leases = frozenset(item.lease or 0 for item in items.values())
         if state_item is None:

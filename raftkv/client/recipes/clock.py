@@ -54,7 +54,7 @@ class ClusterClock:
         return self.now()
 
     def now(self) -> float:
-        """Return the current time without a request. Requires an earlier successful ``read``."""
+        """Return the current time without a request. Requires an earlier successful ``refresh_and_read``."""
         assert self._offset_s is not None
         return self._offset_s + self._monotonic_time_s()
 
@@ -69,11 +69,11 @@ class ClusterClock:
         if wall_ms is None:
             raise NoQuorum("the node doesn't know the time yet: it hasn't heard from a majority. Try again")
         self._offset_s = wall_ms / 1000 - self._monotonic_time_s()
-        ahead_s = time.time() - wall_ms / 1000
-        if abs(ahead_s) > _SKEW_WARNING_S and not self._has_warned_of_skew:
+        host_ahead_s = time.time() - wall_ms / 1000
+        if abs(host_ahead_s) > _SKEW_WARNING_S and not self._has_warned_of_skew:
             self._has_warned_of_skew = True
             logger.warning(
                 "This host's clock is %.0f s %s the cluster's, whose time is used instead",
-                abs(ahead_s),
-                "ahead of" if ahead_s > 0 else "behind",
+                abs(host_ahead_s),
+                "ahead of" if host_ahead_s > 0 else "behind",
             )

@@ -82,33 +82,33 @@ class CronExpression:
         """Return the first due instant after ``instant``. Raises ``ValueError`` if there is none."""
         whole_instant = floor(instant)
         local_time = self.to_local_time(whole_instant).replace(tzinfo=None)
-        due_at = self._find_first_due(local_time, whole_instant)
+        due_at_s = self._find_first_due(local_time, whole_instant)
         last_occurrence = self._find_occurrences(local_time).last
         if last_occurrence > whole_instant:
             # The clocks are about to go back, so earlier local times will occur again. For example, at the
             # first 02:45, the search above finds 03:30 for ``30 * * * *``, and misses the second 02:30.
-            transition = self._find_dst_transition(whole_instant, last_occurrence)
-            if due_at >= transition:
-                repeat_start = self.to_local_time(transition).replace(tzinfo=None)
+            transition_at_s = self._find_dst_transition(whole_instant, last_occurrence)
+            if due_at_s >= transition_at_s:
+                repeat_start = self.to_local_time(transition_at_s).replace(tzinfo=None)
                 # Search again from the start of the repeated period. Both bounds are exclusive.
-                return self._find_first_due(repeat_start - timedelta(seconds=1), transition - 1)
-        return due_at
+                return self._find_first_due(repeat_start - timedelta(seconds=1), transition_at_s - 1)
+        return due_at_s
 
-    def find_last_due(self, first: float, until: float) -> float:
+    def find_last_due(self, first_due_at_s: float, until: float) -> float:
         """Return the last due instant up to ``until``, without iterating over all earlier instants.
 
-        ``first`` must be a due instant, and is returned if no later one is due.
+        ``first_due_at_s`` must be a due instant, and is returned if no later one is due.
         """
         # Look back over growing windows until one contains a due instant, then step forward from there.
-        last_due = first
+        last_due_at_s = first_due_at_s
         for lookback_s in (60, 3600, _DAY_S, 32 * _DAY_S, inf):
-            candidate = self.next_due_after(max(first, until - lookback_s))
+            candidate = self.next_due_after(max(first_due_at_s, until - lookback_s))
             if candidate <= until:
-                last_due = candidate
+                last_due_at_s = candidate
                 break
-        while (next_due := self.next_due_after(last_due)) <= until:
-            last_due = next_due
-        return last_due
+        while (next_due_at_s := self.next_due_after(last_due_at_s)) <= until:
+            last_due_at_s = next_due_at_s
+        return last_due_at_s
 
     def _find_first_due(self, after_local_time: datetime, after_instant: int) -> int:
         """Return the first due instant that is later than both bounds."""
@@ -133,10 +133,10 @@ class CronExpression:
 
     def _find_dst_transition(self, before: int, after: int) -> int:
         """Return the first second after the DST transition that lies between two instants."""
-        offset = self.to_local_time(after).utcoffset()
+        new_utc_offset = self.to_local_time(after).utcoffset()
         seconds = range(before, after + 1)
         # Binary search for the first second that has the new UTC offset.
         index = bisect_left(
-            seconds, True, key=lambda second: self.to_local_time(second).utcoffset() == offset
+            seconds, True, key=lambda second: self.to_local_time(second).utcoffset() == new_utc_offset
         )
         return seconds[index]

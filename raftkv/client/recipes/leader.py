@@ -28,7 +28,6 @@ from raftkv.errors import RaftkvError
 
 LeaderWork = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | None]]
 
-# The minimum delay between two campaigns, and the initial backoff after the user's function has failed.
 _RETRY_DELAY_S = 1.0
 _INITIAL_FAILURE_BACKOFF_S = 2 * _RETRY_DELAY_S
 
@@ -77,9 +76,9 @@ async def _run_campaign_loop(
                 # Entering ``leadership`` waits until this process is elected. Leaving the block resigns.
                 await activity.wait_unless_stopped(partial(exit_stack.enter_async_context, leadership))
                 logger.info("Acquired %s, with fencing token %d", leadership, leadership.fencing_token)
-                started_at = runtime.time()
+                started_at_s = runtime.time()
                 failure = await work(leadership, retry_state)
-                if runtime.time() - started_at > _HEALTHY_AFTER_S or failure is None:
+                if runtime.time() - started_at_s > _HEALTHY_AFTER_S or failure is None:
                     failure_count = 0
                 delay_s = _RETRY_DELAY_S
                 if isinstance(failure, ActivityStopped):

@@ -105,12 +105,12 @@ class ClientLifecycle:
             self._limit_starts_after_stop()
         grace_s = to_timeout_s(grace)
         activity = StoppableActivity(self.runtime, self.release_timeout, inf if grace_s is None else grace_s)
-        sigterm = self.stop_on_sigterm() if is_main_loop else nullcontext()
+        sigterm_context = self.stop_on_sigterm() if is_main_loop else nullcontext()
         self._activities[activity] = is_main_loop
         try:
             if self._is_stop_requested(is_main_loop):
                 activity.stop()
-            with sigterm, suppress(ActivityStopped):
+            with sigterm_context, suppress(ActivityStopped):
                 yield activity
         finally:
             self._activities.pop(activity, None)
@@ -125,6 +125,7 @@ class ClientLifecycle:
         return self.is_stopping if is_main_loop else self._is_stopping_all
 
     def _limit_starts_after_stop(self) -> None:
+        """Count an activity that starts after a stop, and raise if the current task has started too many."""
         task = self.runtime.current_task()
         self._starts_after_stop[task] += 1
         if self._starts_after_stop[task] > _MAX_STARTS_AFTER_STOP:
@@ -189,8 +190,8 @@ class ClientLifecycle:
     async def wait_for_activities(self, calling_task: object, *, without_limit: bool = False) -> bool:
         """After ``stop``, wait for all activities to finish, except those that ``calling_task`` runs.
 
-        Return False if any is still running ``_EXIT_TIMEOUT_S`` after the longest grace period. With
-        ``without_limit``, wait indefinitely.
+        Return False if any is still running ``_EXTRA_WAIT_AFTER_GRACE_S`` after the longest grace period.
+        With ``without_limit``, wait indefinitely.
         """
         others = [activity for activity in self._activities.copy() if not activity.is_run_by(calling_task)]
         if without_limit:
@@ -213,10 +214,11 @@ class ClientLifecycle:
 
 
 class _MonitoredBlock:
-    """The ``with`` block of ``StoppableActivity.monitor_deadline``: work that can't be cancelled.
+    """The state of the uncancellable work in one ``StoppableActivity.monitor_deadline`` block.
 
-    Two tasks race to call ``try_claim_outcome``: the worker when it leaves the block, and the monitor at the
-    deadline. If the worker wins, the block finished in time. If the monitor wins, the block is overdue.
+    Two tasks race to call ``try_claim_outcome``: the working task when it leaves the block, and the
+    activity's monitor task at the deadline. If the working task wins, the work finished in time. Otherwise it
+    is overdue.
     """
 
     def __init__(self, on_overdue: OverdueCallback | None, time_limit_s: float | None, now: float) -> None:
@@ -225,7 +227,7 @@ class _MonitoredBlock:
         self.deadline = now + self.time_limit_s
         self.overdue_reason: OverdueReason | None = None
 
-        # Whether the monitor task has finished handling this block.
+        # Set by the monitor task after the deadline, once any call to ``on_overdue`` has ended.
         self.is_handled = False
         self._outcome_claims_left = AtomicCounter(1)
 
@@ -237,16 +239,17 @@ class _MonitoredBlock:
 class StoppableActivity:
     """A long-running activity, such as a worker. Created by ``ClientLifecycle.track_activity``."""
 
-    def __init__(self, runtime: Runtime, release_timeout: ReleaseTimeoutPolicy, grace_s: float) -> None:
+    def __init__(
+        self, runtime: Runtime, release_timeout_policy: ReleaseTimeoutPolicy, grace_s: float
+    ) -> None:
         self.grace_s = grace_s
         self.is_stopping = False
         # Notified of every state change that a task of this activity may be waiting for.
         self.changed = Notifier(runtime)
-        # The tasks that are currently running the user's function.
         self.worker_tasks: set[object] = set()
         self._owner_task = runtime.current_task()
         self._runtime = runtime
-        self._release_timeout_policy = release_timeout
+        self._release_timeout_policy = release_timeout_policy
         # The end of the grace period; ``inf`` until a stop, or if the period is unlimited.
         self._grace_deadline = inf
         self._schedule_grace_period = runtime.make_threadsafe(self._start_grace_period)
@@ -290,15 +293,15 @@ class StoppableActivity:
 
     async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
-        timeout = None
+        cancel_scope = None
         try:
             # A timeout without a deadline is a cancel scope: on a stop, ``expire_now`` cancels the block.
-            async with self._runtime.timeout(None) as timeout:
-                with self.changed.subscribe(lambda: expire_now(timeout) if self.is_stopping else None):
+            async with self._runtime.timeout(None) as cancel_scope:
+                with self.changed.subscribe(lambda: expire_now(cancel_scope) if self.is_stopping else None):
                     if not self.is_stopping:
                         return await wait()
         except TimeoutError:
-            if timeout is None or not timeout.expired():
+            if cancel_scope is None or not cancel_scope.expired():
                 raise
         raise ActivityStopped("the process is stopping")
 
@@ -326,9 +329,9 @@ class StoppableActivity:
         """
         runtime = self._runtime
         if runtime.has_threads:
-            async with self.monitor_deadline(on_overdue, time_limit_s) as block:
+            async with self.monitor_deadline(on_overdue, time_limit_s) as work:
                 error = await _capture_error(function)
-            return block.overdue_reason or error
+            return work.overdue_reason or error
 
         # Use a separate task, because a CancelledError from the function would otherwise be indistinguishable
         # from the cancellation of the activity.
@@ -353,80 +356,79 @@ class StoppableActivity:
     async def monitor_deadline(
         self, on_overdue: OverdueCallback | None, time_limit_s: float | None = None
     ) -> AsyncIterator[_MonitoredBlock]:
-        """Monitor a block of work that can't be cancelled. An activity has only one such block at a time.
+        """Monitor work that can't be cancelled. An activity runs only one such ``with`` block at a time.
 
-        If the block exceeds its time limit or the grace period, its ``overdue_reason`` is set, and
+        If the work exceeds its time limit or the grace period, its ``overdue_reason`` is set, and
         ``on_overdue`` is called in another task. A normal exit from the block waits for that call.
         """
-        block = _MonitoredBlock(on_overdue, time_limit_s, self._runtime.time())
+        work = _MonitoredBlock(on_overdue, time_limit_s, self._runtime.time())
         if on_overdue is not None or time_limit_s is not None:
-            self._start_monitoring(block)
-        worker = self._runtime.current_task()
-        self.worker_tasks.add(worker)
+            self._start_monitoring(work)
+        working_task = self._runtime.current_task()
+        self.worker_tasks.add(working_task)
         try:
-            yield block
+            yield work
         finally:
-            self.worker_tasks.discard(worker)
-            finished_in_time = block.try_claim_outcome()
+            self.worker_tasks.discard(working_task)
+            finished_in_time = work.try_claim_outcome()
         if not finished_in_time:
-            await self.changed.wait_until(lambda: block.is_handled)
+            await self.changed.wait_until(lambda: work.is_handled)
 
-    def _start_monitoring(self, block: _MonitoredBlock) -> None:
-        # Publish the block before reading ``_monitor_wakes_at``. Then either the monitor sees the new block,
+    def _start_monitoring(self, work: _MonitoredBlock) -> None:
+        # Publish the work before reading ``_monitor_wakes_at_s``. Then either the monitor sees the new work,
         # or this method sees the monitor's wake-up time.
-        self._latest_block = block
+        self._latest_block = work
         monitor = self._monitor_task
         if monitor is None or monitor.done() or not self._runtime.owns_task(monitor):
             self._monitor_task = self._runtime.spawn(self._run_monitor())
-        elif self._get_deadline(block) < self._monitor_wakes_at:
+        elif self._get_deadline(work) < self._monitor_wakes_at:
             self.changed.notify()
 
-    def _get_deadline(self, block: _MonitoredBlock | None) -> float:
-        """Return when ``block`` becomes overdue, or ``inf`` if there is nothing to monitor."""
-        return inf if block is None or block.is_handled else min(block.deadline, self._grace_deadline)
+    def _get_deadline(self, work: _MonitoredBlock | None) -> float:
+        """Return when ``work`` becomes overdue, or ``inf`` if there is nothing to monitor."""
+        return inf if work is None or work.is_handled else min(work.deadline, self._grace_deadline)
 
     async def _run_monitor(self) -> None:
-        """Sleep until the latest block's deadline and handle it, repeating until the activity finishes."""
+        """Repeatedly sleep until the latest work's deadline and check it, until the activity finishes."""
 
         def should_wake_early() -> bool:
             return self._is_finished or self._get_deadline(self._latest_block) < self._monitor_wakes_at
 
         while not self._is_finished:
-            block = self._latest_block
-            self._monitor_wakes_at = self._get_deadline(block)
+            work = self._latest_block
+            self._monitor_wakes_at = self._get_deadline(work)
             sleep_s = max(0.0, self._monitor_wakes_at - self._runtime.time())
             woke_early = await self.changed.wait_until(should_wake_early, sleep_s)
-            if block is not None and not woke_early:
-                await self._on_block_deadline(block)
+            if work is not None and not woke_early:
+                await self._on_block_deadline(work)
 
-    async def _on_block_deadline(self, block: _MonitoredBlock) -> None:
-        """Report a block as overdue, unless it has already finished."""
+    async def _on_block_deadline(self, work: _MonitoredBlock) -> None:
         try:
-            if block.try_claim_outcome():
-                reason = self._make_overdue_error(block.deadline, block.time_limit_s)
-                block.overdue_reason = reason
-                if block.on_overdue is not None:
-                    await block.on_overdue(reason)
+            if work.try_claim_outcome():
+                reason = self._make_overdue_error(work.deadline, work.time_limit_s)
+                work.overdue_reason = reason
+                if work.on_overdue is not None:
+                    await work.on_overdue(reason)
         finally:
-            block.is_handled = True
+            work.is_handled = True
             self.changed.notify()
 
     async def _wait_done_or_overdue(
         self, is_done: Callable[[], bool], time_limit_s: float | None
     ) -> OverdueReason | None:
         """Wait until the work is done or overdue. Return None if it is done, and otherwise the reason."""
-        now = self._runtime.time
-        deadline = inf if time_limit_s is None else now() + time_limit_s
+        clock = self._runtime.time
+        time_limit_deadline = inf if time_limit_s is None else clock() + time_limit_s
         # Wait in two stages, because the grace deadline is only known once a shutdown starts.
         await self.changed.wait_until(lambda: is_done() or self._grace_deadline < inf, time_limit_s)
-        overdue_at = min(deadline, self._grace_deadline)
-        if await self.changed.wait_until(is_done, max(0.0, overdue_at - now())):
+        overdue_at_s = min(time_limit_deadline, self._grace_deadline)
+        if await self.changed.wait_until(is_done, max(0.0, overdue_at_s - clock())):
             return None
-        return self._make_overdue_error(deadline, time_limit_s)
+        return self._make_overdue_error(time_limit_deadline, time_limit_s)
 
-    def _make_overdue_error(self, deadline: float, time_limit_s: float | None) -> OverdueReason:
-        """Return the error for whichever comes first: the end of the grace period, or ``deadline``."""
-        if self._grace_deadline < deadline:
+    def _make_overdue_error(self, time_limit_deadline: float, time_limit_s: float | None) -> OverdueReason:
+        """Return the error for whichever ends first: the grace period or the time limit."""
+        if self._grace_deadline < time_limit_deadline:
             return ActivityStopped(f"the grace period of {self.grace_s:g} s has ended")
         return TimeLimitExceeded(f"the time limit of {time_limit_s:g} s is exceeded")
 

@@ -43,8 +43,8 @@ class BaseLock:
     def __init__(
         self,
         executor: RequestExecutor,
-        calls: LeaseClient,
-        spare_leases: SpareLeasePool,
+        lease_client: LeaseClient,
+        spare_pool: SpareLeasePool,
         name: str,
         *,
         ttl: Duration,
@@ -60,12 +60,13 @@ class BaseLock:
         self.name = name
         self._sharing_fields = sharing or {}
         self._executor = executor
-        self._lease_client = calls
+        self._lease_client = lease_client
         # Using a spare lease appends a random suffix to the entry's value. A value that the user supplied
         # must stay unchanged, so such a lock uses no spare leases.
-        self._spare_leases = spare_leases if value is None else None
+        self._spare_leases = spare_pool if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
+        # None stands for the default value, ``describe_process()``.
         self._entry_value = None if value is None else encode_value(value)
         # The lease is set from the start of an acquisition, but the token only once it has succeeded.
         self._kept_lease: AsyncKeptLease | None = None
@@ -211,13 +212,14 @@ class BaseLock:
         if self._spare_leases is not None:
             spare = self._spare_leases.pop_usable(self.name, to_seconds(self._ttl))
         if spare is not None:
-            started_at = self._executor.runtime.time()
+            started_at_s = self._executor.runtime.time()
             try:
                 return await self._acquire_with_lease(retry_state, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
                 # A prompt rejection means that the spare lease is unusable: it was revoked, is used by
-                # another client, or belongs to no shard. A new lease fixes that, but not a later error.
-                was_rejected_promptly = self._executor.runtime.time() - started_at <= REUSE_WINDOW_S
+                # another client, or belongs to no shard. In that case, try a new lease. A new lease wouldn't
+                # fix an error that arrives later.
+                was_rejected_promptly = self._executor.runtime.time() - started_at_s <= REUSE_WINDOW_S
                 if not was_rejected_promptly:
                     raise
         return await self._acquire_with_lease(retry_state, spare=None, wait_s=wait_s, timeout=timeout)
@@ -282,8 +284,8 @@ class BaseLock:
         # interrupted.
         if not runtime.has_threads:
             cancel_scope = self._cancel_scope = runtime.timeout(None)
-            timeout = await cancel_scope.__aenter__()
-            runtime.spawn(self._cancel_if_lost(cancel_scope, timeout))
+            cancel_trigger = await cancel_scope.__aenter__()
+            runtime.spawn(self._cancel_if_lost(cancel_scope, cancel_trigger))
         return self
 
     async def __aexit__(
@@ -300,19 +302,19 @@ class BaseLock:
             try:
                 await cancel_scope.__aexit__(exc_type, error, traceback)
             except TimeoutError:
-                # The block didn't fail: it was cancelled by ``_cancel_if_lost``.
+                # The block didn't fail: it was cancelled by ``_cancel_block_when_lost``.
                 has_block_failed = False
         await self.release()
         if was_lost and not has_block_failed:
             raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
     async def _cancel_if_lost(
-        self, cancel_scope: AbstractAsyncContextManager[Timeout], timeout: Timeout
+        self, cancel_scope: AbstractAsyncContextManager[Timeout], cancel_trigger: Timeout
     ) -> None:
         await self.wait_lost()
         # The wait also ends when the lock is released, which must not cancel the block.
         if self._cancel_scope is cancel_scope and self._kept_lease is not None and self._kept_lease.lost:
-            expire_now(timeout)
+            expire_now(cancel_trigger)
 
 
 def describe_process() -> bytes:

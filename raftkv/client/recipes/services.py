@@ -39,7 +39,7 @@ def build_register_request(service: Key, document: Mapping[str, Any]) -> Request
 
 
 class AsyncInstanceEntry:
-    """A running instance's entry in a service's list of instances.
+    """Creates an instance's entry in a service's list of instances, and recreates it if necessary.
 
     An entry goes *missing* if someone removes it, or replaces it by registering the same id. It is then
     registered again, but only once no other instance has that id.
@@ -121,7 +121,7 @@ class AsyncRegistration(BackgroundService):
     def __init__(
         self,
         executor: RequestExecutor,
-        calls: LeaseClient,
+        lease_client: LeaseClient,
         service: str,
         address: str,
         *,
@@ -135,7 +135,7 @@ class AsyncRegistration(BackgroundService):
         self._configured_id = id
         self.meta = meta
         self._executor = executor
-        self._lease_client = calls
+        self._lease_client = lease_client
         self._ttl = ttl
         self._entry = AsyncInstanceEntry(executor, service)
         self._kept_lease: AsyncKeptLease | None = None
@@ -181,7 +181,6 @@ class AsyncRegistration(BackgroundService):
 
     async def _register_with_new_lease(self, timeout: Duration | None = None) -> None:
         lease = AsyncKeptLease(self._runtime, self._lease_client, self._ttl, key=self.service)
-        # Start the lease, and revoke it if the registration fails.
         async with start_lease_and_stop_on_error(lease, timeout):
             instance = {"id": self.id, "address": self.address, "meta": self.meta}
             await self._entry.register(lease, instance, timeout)

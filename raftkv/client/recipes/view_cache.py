@@ -36,7 +36,7 @@ class ViewCache:
         self._path = Path(path).absolute()
         # Normalize a text or bytes prefix to text, so that it can be stored as JSON.
         self._prefix = decode_key(encode_key(prefix))
-        # Whether the last write failed. Consecutive failures are logged only once.
+        # Used to log only the first of several consecutive failures.
         self._has_last_write_failed = False
 
     def read(self) -> ViewState | None:

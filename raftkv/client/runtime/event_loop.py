@@ -103,7 +103,7 @@ class EventLoopRuntime:
             await asyncio.gather(_as_asyncio_task(task), return_exceptions=True)
 
     async def run_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
-        # The two methods differ only in the thread-based runtime.
+        # ``run_cleanup`` and ``shield`` differ only in the thread-based runtime.
         await self.shield(work)
 
     async def shield(self, work: Coroutine[Any, Any, None]) -> None:
@@ -126,7 +126,7 @@ class EventLoopRuntime:
             raise
         previous_cleanup = self._latest_cleanup_by_task.get(calling_task)
 
-        async def run() -> None:
+        async def run_after_previous_cleanup() -> None:
             # The order matters. For example, a cron schedule must record its run before it resigns as leader.
             if previous_cleanup is not None:
                 await asyncio.wait([previous_cleanup])
@@ -142,7 +142,7 @@ class EventLoopRuntime:
             if not task.cancelled():
                 task.exception()
 
-        task = self._latest_cleanup_by_task[calling_task] = asyncio.create_task(run())
+        task = self._latest_cleanup_by_task[calling_task] = asyncio.create_task(run_after_previous_cleanup())
         self._cleanups.add(task)
         task.add_done_callback(on_done)
         return task

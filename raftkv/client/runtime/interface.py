@@ -199,9 +199,9 @@ class Notifier:
 
 async def wait_for_task(runtime: Runtime, task: Task[object], timeout_s: float | None = None) -> bool:
     """Wait for the task to finish. Return False on timeout."""
-    task_done = Notifier(runtime)
-    task.add_done_callback(task_done.notify)
+    done_notifier = Notifier(runtime)
+    task.add_done_callback(done_notifier.notify)
     try:
-        return await task_done.wait_until(task.done, timeout_s)
+        return await done_notifier.wait_until(task.done, timeout_s)
     finally:
-        task.remove_done_callback(task_done.notify)
+        task.remove_done_callback(done_notifier.notify)

@@ -111,7 +111,7 @@ class NativeThreadPool:
     """
 
     def __init__(self) -> None:
-        # Each idle thread is represented by the queue on which it waits for work.
+        # Each thread is represented by its work queue.
         self._idle_queues: list[Any] = []
         self._all_queues: set[Any] = set()
         # None until ``shutdown`` is called.
@@ -120,12 +120,12 @@ class NativeThreadPool:
     def submit(self, run: Callable[[], object]) -> None:
         """Call ``run`` in an idle thread, or in a new thread if none is idle."""
         try:
-            queue = self._idle_queues.pop()
+            work_queue = self._idle_queues.pop()
         except IndexError:
-            queue = get_unpatched("queue", "SimpleQueue")()
-            start_thread(partial(self._run_worker, queue))
-            self._all_queues.add(queue)
-        queue.put(run)
+            work_queue = get_unpatched("queue", "SimpleQueue")()
+            start_thread(partial(self._run_worker, work_queue))
+            self._all_queues.add(work_queue)
+        work_queue.put(run)
 
     def shutdown(self, are_sockets_closed: Callable[[], bool]) -> None:
         """Make each thread exit once it is idle, after waiting briefly for ``are_sockets_closed``."""
@@ -140,29 +140,30 @@ class NativeThreadPool:
     def _stop_idle_threads(self) -> None:
         with suppress(IndexError):
             while True:
-                queue = self._idle_queues.pop()
-                _exiting_thread_queues.add(queue)
-                self._all_queues.discard(queue)
-                queue.put(None)
+                work_queue = self._idle_queues.pop()
+                _exiting_thread_queues.add(work_queue)
+                self._all_queues.discard(work_queue)
+                work_queue.put(None)
 
-    def _run_worker(self, queue: Any) -> object:
-        """Run functions from ``queue`` until None arrives. Return ``queue`` to ``_run_with_gevent_loop``."""
-        while (run := queue.get()) is not None:
+    def _run_worker(self, work_queue: Any) -> object:
+        """Run queued functions until None arrives. Return the queue, for ``_run_with_gevent_loop``."""
+        while (run := work_queue.get()) is not None:
             # gevent may have patched the program since the thread started.
             _ensure_gevent_loop()
             run()
             # The function refers to its client, which an idle thread must not keep alive.
             del run
-            self._idle_queues.append(queue)
+            self._idle_queues.append(work_queue)
             is_shutting_down = self._are_sockets_closed is not None
             if is_shutting_down:
                 self._stop_idle_threads()
         assert self._are_sockets_closed is not None
         poll_until(self._are_sockets_closed, time.monotonic() + _EXIT_TIMEOUT_S)
-        return queue
+        return work_queue
 
 
 def poll_until(condition: Callable[[], bool], deadline: float) -> None:
+    """Block until ``condition`` holds, or until ``time.monotonic()`` reaches ``deadline``."""
     while not condition() and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
 

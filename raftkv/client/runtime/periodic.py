@@ -29,7 +29,6 @@ from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_
 
 MAX_THREADS_PER_POOL = 16
 
-# The pool key for overdue steps.
 _OVERDUE_POOL = object()
 
 # Scans are rate-limited, because there may be thousands of tasks.
@@ -81,8 +80,8 @@ class PeriodicScheduler:
 
     def add(self, task: PeriodicTask, delay: StepDelay) -> None:
         """Schedule the task's next step after ``delay``. Raises ``RuntimeError`` if no thread can start."""
-        now = time_since_boot_s()
-        step = _ScheduledStep(now + delay.delay_s, now + delay.max_delay_s, delay.pool_key)
+        now_s = time_since_boot_s()
+        step = _ScheduledStep(now_s + delay.delay_s, now_s + delay.max_delay_s, delay.pool_key)
         self._next_steps[task] = step
         if step.due_at < self._next_scan_at:
             self._is_early_scan_needed = True
@@ -121,28 +120,28 @@ class PeriodicScheduler:
         # Until the next scan time is known, make every ``add`` request an early scan, so that no step is
         # missed.
         self._next_scan_at, self._is_early_scan_needed = inf, False
-        now = time_since_boot_s()
+        now_s = time_since_boot_s()
 
         # Cap the wait, because timers don't advance during a system suspend.
-        latest_scan_at = now + SUSPEND_CHECK_INTERVAL_S
+        latest_scan_at_s = now_s + SUSPEND_CHECK_INTERVAL_S
         due_times = [step.due_at for step in self._next_steps.copy().values()]
-        scan_at = min([latest_scan_at, *due_times])
-        self._next_scan_at = scan_at
-        await self._scan_notifier.wait_until(lambda: self._is_early_scan_needed, max(0.0, scan_at - now))
+        scan_at_s = min([latest_scan_at_s, *due_times])
+        self._next_scan_at = scan_at_s
+        await self._scan_notifier.wait_until(lambda: self._is_early_scan_needed, max(0.0, scan_at_s - now_s))
 
     def _dispatch_due_tasks(self) -> None:
         """Rebuild ``_due_by_pool``, and start a worker thread for each due step, up to each pool's limit."""
-        now = time_since_boot_s()
-        due_tasks = [(task, step) for task, step in self._next_steps.copy().items() if step.due_at <= now]
+        now_s = time_since_boot_s()
+        due_tasks = [(task, step) for task, step in self._next_steps.copy().items() if step.due_at <= now_s]
         due_by_pool = defaultdict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]](list)
         for task, step in sorted(due_tasks, key=_get_urgency_key, reverse=True):
-            pool_key = _OVERDUE_POOL if step.overdue_at <= now else step.pool_key
+            pool_key = _OVERDUE_POOL if step.overdue_at <= now_s else step.pool_key
             due_by_pool[pool_key].append((task, step))
         self._due_by_pool = dict(due_by_pool)
         worker_counts = Counter(self._pool_by_worker.copy().values())
         for pool_key, tasks in due_by_pool.items():
-            free_threads = MAX_THREADS_PER_POOL - worker_counts[pool_key]
-            for _ in range(min(len(tasks), free_threads)):
+            free_thread_count = MAX_THREADS_PER_POOL - worker_counts[pool_key]
+            for _ in range(min(len(tasks), free_thread_count)):
                 self._dispatch_next_task(pool_key)
 
     def _dispatch_next_task(self, pool_key: Hashable) -> None:

@@ -29,7 +29,7 @@ class ReleaseTimeoutPolicy:
         self._is_stopping = False
         # An ordered set, with one callback per active ``timeout_on_shutdown`` block.
         self._start_timeout_callbacks: dict[Callable[[], object], None] = {}
-        # When the failing cleanup's timeout started, and when its latest request failed; initially ``-inf``.
+        # Both are ``-inf`` until a request fails during shutdown.
         self._shared_timeout_started_at = -inf
         self._last_failure_at = -inf
 
@@ -43,9 +43,9 @@ class ReleaseTimeoutPolicy:
     def _is_cleanup_failing(self) -> bool:
         return self._runtime.time() < self._last_failure_at + _CLEANUP_WINDOW_S
 
-    def _record_failure(self, timeout_started_at: float) -> None:
+    def _record_failure(self, timeout_started_at_s: float) -> None:
         """Make the cleanup's next request continue the failed request's timeout."""
-        self._shared_timeout_started_at, self._last_failure_at = timeout_started_at, self._runtime.time()
+        self._shared_timeout_started_at, self._last_failure_at = timeout_started_at_s, self._runtime.time()
 
     @asynccontextmanager
     async def timeout_on_shutdown(
@@ -58,41 +58,41 @@ class ReleaseTimeoutPolicy:
         the end of a grace period.
         """
         now = self._runtime.time
-        # When this block's timeout started. ``inf`` means that it hasn't.
-        started_at = inf
+        # ``inf`` until this block's timeout starts.
+        timeout_started_at_s = inf
         is_block_active = True
         # Created below without a deadline, before ``start_timeout`` can be called.
         timeout: Timeout
 
         def start_timeout() -> None:
-            nonlocal started_at
-            if is_block_active and started_at == inf:
-                started_at = self._shared_timeout_started_at if self._is_cleanup_failing else now()
-                timeout.reschedule(max(started_at + RELEASE_TIMEOUT_S, not_before()))
+            nonlocal timeout_started_at_s
+            if is_block_active and timeout_started_at_s == inf:
+                timeout_started_at_s = self._shared_timeout_started_at if self._is_cleanup_failing else now()
+                timeout.reschedule(max(timeout_started_at_s + RELEASE_TIMEOUT_S, not_before()))
 
         if self._is_cleanup_failing:
             shared_deadline = max(self._shared_timeout_started_at + RELEASE_TIMEOUT_S, not_before())
             if shared_deadline <= now():
                 raise Unreachable(_NO_RESPONSE_DETAIL)
-        callback = self._runtime.make_threadsafe(start_timeout)
+        start_timeout_threadsafe = self._runtime.make_threadsafe(start_timeout)
         try:
             async with self._runtime.timeout(None) as timeout:
-                self._start_timeout_callbacks[callback] = None
+                self._start_timeout_callbacks[start_timeout_threadsafe] = None
                 if self._is_stopping:
                     start_timeout()
                 yield
         except TimeoutError:
             if not timeout.expired():
                 raise
-            self._record_failure(started_at)
+            self._record_failure(timeout_started_at_s)
             raise Unreachable(
                 f"{_NO_RESPONSE_DETAIL}. The request may be applied", outcome=Outcome.UNKNOWN
             ) from None
         except RaftkvError as error:
-            has_timeout_started = started_at < inf
+            has_timeout_started = timeout_started_at_s < inf
             if has_timeout_started and is_outage(error):
-                self._record_failure(started_at)
+                self._record_failure(timeout_started_at_s)
             raise
         finally:
             is_block_active = False
-            self._start_timeout_callbacks.pop(callback, None)
+            self._start_timeout_callbacks.pop(start_timeout_threadsafe, None)

@@ -94,7 +94,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
 
     def _wait_for_next_item(self) -> T:
         """Block until the next item arrives. Raises ``RuntimeError`` if the iterator is closed meanwhile."""
-        task = self._wait_for_fetch(None)
+        task = self._wait_for_fetch(timeout=None)
         self._fetch_task = None
         if task.cancelled():
             raise RuntimeError(
@@ -103,7 +103,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         return self._deliver_item(task)
 
     def _deliver_item(self, task: Task[T]) -> T:
-        """Return the fetched item, and only now report it as delivered: it may have arrived long ago."""
+        """Return the fetched item. It counts as delivered only now, although it may have arrived long ago."""
         item = task.result()
         self._on_delivery(item)
         return item
@@ -141,9 +141,9 @@ class Watch(BlockingIterator[Event]):
     leave the block or call ``close``.
     """
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncWatch) -> None:
-        super().__init__(runner, inner._events, on_delivery=inner._mark_delivered)
-        self._watch = inner
+    def __init__(self, runner: CoroutineRunner, watch: AsyncWatch) -> None:
+        super().__init__(runner, watch._events, on_delivery=watch._mark_delivered)
+        self._watch = watch
 
     def start(self, *, timeout: Duration | None = None) -> None:
         self._bind_to_process()

@@ -142,8 +142,8 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self._inner.on_change(callback, time_limit=time_limit)
         _views_with_callbacks[id(self)] = self
 
-        # In uWSGI's master process, which must avoid threads, a view is *dormant*: it has loaded its items,
-        # but has no callback thread. Make the first call here, so that forked workers inherit its effects.
+        # In uWSGI's master process, which must avoid threads, a view has loaded its items but has no callback
+        # thread. Make the first call here, so that forked workers inherit its effects.
         if self._inner_unchecked._is_following_deferred:
             try:
                 callback(self.copy())

@@ -85,7 +85,7 @@ class _BlockingWebSocket:
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
         self._free_list = free_list
-        # The count also numbers the latest call. Its response echoes that number.
+        # Calls are numbered from 1, and a response echoes its call's number.
         self.call_count = 0
         connection.start_send(self.protocol.data_to_send())
 

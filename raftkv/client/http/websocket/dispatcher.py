@@ -73,7 +73,7 @@ class HandshakeParams(NamedTuple):
 
 
 class WebSocketCall(Protocol):
-    """A call in progress on a WebSocket.
+    """The interface of a call in progress on a WebSocket.
 
     Call ``close`` when done. Closing a call that has no result cancels it, and is idempotent.
     """
@@ -96,7 +96,7 @@ class WebSocketCall(Protocol):
 
 
 class WebSocketPool(Protocol):
-    """The WebSockets that were opened with the same ``HandshakeParams``."""
+    """The interface of a pool of WebSockets that were all opened with the same ``HandshakeParams``."""
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> WebSocketCall | None:
         """Send ``request`` to ``target`` (its path and query). Return None if no socket is ready."""
@@ -141,12 +141,17 @@ class WebSocketDispatcher:
     """Manages one client's WebSocket pools. Thread-safe: at worst, a race opens an unneeded socket."""
 
     def __init__(
-        self, runtime: Runtime, transport: ClientTransport, tls: TlsContextProvider, *, enabled: bool
+        self,
+        runtime: Runtime,
+        transport: ClientTransport,
+        get_tls_context: TlsContextProvider,
+        *,
+        enabled: bool,
     ) -> None:
         self.enabled = enabled
         self._runtime = runtime
         self._transport = transport
-        self._get_tls_context = tls
+        self._get_tls_context = get_tls_context
         # The blocking client (``has_threads``) uses urllib3, and the async client uses aiohttp.
         self._instrumentor_module, self._instrumentor_class = (
             _URLLIB3_INSTRUMENTOR if runtime.has_threads else _AIOHTTP_INSTRUMENTOR
@@ -277,9 +282,9 @@ class WebSocketDispatcher:
         instrumentor = getattr(sys.modules.get(self._instrumentor_module), self._instrumentor_class, None)
         if instrumentor is None or not instrumentor().is_instrumented_by_opentelemetry:
             return False
-        context = sys.modules["opentelemetry.trace"].get_current_span().get_span_context()
+        span_context = sys.modules["opentelemetry.trace"].get_current_span().get_span_context()
         # Without a valid parent span, the request would start a new trace, which may be sampled.
-        return bool(context.trace_flags.sampled or not context.is_valid)
+        return bool(span_context.trace_flags.sampled or not span_context.is_valid)
 
 
 def _has_proxy(endpoint: str) -> bool:

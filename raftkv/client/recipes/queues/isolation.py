@@ -1,5 +1,7 @@
 """Job isolation: a job that may crash its process runs alone, so that a crash affects no other job.
 
+The cluster decides which jobs are suspect (``must_run_alone`` in ``database/queues/view.py``).
+
 All workers of a client share one ``WorkerLock``. They hold it in shared mode while waiting for or running a
 job, and upgrade it to exclusive mode to run a job alone.
 """
@@ -41,6 +43,7 @@ class WorkerLock:
 
     @property
     def is_shared(self) -> bool:
+        """Whether no holder has or awaits exclusive mode. Also true if the lock isn't held at all."""
         return not self._upgraders
 
     async def acquire_shared_and_run(self, holder: object, fetch_job: Callable[[], Awaitable[T]]) -> T:

@@ -21,29 +21,29 @@ MAX_BURST_S = 0.25
 class JobBurst:
     """A series of consecutive jobs from one queue in one slot.
 
-    The burst is a holder of ``lock``, which all slots share unless a job needs to run alone. ``activity``
-    reports graceful shutdown. ``max_jobs`` is the limit of the whole worker, or ``inf``.
+    The burst is a holder of ``worker_lock``, which all slots share unless a job needs to run alone.
+    ``activity`` reports graceful shutdown. ``worker_max_jobs`` is ``inf`` if the worker has no limit.
     """
 
     def __init__(
         self,
         runtime: Runtime,
         activity: StoppableActivity,
-        lock: WorkerLock,
+        worker_lock: WorkerLock,
         queue_count: int,
-        max_jobs: float,
+        worker_max_jobs: float,
     ) -> None:
         self.activity = activity
         self.jobs_started = 0
         self._runtime = runtime
-        self._worker_lock = lock
+        self._worker_lock = worker_lock
         self._is_only_queue = queue_count == 1
-        # Set by ``start_timer``, when the first job has arrived.
+        # Set by ``start_time_limit``, when the first job has arrived.
         self._deadline = 0.0
 
-        # A worker that exits after ``max_jobs`` must serve every queue before then. With 12 jobs and 3
+        # A worker that exits after ``worker_max_jobs`` must serve every queue before then. With 12 jobs and 3
         # queues, for example, a burst has at most 4 jobs.
-        self._max_burst_jobs = min(MAX_BURST_JOBS, max_jobs / queue_count)
+        self._max_burst_jobs = min(MAX_BURST_JOBS, worker_max_jobs / queue_count)
 
     def start_timer(self) -> None:
         self._deadline = self._runtime.time() + MAX_BURST_S
@@ -75,7 +75,7 @@ class JobBudget:
 
     def __init__(self, max_jobs: float) -> None:
         self.max_jobs = max_jobs
-        # Counts the attempts to spend. ``next`` is atomic, so no lock is needed.
+        # ``next`` is atomic, so no lock is needed.
         self._spend_attempts = count()
         self._is_exhausted = False
 

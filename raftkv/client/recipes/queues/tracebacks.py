@@ -39,9 +39,9 @@ def format_user_traceback(error: BaseException) -> str:
 
 
 def _truncate_middle(message: str) -> str:
-    omitted = len(message) - 2 * _CHARACTERS_PER_END
-    marker = f" [... {omitted:,} characters omitted ...] "
-    if omitted <= len(marker):
+    omitted_count = len(message) - 2 * _CHARACTERS_PER_END
+    marker = f" [... {omitted_count:,} characters omitted ...] "
+    if omitted_count <= len(marker):
         return message
     return message[:_CHARACTERS_PER_END] + marker + message[-_CHARACTERS_PER_END:]
 

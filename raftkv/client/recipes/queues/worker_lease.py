@@ -126,7 +126,10 @@ class WorkerLease:
         self.remove_holder(receipt)
 
     def abandon_delivery(self, receipt: str, *, is_crash: bool) -> None:
-        """Mark a delivery for release by the next reconciliation, because the cluster may still have it."""
+        """Mark a delivery for release by the next reconciliation, because the cluster may still have it.
+
+        With ``uses_attempt``, the release is reported as a crash, so that the attempt counts.
+        """
         if is_crash:
             self._crashed_receipts.add(receipt)
         self._delivery_states[receipt] = _DeliveryState.ABANDONED
@@ -206,8 +209,10 @@ class WorkerLease:
             if state is _DeliveryState.ACCEPTED:
                 continue
             with suppress(JobLost):
-                release = {"receipt": receipt, "crashed": receipt in self._crashed_receipts}
-                await self._api.end_delivery("/release", release, timeout=timeout_s)
+                release_fields = {"receipt": receipt, "crashed": receipt in self._crashed_receipts}
+                await self._api.end_delivery("/release", release_fields, timeout=timeout_s)
+                # The orphaned job may have been claimed by a clone of this process (see the module
+                # docstring).
                 self._is_retired = True
 
 
