@@ -37,13 +37,14 @@ import raftkv
 logger = logging.getLogger(__name__)
 
 JobState = dict[str, Any]
-# An index entry's key and ``mod_revision``.
+# Identifies one version of an index entry.
 _KeyVersion = tuple[str, int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The due stamp of a paused job. It sorts after all other stamps.
 _NEVER = "never"
-# The planned wakeup before the index is first read. It sorts before all stamps, so nothing causes a wakeup.
+# The planned wakeup until the index is first read. It sorts before all stamps, so no new index entry wakes
+# the scheduler.
 _NOT_PLANNED = ""
 # Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
@@ -51,7 +52,7 @@ _MAX_BATCH_JOBS = 20
 # every claim but reject its completion, repeating the run indefinitely. Unpickling ignores trailing bytes.
 _CLAIM_PADDING = b" " * 200
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
-# A run that starts later than this counts as overdue.
+# A run that is delayed by more than this counts as overdue.
 _MAX_LATENESS = timedelta(seconds=1)
 _RETRY_DELAY = timedelta(seconds=1)
 # Time limits for claiming a batch, as fractions of the takeover delay: when to stop adding jobs, and when to
@@ -84,14 +85,15 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._jobs_prefix = f"{self._prefix}jobs/"
         self._index_prefix = f"{self._prefix}due/"
         self._resources = ExitStack()
-        # The jobs claimed by the scheduler's main loop, and the time of the claim. The loop holds the
-        # scheduler's lock while it has claims.
+        # The jobs claimed by the scheduler's main loop, and the time of the claim. Each pass of that loop
+        # calls ``get_due_jobs``, then ``update_job`` or ``remove_job`` for each job, then
+        # ``get_next_run_time``. It holds the scheduler's lock while it has claims.
         self._claimed_jobs: dict[str, _StoredJob] = {}
         self._claimed_at = _EPOCH
         # The job that ``add_job`` last rejected as a duplicate. With ``replace_existing``, the scheduler
         # passes it to ``update_job`` next.
         self._last_duplicate_job: Job | None = None
-        # All index entries, as last reported by the view.
+        # All index entries, as last reported to ``_on_index_change``.
         self._known_entries: set[_KeyVersion] = set()
         # The index entries that are stale, or whose jobs this process can't run.
         self._skipped_entries: set[_KeyVersion] = set()
@@ -169,29 +171,31 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         started_at = datetime.now(UTC)
         stop_claiming_at = started_at + self._takeover_delay * _STOP_CLAIMING_FRACTION
         abandon_claims_at = started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION
-        jobs: list[_StoredJob] = []
+        claimed_jobs: list[_StoredJob] = []
         try:
             for due_stamp, job_id, entry in self._iter_unskipped_entries():
-                is_batch_complete = len(jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
+                is_batch_complete = (
+                    len(claimed_jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
+                )
                 is_due = due_stamp <= _encode_stamp(now)
-                if not is_due or (jobs and is_batch_complete):
+                if not is_due or (claimed_jobs and is_batch_complete):
                     break
                 job = self._try_claim_job(job_id, due_stamp, entry, until=started_at + self._takeover_delay)
                 if job is not None:
-                    jobs.append(job)
+                    claimed_jobs.append(job)
         except raftkv.RaftkvError:
             # Jobs that are already claimed should still run. Without any, raising is safe: the scheduler logs
             # the error and retries later.
-            if not jobs:
+            if not claimed_jobs:
                 raise
 
         # Abandon the claims after a slow response, because another scheduler could take over before they are
         # completed.
         if datetime.now(UTC) > abandon_claims_at:
-            jobs.clear()
-        self._claimed_jobs = {job.id: job for job in jobs}
+            claimed_jobs.clear()
+        self._claimed_jobs = {job.id: job for job in claimed_jobs}
         self._claimed_at = now
-        return list(jobs)
+        return list(claimed_jobs)
 
     def get_next_run_time(self) -> datetime | None:
         self._claimed_jobs.clear()
@@ -208,28 +212,28 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return _decode_stamp(wakeup_stamp)
 
     def _try_claim_job(
-        self, job_id: str, due_stamp: str, entry: raftkv.Item, until: datetime
+        self, job_id: str, due_stamp: str, index_entry: raftkv.Item, until: datetime
     ) -> _StoredJob | None:
         """Claim and return the job of a due index entry. Return None if this scheduler shouldn't run it."""
-        item = self._client.get(self._jobs_prefix + job_id)
+        job_item = self._client.get(self._jobs_prefix + job_id)
         # The index entry is stale if the job has since been removed, rescheduled or claimed.
-        job = self._try_load_job(item) if item and _read_due_stamp(item) == due_stamp else None
+        job = self._try_load_job(job_item) if job_item and _read_due_stamp(job_item) == due_stamp else None
         if job is None or not self._can_submit(job):
-            self._skipped_entries.add((entry.key, entry.mod_revision))
+            self._skipped_entries.add((index_entry.key, index_entry.mod_revision))
             return None
         try:
-            if self._skip_runs_before_restore(job, item, entry):
+            if self._skip_runs_before_restore(job, job_item, index_entry):
                 return None
             is_claimed = self._compare_and_set_job(
                 job_id,
-                old=item,
+                old=job_item,
                 state=job.original_state,
                 due_stamp=_encode_stamp(until),
                 padding=_CLAIM_PADDING,
             )
         except raftkv.TooLarge as error:
             logger.error("Can't run the job %r. Give it smaller arguments: %s", job_id, error)
-            self._skipped_entries.add((entry.key, entry.mod_revision))
+            self._skipped_entries.add((index_entry.key, index_entry.mod_revision))
             return None
         return job if is_claimed else None
 
@@ -246,27 +250,27 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         """
         # Detect a restore by the index entry's ``create_revision``, which doesn't change when
         # ``replace_existing`` rewrites the job at startup.
-        restore = self._client.restore_since(index_entry.key, index_entry.create_revision)
-        if restore is None:
+        restore_info = self._client.restore_since(index_entry.key, index_entry.create_revision)
+        if restore_info is None:
             return False
-        if restore.time is None or (not job.coalesce and job.next_run_time <= restore.time):
+        if restore_info.time is None or (not job.coalesce and job.next_run_time <= restore_info.time):
             logger.warning(_MAY_REPEAT_WARNING, job.id)
             return False
         next_run_time = job.next_run_time
-        while next_run_time is not None and next_run_time <= restore.time:
-            next_run_time = job.trigger.get_next_fire_time(next_run_time, restore.time)
+        while next_run_time is not None and next_run_time <= restore_info.time:
+            next_run_time = job.trigger.get_next_fire_time(next_run_time, restore_info.time)
 
-        # The old cluster may have kept running after ``restore.time``, and already started this overdue run.
+        # The old cluster may have kept running after the restore, and already started this overdue run.
         if next_run_time is not None and next_run_time < datetime.now(UTC) - _MAX_LATENESS:
             logger.warning(_MAY_REPEAT_WARNING, job.id)
-        if job.next_run_time > restore.time:
+        if job.next_run_time > restore_info.time:
             return False
         logger.warning(
             "Skipping the runs of the job %r from %s to %s, which may have happened before raftkv was "
             "restored or recovered. Repeat lost work by hand",
             job.id,
             job.next_run_time,
-            restore.time,
+            restore_info.time,
         )
 
         # A job without further runs is paused instead of removed, so that it can still be run by hand.
@@ -325,10 +329,10 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 self._scheduler.wakeup()
 
     def _iter_unskipped_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
-        """Yield ``(due_stamp, job_id, entry)`` for each index entry that isn't skipped, earliest first."""
-        start = self._index_prefix
+        """Yield ``(due_stamp, job_id, entry)`` for each index entry that isn't ignored, earliest first."""
+        start_key = self._index_prefix
         while True:
-            page = self._client.page(start=start, end=self._index_prefix + _NEVER, limit=_MAX_BATCH_JOBS)
+            page = self._client.page(start=start_key, end=self._index_prefix + _NEVER, limit=_MAX_BATCH_JOBS)
             for entry in page.items:
                 if (entry.key, entry.mod_revision) not in self._skipped_entries:
                     due_stamp, _, job_id = entry.key.removeprefix(self._index_prefix).partition("/")
@@ -336,7 +340,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             if page.cursor is None:
                 return
             # Continue at the smallest key after this page.
-            start = page.items[-1].key + "\0"
+            start_key = page.items[-1].key + "\0"
 
     def _get_job_item_or_raise(self, job_id: str) -> raftkv.Item:
         item = self._client.get(self._jobs_prefix + job_id)
@@ -352,9 +356,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         due_stamp: str = _NEVER,
         padding: bytes = b"",
     ) -> bool:
-        """Update a job and its index entry if the stored job is still ``old``. Return True on success.
+        """Update a job and its index entry if the job is still ``expected_item``. Return whether it was.
 
-        If ``old`` is None, the job must not exist. If ``state`` is None, the job is deleted.
+        If ``expected_item`` is None, the job must not exist. If ``new_state`` is None, the job is deleted.
         """
         key = self._jobs_prefix + job_id
         txn = self._client.txn()
@@ -371,6 +375,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return txn.commit().succeeded
 
     def _try_load_job(self, item: raftkv.Item) -> _StoredJob | None:
+        """Unpickle a stored job. If that fails, log a warning and return None."""
         job: _StoredJob = _StoredJob.__new__(_StoredJob)
         try:
             job.__setstate__(_unpickle_job_state(item))
@@ -391,29 +396,29 @@ class _StoredJob(Job):  # type: ignore[misc]
 
 
 def _raise_if_interpreter_is_exiting() -> None:
-    """Raise ``RuntimeError`` if Python is only waiting for running jobs. All pools then reject new jobs."""
+    """Raise ``RuntimeError`` if Python is shutting down, in which case all executor pools reject new jobs."""
     with ThreadPoolExecutor() as pool:
         pool.submit(lambda: None)
 
 
-def _merge_job_state(stored: JobState, job: Job) -> JobState:
-    """Merge a user's update of ``job`` into the ``stored`` state, without dropping or repeating a run."""
+def _merge_job_state(stored_state: JobState, job: Job) -> JobState:
+    """Merge a user's update of ``job`` into ``stored_state``, without dropping or repeating a run."""
     state = _get_job_state(job)
     if isinstance(job, _StoredJob):
         # The user modified a loaded job. Apply only the modified fields, to preserve concurrent updates.
         changes = {name: value for name, value in state.items() if value is not job.original_state[name]}
-        return state | stored | changes
+        return state | stored_state | changes
 
     # Every process re-adds its jobs at startup. Keep the stored run time, so that this neither drops a due
     # run nor repeats a finished one.
-    stored_run_time = stored.get("next_run_time")
+    stored_run_time = stored_state.get("next_run_time")
     new_run_time = state["next_run_time"]
     is_periodic = not isinstance(job.trigger, DateTrigger)
     if (
         stored_run_time
         and new_run_time
         and is_periodic
-        and repr(stored["trigger"]) == repr(job.trigger)
+        and repr(stored_state["trigger"]) == repr(job.trigger)
         and _is_first_run_set_by_trigger(job)
     ):
         state["next_run_time"] = stored_run_time

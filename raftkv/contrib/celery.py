@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_DELAY_S = 1.0
 _CHECK_IMMEDIATELY_S = 0.0
-# A run that is sent later than this counts as overdue.
+# A run that is delayed by more than this counts as overdue.
 _MAX_LATENESS = timedelta(seconds=1)
 # Longer entry names are hashed. Celery includes task arguments in the name, so it may not fit in a key.
 _MAX_NAME_BYTES = 200
@@ -42,7 +42,7 @@ _SKIPPED_AFTER_RESTORE = (
 
 class _ScheduleStatus(NamedTuple):
     is_due: bool
-    # The time until the schedule should be evaluated again, or None if unknown.
+    # None if the schedule gives no time, or can't be evaluated.
     wait_s: float | None
 
 
@@ -86,7 +86,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         """Send the tasks that are due, and return the number of seconds until the next tick."""
         # Claim no run while its task can't be sent.
         self._wait_for_broker()
-        waits_s = [self.max_interval]
+        check_delays_s = [self.max_interval]
         try:
             items = {item.key: item for item in self._client.scan(self._prefix)}
             items_by_directory = defaultdict(list)
@@ -96,13 +96,13 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
                 markers = items_by_directory[f"{self._prefix}unsent/{_encode_entry_name(entry)}"]
                 self._take_over_unsent_runs(entry, markers)
                 last_run = items.get(f"{self._prefix}last/{_encode_entry_name(entry)}")
-                waits_s.append(self._claim_and_send_if_due(entry, last_run, markers))
+                check_delays_s.append(self._claim_and_send_if_due(entry, last_run, markers))
         except raftkv.RaftkvError as error:
             logger.warning(
                 "A raftkv request failed, so due tasks are delayed until the next attempt: %s", error
             )
             return _RETRY_DELAY_S
-        return min(waits_s)
+        return min(check_delays_s)
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         """Send a task and record whether that failed, because Celery's ``apply_entry`` only logs errors."""
@@ -132,7 +132,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
         entry.total_run_count = last_run.json()["count"]
         last_run_at = datetime.fromisoformat(last_run.json()["at"])
-        is_due, wait_s = self._evaluate_schedule_at(entry, last_run_at, now)
+        is_due, next_check_in_s = self._evaluate_schedule_at(entry, last_run_at, now)
         if is_due:
             if self._skip_runs_before_restore(entry, last_run, now):
                 return _CHECK_IMMEDIATELY_S
@@ -148,28 +148,28 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             if is_claimed and not self._try_send_claimed_run(entry, marker_key, task_id):
                 # Sending failed. The new marker stays for a retry, and supersedes the older markers.
                 self._delete_markers(older_markers)
-        return float(self.max_interval if wait_s is None else wait_s)
+        return float(self.max_interval if next_check_in_s is None else next_check_in_s)
 
     def _skip_runs_before_restore(self, entry: ScheduleEntry, last_run: raftkv.Item, now: datetime) -> bool:
         """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
 
         Their tasks may already have been sent, in which case the restore has lost the record of that.
         """
-        restore = self._client.restore_since(last_run.key, last_run.mod_revision)
-        if restore is None:
+        restore_info = self._client.restore_since(last_run.key, last_run.mod_revision)
+        if restore_info is None:
             return False
         last_run_at = datetime.fromisoformat(last_run.json()["at"])
-        if restore.time is None or restore.time < last_run_at:
+        if restore_info.time is None or restore_info.time < last_run_at:
             logger.warning("raftkv was restored at an unknown time, so %s may repeat a run", entry.name)
             return False
-        if not self._evaluate_schedule_at(entry, last_run_at, restore.time).is_due:
+        if not self._evaluate_schedule_at(entry, last_run_at, restore_info.time).is_due:
             self._warn_if_run_may_repeat(entry, last_run_at, now)
             return False
-        skipped_until = restore.time
+        skipped_until = restore_info.time
         if isinstance(entry.schedule, interval) and entry.schedule.run_every and not entry.schedule.relative:
             # Round down to a whole interval, so that later runs aren't postponed. For example, an hourly
             # entry last ran at 9:10, and the restore was at 11:30. Skip until 11:10, to run next at 12:10.
-            skipped_until -= (restore.time - last_run_at) % entry.schedule.run_every
+            skipped_until -= (restore_info.time - last_run_at) % entry.schedule.run_every
         logger.warning(_SKIPPED_AFTER_RESTORE, f"the runs of {entry.name} until {skipped_until}")
         self._warn_if_run_may_repeat(entry, skipped_until, now)
         txn = self._client.txn().when(raftkv.ModRevision(last_run.key) == last_run.mod_revision)
@@ -200,14 +200,14 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         original_nowfun = schedule.nowfun
         schedule.nowfun = lambda: now.astimezone(zone)
         try:
-            is_due, wait_s = self.is_due(entry)
+            is_due, next_check_in_s = self.is_due(entry)
         except Exception:
             # Like Celery 5.7's scheduler, continue with the other entries.
             logger.exception("Can't calculate the next run of %s. Correct its schedule", entry.name)
             return _ScheduleStatus(is_due=False, wait_s=None)
         finally:
             schedule.nowfun = original_nowfun
-        return _ScheduleStatus(is_due, wait_s)
+        return _ScheduleStatus(is_due, next_check_in_s)
 
     def _take_over_unsent_runs(self, entry: ScheduleEntry, markers: list[raftkv.Item]) -> None:
         """Coalesce the entry's expired markers into one run, and send it."""
@@ -217,19 +217,19 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         expired = [marker for marker in markers if _marker_age_s(marker, now) >= self._takeover_delay_s]
         if not expired:
             return
-        *older, newest = sorted(expired, key=_marker_run_number)
-        self._delete_markers(older)
-        task_id = newest.json()["task_id"]
-        if self._client.restore_since(newest.key, newest.mod_revision):
+        *older_markers, newest_marker = sorted(expired, key=_marker_run_number)
+        self._delete_markers(older_markers)
+        task_id = newest_marker.json()["task_id"]
+        if self._client.restore_since(newest_marker.key, newest_marker.mod_revision):
             logger.warning(_SKIPPED_AFTER_RESTORE, f"the task {task_id} of {entry.name}")
-            self._delete_markers([newest])
+            self._delete_markers([newest_marker])
             return
         # Claim the run by refreshing its marker's time, so that only one process takes it over.
-        txn = self._client.txn().when(raftkv.ModRevision(newest.key) == newest.mod_revision)
-        txn.then(raftkv.Put(newest.key, _encode_unsent_marker(now, task_id)))
+        txn = self._client.txn().when(raftkv.ModRevision(newest_marker.key) == newest_marker.mod_revision)
+        txn.then(raftkv.Put(newest_marker.key, _encode_unsent_marker(now, task_id)))
         if txn.commit().succeeded:
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)
-            self._try_send_claimed_run(entry, newest.key, task_id)
+            self._try_send_claimed_run(entry, newest_marker.key, task_id)
 
     def _delete_markers(self, markers: list[raftkv.Item]) -> None:
         for marker in markers:
@@ -241,7 +241,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         entry_with_task_id = self.Entry(**dict(entry, options=entry.options | {"task_id": task_id}))
         self._has_send_failed = False
 
-        # Monitors such as Sentry's wrap this method, and expect the producer as a keyword.
+        # Monitors such as Sentry's wrap ``apply_entry``, and expect the producer as a keyword.
         self.apply_entry(entry_with_task_id, producer=self.producer)
         if self._has_send_failed:
             logger.warning(
@@ -269,9 +269,9 @@ def _marker_age_s(marker: raftkv.Item, now: datetime) -> float:
     return (now - datetime.fromisoformat(marker.json()["at"])).total_seconds()
 
 
-def _encode_last_run(at: datetime, count: int) -> str:
-    return json.dumps({"at": at.isoformat(), "count": count})
+def _encode_last_run(last_run_at: datetime, count: int) -> str:
+    return json.dumps({"at": last_run_at.isoformat(), "count": count})
 
 
-def _encode_unsent_marker(at: datetime, task_id: str) -> str:
-    return json.dumps({"at": at.isoformat(), "task_id": task_id})
+def _encode_unsent_marker(claimed_at: datetime, task_id: str) -> str:
+    return json.dumps({"at": claimed_at.isoformat(), "task_id": task_id})

@@ -7,7 +7,7 @@ from typing import Any
 import django
 from django.core.cache import caches
 
-# These handlers store their backends in context variables. Database connections are thread-local instead.
+# These registries store their backends in context variables. Database connections are thread-local instead.
 _HANDLERS: list[Any] = [caches]
 if django.VERSION >= (6,):
     from django.tasks import task_backends
@@ -19,10 +19,10 @@ def copy_task_context() -> Context:
     """Copy this thread's context for one task or scheduled run. All copies share the thread's connections."""
     # Create the backends before copying. A backend created inside the copy would be discarded with it, so
     # every task would reconnect.
-    for handler in _HANDLERS:
-        for alias in handler:
+    for registry in _HANDLERS:
+        for alias in registry:
             # A misconfigured backend must only fail the tasks that use it.
             with suppress(Exception):
                 # The lookup creates the backend.
-                handler[alias]
+                registry[alias]
     return copy_context()

@@ -30,29 +30,35 @@ def load_schedules() -> dict[str, Callable[[], None]]:
 
 
 def _build_schedule_runner(name: str, entry: dict[str, Any]) -> Callable[[], None]:
-    setting = f"RAFTKV_SCHEDULES[{name!r}]"
-    options = {"timezone": settings.TIME_ZONE, "retry": True} | options_to_kwargs(setting, entry, _OPTIONS)
+    setting_name = f"RAFTKV_SCHEDULES[{name!r}]"
+    options = {"timezone": settings.TIME_ZONE, "retry": True} | options_to_kwargs(
+        setting_name, entry, _OPTIONS
+    )
     if not {"call", "cron"} <= options.keys():
-        raise ImproperlyConfigured(f"{setting} needs the options CALL and CRON")
+        raise ImproperlyConfigured(f"{setting_name} needs the options CALL and CRON")
     if not isinstance(options["call"], str) or not isinstance(options["cron"], str):
-        raise ImproperlyConfigured(f"CALL and CRON of {setting} must be text, like 'app.f' and '0 3 * * *'")
-    path = options.pop("call")
+        raise ImproperlyConfigured(
+            f"CALL and CRON of {setting_name} must be text, like 'app.f' and '0 3 * * *'"
+        )
+    target_path = options.pop("call")
     try:
-        target = import_string(path)
+        target = import_string(target_path)
     except ImportError as error:
-        raise ImproperlyConfigured(f"The CALL of {setting} can't be imported: {error}") from error
+        raise ImproperlyConfigured(f"The CALL of {setting_name} can't be imported: {error}") from error
     is_function = callable(target) and not iscoroutinefunction(target)
     if not is_function and not hasattr(target, "enqueue"):
-        raise ImproperlyConfigured(f"The CALL of {setting} must be a task, or a function that isn't async")
+        raise ImproperlyConfigured(
+            f"The CALL of {setting_name} must be a task, or a function that isn't async"
+        )
     if _needs_arguments(target):
-        raise ImproperlyConfigured(f"The CALL of {setting} needs arguments, but a schedule passes none")
+        raise ImproperlyConfigured(f"The CALL of {setting_name} needs arguments, but a schedule passes none")
     try:
         raftkv.check_schedule(**{option: value for option, value in options.items() if option != "retry"})
     except (TypeError, ValueError) as error:
-        raise ImproperlyConfigured(f"{setting} is invalid: {error}") from error
+        raise ImproperlyConfigured(f"{setting_name} is invalid: {error}") from error
 
     def run_isolated(run: raftkv.Run) -> None:
-        copy_task_context().run(_run_or_enqueue, name, path, target, run)
+        copy_task_context().run(_run_or_enqueue, name, target_path, target, run)
 
     return lambda: client.schedule(add_namespace(name), function=run_isolated, **options)
 
@@ -72,16 +78,16 @@ def _needs_arguments(target: Any) -> bool:
     return False
 
 
-def _run_or_enqueue(name: str, path: str, target: Any, run: raftkv.Run) -> None:
-    """Execute one run of the schedule ``name``: call ``target`` if it is a function, or enqueue it as a task.
+def _run_or_enqueue(schedule_name: str, target_path: str, target: Any, run: raftkv.Run) -> None:
+    """Execute one run of a schedule: call ``target`` if it is a function, or enqueue it if it is a task.
 
-    ``path`` is the target's dotted path. ``run.enqueued`` records it and the task's id as the run's result.
+    ``run.enqueued`` records a task's dotted path and id as the run's result.
     """
     with recycle_connections():
         if not hasattr(target, "enqueue"):
             target()
         elif hasattr(backend := target.get_backend(), "enqueue_once"):
             # raftkv's task backend can deduplicate the task if this run is retried. Other backends can't.
-            run.enqueued(path, backend.enqueue_once(target, name, run.due))
+            run.enqueued(target_path, backend.enqueue_once(target, schedule_name, run.due))
         else:
-            run.enqueued(path, str(getattr(target.enqueue(), "id", "")))
+            run.enqueued(target_path, str(getattr(target.enqueue(), "id", "")))

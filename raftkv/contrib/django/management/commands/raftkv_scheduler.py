@@ -24,12 +24,14 @@ class Command(BaseCommand):
             self.stdout.write(f"Running the schedules: {', '.join(schedules)}")
         with ThreadPoolExecutor(len(schedules)) as executor:
             try:
-                names = {executor.submit(run): name for name, run in schedules.items()}
-                for future in as_completed(names):
+                names_by_future = {executor.submit(run): name for name, run in schedules.items()}
+                for future in as_completed(names_by_future):
                     try:
                         future.result()
                     except (raftkv.RaftkvError, TypeError, ValueError) as error:
-                        raise CommandError(f"The schedule {names[future]!r} can't run: {error}") from error
+                        raise CommandError(
+                            f"The schedule {names_by_future[future]!r} can't run: {error}"
+                        ) from error
             finally:
                 # If one schedule fails, stop the others too.
                 client.stop()
