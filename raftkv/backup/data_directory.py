@@ -79,7 +79,7 @@ def restore(
                 f"contains only group {verified.group}" if verified.group else "is from an unsharded store"
             )
             raise BackupError(f"{source} has no group {group}: it {reason}")
-        revision = choose_first_revision(verified.inventory.revision, bump_revision)
+        first_revision = choose_first_revision(verified.inventory.revision, bump_revision)
         checksum = None
         if not dry_run:
             checksum = populate_data_dir(
@@ -87,7 +87,7 @@ def restore(
                 part,
                 verified.summary,
                 progress,
-                revision=revision,
+                revision=first_revision,
                 is_clock_revision=bump_revision is None,
             )
     return {
@@ -95,7 +95,7 @@ def restore(
         "group": verified.group,
         "data_dir": str(data_dir),
         "checksum": checksum,
-        "revision": revision,
+        "revision": first_revision,
         "dry_run": dry_run,
         "backup": backup.describe() | verified.describe(),
     }
@@ -104,10 +104,10 @@ def restore(
 def build_bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
     """Build the minimal ``Config`` needed to initialize a data directory. Raises ``FatalNodeError``."""
     # ``Config`` requires addresses, but a restore doesn't use them.
-    placeholder = Address("127.0.0.1", 1)
+    unused_address = Address("127.0.0.1", 1)
     if not (members := parse_cluster(cluster)):
         raise BadArgument("--cluster is empty: give ID=HOST:PORT for each member, separated by commas")
-    return Config(NodeId(node_id), data_dir, placeholder, placeholder, members)
+    return Config(NodeId(node_id), data_dir, unused_address, unused_address, members)
 
 
 def choose_first_revision(data_revision: int, bump_revision: int | None) -> int:
@@ -180,7 +180,8 @@ def populate_data_dir(
             config.node_id,
             last_entry=summary.meta,
             cluster_ids=summary.cluster_ids,
-            # Only one of the two minimums is used. A minimum of 0 has no effect.
+            # ``revision`` goes either into the data (``chunks``) or next to it. The other place gets a
+            # ``min_revision`` of 0, which has no effect.
             chunks=convert_for_new_cluster(read_chunks(), min_revision=0 if is_clock_revision else revision),
             min_revision=revision if is_clock_revision else 0,
         )

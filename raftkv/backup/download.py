@@ -70,9 +70,9 @@ def save(
         BackupError: The download was incomplete, or the backup can't be written.
         RaftkvError: A cluster is unreachable, or rejected the request.
     """
-    name = str(file) if isinstance(file, str | Path) else None
+    file_name = str(file) if isinstance(file, str | Path) else None
     # The destination without its URL scheme. It is only used in messages.
-    display_path = Path((name or "the backup").rpartition("://")[2])
+    display_path = Path((file_name or "the backup").rpartition("://")[2])
     with (
         open_destination(file) as sink,
         closing(client.snapshots.download(consistency=consistency)) as download,
@@ -87,8 +87,8 @@ def save(
                 description = downloader.save(consistency, display_path, sink, progress)
         else:
             description = _save_unsharded_snapshot(download, display_path, sink, progress)
-    written = {"file": name, "bytes": sink.size_bytes, "sha256": sink.hasher.hexdigest()}
-    return {**written, **description, "endpoint": download.endpoint}
+    file_summary = {"file": file_name, "bytes": sink.size_bytes, "sha256": sink.hasher.hexdigest()}
+    return {**file_summary, **description, "endpoint": download.endpoint}
 
 
 # -- the destination -----------------------------------------------------------------------------------------
@@ -97,7 +97,7 @@ def save(
 class _BackupSink:
     """A writer for a backup file that tracks the backup's size and hash.
 
-    Temporary files are created in ``directory``, or in the system's temporary directory if it is None.
+    If ``temp_directory`` is None, temporary files are created in the system's default location.
     """
 
     def __init__(self, file: IO[bytes], directory: Path | None) -> None:
@@ -138,25 +138,25 @@ def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
 @contextmanager
 def _write_file_atomically(path: Path) -> Iterator[_BackupSink]:
     """Yield a sink for a temporary file, which is then synced, read back and renamed to ``path``."""
-    temporary = path.with_name(f"{path.name}.tmp")
+    temp_path = path.with_name(f"{path.name}.tmp")
     try:
-        with translate_os_errors(temporary):
-            with open(temporary, "wb", opener=_open_owner_only) as file:
+        with translate_os_errors(temp_path):
+            with open(temp_path, "wb", opener=_open_owner_only) as file:
                 sink = _BackupSink(file, path.parent)
                 yield sink
                 file.flush()
                 os.fsync(file.fileno())
-            with temporary.open("rb") as written:
-                if file_digest(temporary, written) != sink.hasher.hexdigest():
+            with temp_path.open("rb") as written_file:
+                if file_digest(temp_path, written_file) != sink.hasher.hexdigest():
                     raise BackupError(
-                        f"{temporary} can't be read back: the data on disk differs from what was written"
+                        f"{temp_path} can't be read back: the data on disk differs from what was written"
                     )
         with translate_os_errors(path):
-            temporary.replace(path)
+            temp_path.replace(path)
             sync_directory(path.parent)
     finally:
         with suppress(OSError):
-            temporary.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
 
 
 def _open_owner_only(path: str, flags: int) -> int:
@@ -192,7 +192,8 @@ def _save_unsharded_snapshot(
 class _ShardedStoreDownloader:
     """A downloader for the snapshots of all groups in a sharded store. Call ``close`` when done.
 
-    The groups are discovered through the node at ``endpoint``, which belongs to ``initial_cluster_id``.
+    The groups are discovered through the *initial* cluster, whose node at ``initial_endpoint`` answered the
+    first request for a snapshot.
     """
 
     def __init__(self, client: Client, endpoint: str, initial_cluster_id: str) -> None:
@@ -241,12 +242,12 @@ class _ShardedStoreDownloader:
     def _discover_groups(self) -> dict[str, GroupReader]:
         """Return a reader per group in the home cluster's shard table, by name, initial cluster first."""
         # Ask the initial cluster where the home cluster is, and then fetch the current table from there.
-        local_table = self._get_group_reader(self._initial_cluster_id, urls=()).fetch_shard_table()
-        home = local_table.group(local_table.home)
+        initial_table = self._get_group_reader(self._initial_cluster_id, urls=()).fetch_shard_table()
+        home = initial_table.group(initial_table.home)
         with _add_group_to_errors(home.name):
-            table = self._get_group_reader(home.cluster_id, home.urls).fetch_shard_table()
+            home_table = self._get_group_reader(home.cluster_id, home.urls).fetch_shard_table()
         # False sorts before True, so the initial cluster comes first.
-        groups = sorted(table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
+        groups = sorted(home_table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
         if groups[0].cluster_id != self._initial_cluster_id:
             raise BackupError(
                 f"no backup was made, because the cluster at {self._initial_endpoint} isn't a group of its "
@@ -256,9 +257,9 @@ class _ShardedStoreDownloader:
 
     def _get_group_reader(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
         if cluster_id not in self._readers_by_cluster_id:
-            preferred = [self._initial_endpoint] if cluster_id == self._initial_cluster_id else []
+            preferred_urls = [self._initial_endpoint] if cluster_id == self._initial_cluster_id else []
             self._readers_by_cluster_id[cluster_id] = GroupReader(
-                self._client, cluster_id, [*preferred, *urls]
+                self._client, cluster_id, [*preferred_urls, *urls]
             )
         return self._readers_by_cluster_id[cluster_id]
 
@@ -277,12 +278,12 @@ def _download_all_groups(
     The first error is raised only after all downloads have finished, so that the caller can retry safely.
     """
 
-    def download_group(name: str) -> None:
-        with _add_group_to_errors(name), translate_os_errors("writing the backup failed"):
-            with closing(readers_by_group[name].download_snapshot(consistency)) as download:
+    def download_group(group_name: str) -> None:
+        with _add_group_to_errors(group_name), translate_os_errors("writing the backup failed"):
+            with closing(readers_by_group[group_name].download_snapshot(consistency)) as download:
                 while chunk := download.read(_CHUNK_BYTES):
-                    files_by_group[name].write(chunk)
-            files_by_group[name].flush()
+                    files_by_group[group_name].write(chunk)
+            files_by_group[group_name].flush()
 
     futures = [run_in_daemon_thread(download_group, name) for name in readers_by_group]
     finished = list(as_completed(futures))

@@ -19,8 +19,8 @@ class GroupReader:
     """A client wrapper that is pinned to one cluster id. Call ``close`` when done.
 
     A plain client also accepts responses from another cluster (*group*) of the same sharded store, or from a
-    cluster restored from this one. This class drops the endpoints of such *foreign* nodes. All methods may
-    raise ``RaftkvError``.
+    cluster restored from this one. This class stops using any endpoint that responds for the wrong cluster.
+    All methods may raise ``RaftkvError``.
     """
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
@@ -38,33 +38,33 @@ class GroupReader:
         )
 
     def read_log(self, after: int) -> bytes:
-        """Return the encoded log entries that follow index ``after``.
+        """Return the encoded log entries that follow ``after_index``.
 
         Raises ``RevisionCompacted`` only if none of the cluster's reachable nodes has the entries.
         """
         try:
             return self._request_from_pinned_cluster(lambda client: client.snapshots.read_log(after)).data
         except RevisionCompacted:
-            # Errors carry no cluster id, so this one may come from a foreign node. The loop below queries
-            # each node directly, checking its cluster id first. This error is raised if none responds.
-            error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
+            # Errors carry no cluster id, so this one may come from the wrong cluster. Ignore it, and query
+            # each node directly, checking its cluster id first.
+            error_to_raise: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
         for endpoint in self._client.endpoints:
-            with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node:
+            with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node_client:
                 try:
-                    if node.shards.table().cluster_id == self._cluster_id:
-                        return node.snapshots.read_log(after).data
+                    if node_client.shards.table().cluster_id == self._cluster_id:
+                        return node_client.snapshots.read_log(after).data
                 except RevisionCompacted as compacted:
-                    error = compacted
-        raise error
+                    error_to_raise = compacted
+        raise error_to_raise
 
     def close(self) -> None:
         self._client.close()
 
-    def _request_from_pinned_cluster(self, call: Callable[[Client], ResponseT]) -> ResponseT:
-        """Repeat ``call`` until the expected cluster responds, dropping each foreign node's endpoint."""
+    def _request_from_pinned_cluster(self, send_request: Callable[[Client], ResponseT]) -> ResponseT:
+        """Repeat a request until the pinned cluster responds, dropping the endpoints of other clusters."""
         while True:
             try:
-                response = call(self._client)
+                response = send_request(self._client)
             except Unreachable as error:
                 if self._foreign_endpoints:
                     error.detail += f". {self._describe_foreign_nodes()}"

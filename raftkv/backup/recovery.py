@@ -55,16 +55,15 @@ def recover(
         if not survivor.last_applied.index:
             raise BackupError(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
         config = build_bootstrap_config(node_id, new_data_dir, cluster)
-        return RecoveryResult(
-            survivor, revision, None if dry_run else _bootstrap_from_survivor(config, survivor, revision)
-        )
+        cluster_id = None if dry_run else _bootstrap_from_survivor(config, survivor, revision)
+        return RecoveryResult(survivor, revision, cluster_id)
 
 
 def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revision: int) -> str:
     """Bootstrap a cluster from the survivor's data in a new data directory, and return the cluster id."""
     file_system = OsFileSystem()
     directory = config.data_dir
-    previous_ids = survivor.cluster_ids
+    previous_cluster_ids = survivor.cluster_ids
     cluster_id = random_id(file_system)
     chunks = convert_for_new_cluster(survivor.machine.export(), revision)
     with hold_data_dir_lock(directory):
@@ -74,9 +73,11 @@ def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revis
             directory,
             config.node_id,
             last_entry=survivor.last_applied,
-            cluster_ids=previous_ids,
+            cluster_ids=previous_cluster_ids,
             chunks=chunks,
         )
-        new_cluster = build_new_cluster([describe_local_member(config, identity)], cluster_id, previous_ids)
+        new_cluster = build_new_cluster(
+            [describe_local_member(config, identity)], cluster_id, previous_cluster_ids
+        )
         initialize_log(file_system, directory, identity, new_cluster)
     return cluster_id

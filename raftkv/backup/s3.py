@@ -127,10 +127,10 @@ def _check_endpoint_variable(url: str) -> None:
     for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"):
         if (endpoint := os.environ.get(name)) is None:
             continue
-        parts = urlsplit(endpoint)
+        parsed_endpoint = urlsplit(endpoint)
         has_whitespace = any(character.isspace() for character in endpoint)
-        if parts.scheme not in ("http", "https") or not parts.hostname or has_whitespace:
+        if parsed_endpoint.scheme not in ("http", "https") or not parsed_endpoint.hostname or has_whitespace:
             raise BackupError(f"{url}: {name} must be a URL such as https://HOST:PORT, but is {endpoint!r}")
-        if parts.scheme == "http" and "AWS_ALLOW_HTTP" not in os.environ:
+        if parsed_endpoint.scheme == "http" and "AWS_ALLOW_HTTP" not in os.environ:
             raise BackupError(f"{url}: {name} has no TLS. Use https, or set AWS_ALLOW_HTTP=true")
         return

@@ -81,12 +81,14 @@ class S3Reader(io.RawIOBase):
         return self._chunk_offset + len(self._chunk)
 
     def _load_chunk_at_offset(self) -> None:
-        """Receive chunks until ``_chunk`` contains the byte at the current offset."""
-        failures = 0
+        """Receive chunks until ``_chunk`` contains the byte at ``_read_offset``."""
+        failure_count = 0
         while not self._chunk_offset <= self._read_offset < self._chunk_end_offset:
-            is_behind = self._read_offset < self._chunk_offset
-            is_far_ahead = self._supports_ranges and self._read_offset > self._chunk_end_offset + CHUNK_BYTES
-            if self._stream is None or is_behind or is_far_ahead:
+            is_before_chunk = self._read_offset < self._chunk_offset
+            should_skip_ahead = (
+                self._supports_ranges and self._read_offset > self._chunk_end_offset + CHUNK_BYTES
+            )
+            if self._stream is None or is_before_chunk or should_skip_ahead:
                 self._open_stream(self._request_object())
                 continue
             try:
@@ -94,8 +96,8 @@ class S3Reader(io.RawIOBase):
             except GenericError:
                 # The connection broke. The next iteration sends a new request.
                 self._stream = None
-                failures += 1
-                if failures == DOWNLOAD_ATTEMPTS:
+                failure_count += 1
+                if failure_count == DOWNLOAD_ATTEMPTS:
                     raise
             except StopIteration:
                 raise BackupError(f"{self._url}: the download is truncated. Try again") from None

@@ -1,7 +1,7 @@
 """Opening any backup source as a seekable file: a local file, an S3 object or a continuous backup.
 
 A continuous backup is a directory of snapshots and log segments, which are replayed up to a chosen point in
-time. The public API calls that point in time a ``moment``.
+time, the *moment*.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class BackupFile(NamedTuple):
 
     Attributes:
         source: The path or URL that the caller passed.
-        file: The open file. For a continuous backup, a temporary file with the state at ``point_in_time``.
-        point_in_time: The formatted timestamp, or None if the backup isn't continuous.
+        file: The open file. For a continuous backup, a temporary file with the state at the chosen moment.
+        formatted_moment: That moment's timestamp, or None if the backup isn't continuous.
     """
 
     source: str
@@ -82,7 +82,7 @@ def may_be_continuous(source: str | Path) -> bool:
 def open_backup(
     source: str | Path, point_in_time: datetime | None, progress: Progress | None
 ) -> Iterator[BackupFile]:
-    """Open a backup file, or a continuous backup at ``point_in_time`` (None for the latest).
+    """Open a backup file, or a continuous backup at ``moment`` (None for the latest).
 
     Raises ``BackupError``. A ``FatalNodeError`` in the caller's block is also translated to ``BackupError``.
     """
@@ -105,10 +105,10 @@ def open_backup(
             )
         elif isinstance(location, Path):
             with open_seekable(location) as file:
-                yield BackupFile(source, file, None)
+                yield BackupFile(source, file, point_in_time=None)
         else:
             with _download_to_temp_file(location, progress) as file:
-                yield BackupFile(source, file, None)
+                yield BackupFile(source, file, point_in_time=None)
 
 
 @contextmanager

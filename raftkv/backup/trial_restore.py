@@ -34,7 +34,6 @@ from raftkv.storage.files import ReadableFile
 
 NODE_COUNT = 3
 
-# Time limit for the nodes to bootstrap their cluster.
 _TIMEOUT_S = 300.0
 
 
@@ -80,19 +79,25 @@ def run_trial_restore(part: BackupPart, summary: BackupSummary, progress: Progre
             }
             if len(checksums) > 1:
                 raise BackupError(f"{part.path}: the members would start with different data")
-            restored = _run_on_new_loop(
+            digests_by_node = _run_on_new_loop(
                 _run_nodes_and_hash_content(
                     configs, has_custom_state=expected.custom_state_digest is not None
                 )
             )
     except OSError as error:
         raise BackupError(f"the backup can't be restored here: {error}") from error
-    for node, content in restored.items():
-        if content.custom_state_digest != expected.custom_state_digest:
-            raise BackupError(f"{part.path}: the custom state of the restored {node} differs from the backup")
-        if content != expected:
-            raise BackupError(f"{part.path}: the keys of the restored {node} differ from the backup")
-    return {"nodes": len(restored), "compared_keys": expected.key_count, "keys_sha256": expected.keys_digest}
+    for node_id, actual in digests_by_node.items():
+        if actual.custom_state_digest != expected.custom_state_digest:
+            raise BackupError(
+                f"{part.path}: the custom state of the restored {node_id} differs from the backup"
+            )
+        if actual != expected:
+            raise BackupError(f"{part.path}: the keys of the restored {node_id} differ from the backup")
+    return {
+        "nodes": len(digests_by_node),
+        "compared_keys": expected.key_count,
+        "keys_sha256": expected.keys_digest,
+    }
 
 
 def _run_on_new_loop(coroutine: Coroutine[Any, Any, dict[str, ContentDigest]]) -> dict[str, ContentDigest]:

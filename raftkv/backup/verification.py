@@ -45,22 +45,22 @@ def verify(
     with open_backup(source, moment, progress) as backup:
         # A part is one cluster's snapshot. A sharded store has one for each of its clusters (groups).
         parts = list(iter_backup_parts(backup.path, backup.file))
-        verified = [verify_part(part, progress) for part in parts]
+        verified_parts = [verify_part(part, progress) for part in parts]
         report = backup.describe()
         is_sharded = bool(parts[0].group)
         if is_sharded:
             try:
-                report |= describe_sharded_backup(verified)
+                report |= describe_sharded_backup(verified_parts)
             except IncompleteBackupError as error:
                 raise BackupError(f"{source} is incomplete: {error}. Take another backup") from error
             report["bytes"] = backup.file.seek(0, os.SEEK_END)
             report["sha256"] = file_digest(backup.path, backup.file)
         else:
-            report |= verified[0].describe()
+            report |= verified_parts[0].describe()
         if trial_restore:
             from raftkv.backup.trial_restore import run_trial_restore  # noqa: PLC0415 - needs an extra
 
             part_reports = report["groups"] if is_sharded else [report]
-            for part, verified_part, part_report in zip(parts, verified, part_reports, strict=True):
+            for part, verified_part, part_report in zip(parts, verified_parts, part_reports, strict=True):
                 part_report["restored"] = run_trial_restore(part, verified_part.summary, progress)
     return report

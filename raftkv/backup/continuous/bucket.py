@@ -131,13 +131,13 @@ class BackupBucket:
 
         Also checks that the store lists new objects and honors conditional puts.
         """
-        content = cluster_id.encode()
+        claimant_id = cluster_id.encode()
         try:
-            owner = self.read(_OWNER_OBJECT)
+            owner_id = self.read(_OWNER_OBJECT)
         except UnreadableObjectError:
-            self._put_if_absent(_OWNER_OBJECT, content)
+            self._put_if_absent(_OWNER_OBJECT, claimant_id)
             try:
-                owner = self.read(_OWNER_OBJECT)
+                owner_id = self.read(_OWNER_OBJECT)
             except UnreadableObjectError as error:
                 raise BackupError(f"{self.url}: {error}. Delete it, and try again") from error
         if _OWNER_OBJECT not in self.list_object_sizes():
@@ -149,12 +149,12 @@ class BackupBucket:
         # Test conditional puts: writing the existing owner object again must fail. Tolerate a full bucket, so
         # that the backup process can start and delete old objects.
         with suppress(DestinationFull):
-            if owner == content and self._put_if_absent(_OWNER_OBJECT, content):
+            if owner_id == claimant_id and self._put_if_absent(_OWNER_OBJECT, claimant_id):
                 raise BackupError(
                     f"{self.url} can't be used, because its server ignores If-None-Match: it would replace "
                     "objects. Use another server, or a directory"
                 )
-        return owner == content
+        return owner_id == claimant_id
 
     def _content_equals(self, name: str, content: bytes) -> bool:
         try:

@@ -2,8 +2,8 @@
 
 The catalog is encoded in the object names, so a single listing is enough to build it::
 
-    HOME-CLUSTER-AFTER-LAST-SINCE-UNTIL.log     a log segment (see ``LogSegment`` for the fields)
-    HOME-CLUSTER-INDEX-TIME-NUMBER.part         a snapshot chunk (see ``BackupSnapshot``), numbered from 1
+    HOME-CLUSTER-AFTER-LAST-SINCE-UNTIL.log     a log segment (see ``LogSegmentInfo`` for the fields)
+    HOME-CLUSTER-INDEX-TIME-NUMBER.part         a snapshot chunk (see ``StoredSnapshotInfo``), numbered from 1
     HOME-CLUSTER-INDEX-TIME-NUMBER.snap         a snapshot's final chunk, which is written last
 
 CLUSTER is the id of the object's source cluster. HOME identifies the store: it is the id of a sharded store's
@@ -31,7 +31,7 @@ SnapshotId = tuple[int, int]
 
 
 class LogSegment(NamedTuple):
-    """A stored range of log entries, ``(after_index, last_index]``, which may be empty.
+    """Describes a stored range of log entries, ``(after_index, last_index]``, which may be empty.
 
     Timestamps are Unix times in milliseconds, from the cluster's clock.
     """
@@ -50,7 +50,7 @@ class LogSegment(NamedTuple):
 
 
 class BackupSnapshot(NamedTuple):
-    """A stored snapshot of the state after applying entry ``last_index``."""
+    """Describes a stored snapshot of the state after applying entry ``last_index``."""
 
     last_index: int
 
@@ -106,7 +106,7 @@ class BackupChain:
         ]
 
     def discard_object(self, name: str) -> None:
-        """Remove the segment or snapshot that needs the corrupt or missing object ``name``."""
+        """Drop the segment or snapshot that needs the object ``name`` from this chain. Nothing is deleted."""
         self.segments = [segment for segment in self.segments if self.segment_name(segment) != name]
         self.snapshots = [snapshot for snapshot in self.snapshots if name not in self.chunk_names(snapshot)]
 
@@ -171,23 +171,27 @@ class BackupChain:
     def list_restore_windows(self) -> list[RestoreWindow]:
         """Return the restorable time ranges, oldest first.
 
-        Each gap-free run of segments has at most one window. A restore needs a snapshot to start from, so the
-        window begins with the first segment after the run's oldest snapshot. It ends where the run ends.
+        Each series of contiguous segments has at most one window. A restore needs a snapshot to start from,
+        so the window begins with the first segment after the oldest snapshot in the series, and ends where
+        the series ends.
         """
         windows = []
-        for run in split_at_gaps(self.segments):
+        for contiguous_segments in split_at_gaps(self.segments):
             snapshot_indexes = [
                 snapshot.last_index
                 for snapshot in self.snapshots
-                if snapshot.last_index >= run[0].after_index
+                if snapshot.last_index >= contiguous_segments[0].after_index
             ]
             if not snapshot_indexes:
                 continue
             oldest_snapshot_index = snapshot_indexes[0]
-            first = next((segment for segment in run if segment.after_index >= oldest_snapshot_index), None)
-            if first is not None:
-                last = max(run, key=_segment_end_sort_key)
-                windows.append(RestoreWindow(first.since_ms, last.until_ms))
+            first_segment = next(
+                (segment for segment in contiguous_segments if segment.after_index >= oldest_snapshot_index),
+                None,
+            )
+            if first_segment is not None:
+                last_segment = max(contiguous_segments, key=_segment_end_sort_key)
+                windows.append(RestoreWindow(first_segment.since_ms, last_segment.until_ms))
         return windows
 
 
@@ -196,15 +200,15 @@ def _segment_end_sort_key(segment: LogSegment) -> tuple[int, int]:
 
 
 def split_at_gaps(segments: Iterable[LogSegment]) -> list[list[LogSegment]]:
-    """Split sorted segments into runs that have no missing entries."""
-    runs: list[list[LogSegment]] = []
+    """Split sorted segments into contiguous series, in which no entries are missing."""
+    contiguous_series: list[list[LogSegment]] = []
     covered_index = 0
     for segment in segments:
-        if not runs or segment.after_index > covered_index:
-            runs.append([])
-        runs[-1].append(segment)
+        if not contiguous_series or segment.after_index > covered_index:
+            contiguous_series.append([])
+        contiguous_series[-1].append(segment)
         covered_index = max(covered_index, segment.last_index)
-    return runs
+    return contiguous_series
 
 
 def is_backup_object(name: str) -> bool:
@@ -212,17 +216,19 @@ def is_backup_object(name: str) -> bool:
     return bool(_SEGMENT_PATTERN.fullmatch(name) or _CHUNK_PATTERN.fullmatch(name))
 
 
-def group_into_chains(sizes: Mapping[str, int]) -> dict[str, BackupChain]:
+def group_into_chains(sizes_by_name: Mapping[str, int]) -> dict[str, BackupChain]:
     """Group a listing (object sizes by name) into chains, by cluster id. Unknown names are ignored."""
     chains: dict[str, BackupChain] = {}
-    for name in sorted(sizes):
+    for name in sorted(sizes_by_name):
         if not (match := _SEGMENT_PATTERN.fullmatch(name) or _CHUNK_PATTERN.fullmatch(name)):
             continue
         home_id, cluster_id, *fields = match.groups()
         chain = chains.setdefault(cluster_id, BackupChain(home_id, cluster_id))
         if match.re is _SEGMENT_PATTERN:
             after_index, last_index, since_ms, until_ms = map(int, fields)
-            chain.segments.append(LogSegment(after_index, last_index, since_ms, until_ms, sizes[name]))
+            chain.segments.append(
+                LogSegment(after_index, last_index, since_ms, until_ms, sizes_by_name[name])
+            )
         else:
             *numbers, extension = fields
             last_index, taken_at_ms, chunk_number = map(int, numbers)

@@ -43,12 +43,12 @@ def find_expired_objects(
     then always retained. With ``is_bucket_full``, more objects expire: the spare snapshot, and segments older
     than ``cutoff_ms`` that can't be restored because earlier objects were lost.
     """
-    windows = chain.list_restore_windows()
-    last_restorable_ms = 0
+    restore_windows = chain.list_restore_windows()
+    restorable_until_ms = 0
     first_needed_segment = None
-    if windows:
-        last_restorable_ms = windows[-1].last_ms
-        first_needed_segment = chain.find_last_segment_starting_by(min(cutoff_ms, last_restorable_ms))
+    if restore_windows:
+        restorable_until_ms = restore_windows[-1].last_ms
+        first_needed_segment = chain.find_last_segment_starting_by(min(cutoff_ms, restorable_until_ms))
 
     retained_snapshots = chain.snapshots
     expired_segments: list[LogSegment] = []
@@ -66,7 +66,7 @@ def find_expired_objects(
     if is_bucket_full and is_cluster_active:
         # Segments after the last restorable time are useless. Keep the newest, so a restore reports the loss.
         expired_segments += [
-            segment for segment in chain.segments[:-1] if last_restorable_ms < segment.until_ms < cutoff_ms
+            segment for segment in chain.segments[:-1] if restorable_until_ms < segment.until_ms < cutoff_ms
         ]
 
     if is_bucket_full:
@@ -135,8 +135,8 @@ def merge_segments(bucket: BackupBucket, chain: BackupChain, now_ms: int) -> lis
 
     # Ignore missing segments, because another process may have merged them.
     if read_errors:
-        present = bucket.list_object_sizes()
-        read_errors = [read_error for read_error in read_errors if read_error.name in present]
+        existing_objects = bucket.list_object_sizes()
+        read_errors = [read_error for read_error in read_errors if read_error.name in existing_objects]
     for read_error in read_errors:
         chain.discard_object(read_error.name)
     return read_errors
@@ -148,8 +148,8 @@ def _plan_merges(segments: Sequence[LogSegment], now_ms: int) -> Iterator[list[L
     for window, window_segments in groupby(segments, lambda segment: segment.until_ms // MERGE_WINDOW_MS):
         if window >= previous_window:
             continue
-        for run in split_at_gaps(window_segments):
-            for batch in _split_by_size(run):
+        for contiguous_segments in split_at_gaps(window_segments):
+            for batch in _split_by_size(contiguous_segments):
                 # NB: A batch can have gaps, because an overlapping segment that covers them may be in the
                 # previous batch.
                 for gap_free_batch in split_at_gaps(batch):
@@ -174,19 +174,21 @@ def _merge_batch(bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSe
     """Write the batch's entries as one segment, and then delete the original segments."""
     # An excerpt is a segment's decoded content. Its ``previous`` identifies the entry before its first one.
     excerpts = list(read_segments(bucket, chain, batch))
-    previous = excerpts[0].previous
+    preceding_entry = excerpts[0].previous
     entries: list[Entry] = []
     for excerpt in excerpts:
         # Segments may overlap, so skip the entries that are already collected.
-        last_collected_index = previous.index + len(entries)
-        overlap = last_collected_index - excerpt.previous.index
-        entries += excerpt.entries[overlap:]
+        last_collected_index = preceding_entry.index + len(entries)
+        overlap_count = last_collected_index - excerpt.previous.index
+        entries += excerpt.entries[overlap_count:]
     # The version of the command set that is needed to apply the entries.
     feature_level = max(excerpt.level for excerpt in excerpts)
     until_ms = max(segment.until_ms for segment in batch)
     since_ms = min(segment.since_ms for segment in batch)
-    merged = LogSegment(previous.index, previous.index + len(entries), since_ms, until_ms)
-    write_segment(bucket, chain, LogExcerpt(previous, tuple(entries), feature_level, until_ms), since_ms)
+    merged = LogSegment(preceding_entry.index, preceding_entry.index + len(entries), since_ms, until_ms)
+    write_segment(
+        bucket, chain, LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms), since_ms
+    )
     # If one segment already covered the whole batch, it has the merged segment's name and must stay.
     bucket.delete([name for name in map(chain.segment_name, batch) if name != chain.segment_name(merged)])
 

@@ -46,13 +46,15 @@ MIN_LOG_BYTES = 256 << 20
 class ClusterSource(Protocol):
     """The cluster being backed up. All methods may raise ``RaftkvError``."""
 
-    def read_log(self, after: int) -> bytes: ...
+    def read_log(self, after: int) -> bytes:
+        """Return the entries that follow the log index ``after``, as an encoded ``LogExcerpt``."""
+        ...
 
     def open_snapshot(self) -> AbstractContextManager[ReadableFile]: ...
 
 
 class BackupDivergedError(BackupError):
-    """The cluster's log has diverged from the log in the backup. Retrying won't help."""
+    """The backup holds another log than the cluster's, or belongs to another store. Retrying won't help."""
 
 
 class ClusterCopier:
@@ -68,10 +70,7 @@ class ClusterCopier:
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Prepare to resume copying after the last readable entry in ``chain``.
-
-        ``every_s`` is the snapshot interval. Raises ``BackupError``.
-        """
+        """Prepare to resume copying after the last readable entry in ``chain``. Raises ``BackupError``."""
         self._bucket = bucket
         self._source = source
         self._snapshot_interval_s = every_s
@@ -138,7 +137,6 @@ class ClusterCopier:
 
     @property
     def has_failed_snapshot(self) -> bool:
-        """Whether the last attempt to store a snapshot has failed."""
         return self._snapshot_retry_at_s is not None
 
     def on_objects_lost(self, intact_chain: BackupChain) -> None:
@@ -286,13 +284,13 @@ class ClusterCopier:
 
 
 def _trim_to_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
-    """Remove unreadable trailing segments from ``chain``, and return its last entry's position, or None.
+    """Remove unreadable trailing segments from ``chain``, and return its last entry's position.
 
-    A power loss may leave such segments behind.
+    A power loss may leave such segments behind. Returns None if no segment is left.
     """
-    while (newest := chain.newest_segment) is not None:
+    while (newest_segment := chain.newest_segment) is not None:
         with suppress(UnreadableObjectError):
-            (excerpt,) = read_segments(bucket, chain, [newest])
+            (excerpt,) = read_segments(bucket, chain, [newest_segment])
             return excerpt.last_position
-        chain.discard_object(chain.segment_name(newest))
+        chain.discard_object(chain.segment_name(newest_segment))
     return None

@@ -31,7 +31,7 @@ class BackupDirectory:
     """
 
     def __init__(self, path: Path, marker: str) -> None:
-        """Wrap ``path``. The file named ``marker`` identifies the directory after a remount."""
+        """Wrap ``path``. The marker file's presence identifies the directory after a remount."""
         self._path = path
         self._marker_file_name = marker
         self._known_stat = path.stat()
@@ -116,10 +116,10 @@ def check_mounted(path: Path) -> None:
                 )
 
 
-def _read_mount_points(table: Path) -> set[Path]:
+def _read_mount_points(table_path: Path) -> set[Path]:
     """Return the mount points in a file in fstab format, or an empty set if it can't be read."""
     try:
-        rows = [line.split() for line in table.read_text(errors="replace").splitlines()]
+        rows = [line.split() for line in table_path.read_text(errors="replace").splitlines()]
     except OSError:
         return set()
     # The mount point is the second column, in which spaces are escaped as \040.

@@ -42,14 +42,14 @@ _REREAD_OBJECTS_PER_S = 1
 class BackupMaintenance:
     """The periodic tasks that check a bucket's objects, merge small segments and delete expired objects.
 
-    All methods may raise ``BackupError``. Only ``replace_lost_restore_points`` may be called from another
+    All methods may raise ``BackupError``. Only ``list_objects_and_report_losses`` may be called from another
     thread.
     """
 
     def __init__(
         self,
         bucket: BackupBucket,
-        copiers: Callable[[], Mapping[str, ClusterCopier | None]],
+        get_copiers: Callable[[], Mapping[str, ClusterCopier | None]],
         metrics: BackupMetrics,
         *,
         retention: RetentionPolicy,
@@ -58,13 +58,17 @@ class BackupMaintenance:
     ) -> None:
         """Set up maintenance for ``bucket``.
 
-        ``copiers`` returns a mapping from each of the store's cluster ids to its copier, or to None if the
-        copier hasn't started yet.
+        ``get_copiers`` returns a mapping from each of the store's cluster ids to its copier, or to None if
+        the copier hasn't started yet.
         """
         self.is_bucket_full = False
-        """Set by the caller when space runs out. The next pruning then also deletes spare snapshots."""
+        """Set by the caller when space runs out.
+
+        The next pruning is then *aggressive*: it also deletes old segments that can't be restored, and the
+        spare snapshot that is normally retained in case another is corrupt.
+        """
         self._bucket = bucket
-        self._get_copiers = copiers
+        self._get_copiers = get_copiers
         self._metrics = metrics
         self._retention = retention
         self._warn = warn
@@ -93,11 +97,11 @@ class BackupMaintenance:
         if self._find_missing_objects(sizes):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
             sizes = self.replace_lost_restore_points()
-        if vanished := self._find_missing_objects(sizes):
-            more = f", and so are {len(vanished) - 1:,} more" if len(vanished) > 1 else ""
+        if missing := self._find_missing_objects(sizes):
+            more = f", and so are {len(missing) - 1:,} more" if len(missing) > 1 else ""
             self._metrics.losses.inc()
             self._warn(
-                f"{self._bucket.url}: the object {vanished[0]} is missing{more}, so some restore points may "
+                f"{self._bucket.url}: the object {missing[0]} is missing{more}, so some restore points may "
                 "be lost. Make sure that no other program or lifecycle rule deletes objects there"
             )
         self._listed_sizes = sizes
@@ -108,9 +112,9 @@ class BackupMaintenance:
         self._scrub_due_at_s = {name: self._scrub_due_at_s.get(name, self._listed_at_s) for name in sizes}
 
     def replace_lost_restore_points(self) -> dict[str, int]:
-        """Request a new snapshot for each cluster whose latest restore point is lost.
+        """List the bucket, and notify each copier whose latest restore point is lost.
 
-        Returns the bucket's listing, as object sizes by name.
+        Such a copier then takes a new snapshot. Returns the listing, as object sizes by name.
         """
         # NB: Read each restore point's log index (None if there is none) before listing, so that the listing
         # includes every object that the restore point depends on.
@@ -221,7 +225,7 @@ class BackupMaintenance:
             self.replace_lost_restore_points()
 
     def _delete_expired(self, cluster_id: str, *, aggressive: bool) -> None:
-        """Delete a cluster's expired objects. ``aggressive`` is as for ``_find_expired``.
+        """Delete a cluster's expired objects. For ``aggressive``, see ``is_bucket_full``.
 
         Before any snapshot is deleted, the oldest retained snapshot is read back. If it is unreadable, the
         expired objects are recomputed without it.
@@ -285,7 +289,8 @@ class BackupMaintenance:
         retain_ms = self._retention.duration_ms
         if retain_ms is None:
             return {}
-        # In a full bucket, the chain's end stops advancing. With a capped time, nothing more would expire.
+        # A full bucket accepts no new segments. If the time were capped at the newest segment's end, nothing
+        # more would expire.
         now_ms = int(time.time() * 1000) if aggressive else self._now_ms_capped_at_chain_end(chain)
         is_active = chain.cluster_id in self._get_copiers()
         expired_names = compaction.find_expired_objects(
@@ -306,25 +311,25 @@ class BackupMaintenance:
 
     def _find_missing_objects(self, sizes: dict[str, int]) -> list[str]:
         """Return the objects that disappeared since the last listing without being merged or expiring."""
-        gone = self._listed_sizes.keys() - sizes.keys()
-        if not gone:
+        gone_names = self._listed_sizes.keys() - sizes.keys()
+        if not gone_names:
             return []
-        chains = group_into_chains(sizes)
+        current_chains = group_into_chains(sizes)
         missing = []
         # ``combined_chain`` has the objects of both listings, and ``current_chain`` only the current ones.
         for cluster_id, combined_chain in group_into_chains(self._listed_sizes | sizes).items():
-            current_chain = chains.get(cluster_id, BackupChain(combined_chain.home_id, cluster_id))
+            current_chain = current_chains.get(cluster_id, BackupChain(combined_chain.home_id, cluster_id))
             gone_chunks = [
                 name
                 for snapshot in combined_chain.snapshots
                 for name in combined_chain.chunk_names(snapshot)
-                if name in gone
+                if name in gone_names
             ]
             # Skip a segment if other segments cover its entries, as they do after a merge.
             gone_segments = [
                 name
                 for segment in combined_chain.segments
-                if (name := combined_chain.segment_name(segment)) in gone
+                if (name := combined_chain.segment_name(segment)) in gone_names
                 and current_chain.find_covering_segments(segment.after_index, segment.last_index) is None
             ]
             # Another backup process may have deleted expired objects, possibly aggressively.

@@ -27,29 +27,33 @@ class _LagCollector(Collector):
         self._get_lags_s = get_lags_s
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        lag = GaugeMetricFamily("raftkv_backup_lag_seconds", "Age of the newest restore point.")
+        gauge = GaugeMetricFamily("raftkv_backup_lag_seconds", "Age of the newest restore point.")
         lags_s = self._get_lags_s()
         for group, lag_s in lags_s.items():
-            lag.add_sample(lag.name, {"group": group} if len(lags_s) > 1 else {}, lag_s)
-        yield lag
+            gauge.add_sample(gauge.name, {"group": group} if len(lags_s) > 1 else {}, lag_s)
+        yield gauge
 
 
 class BackupMetrics:
     """The metrics of one backup process, and an HTTP server for them."""
 
     def __init__(
-        self, lags_s: Callable[[], Mapping[str, float]] = dict, is_ready: Callable[[], bool] = lambda: False
+        self,
+        get_lags_s: Callable[[], Mapping[str, float]] = dict,
+        is_ready: Callable[[], bool] = lambda: False,
     ) -> None:
         """Register the metrics.
 
-        ``lags_s`` returns the backup lag by group name; the default, ``dict``, returns no groups.
+        ``get_lags_s`` returns the backup lag by group name; the default, ``dict``, returns no groups.
         ``is_ready`` returns whether recent writes can be restored. Both may be called from any thread.
         """
         self.registry = CollectorRegistry()
-        self.registry.register(_LagCollector(lags_s))
+        self.registry.register(_LagCollector(get_lags_s))
         self._is_ready = is_ready
-        ready = Gauge("raftkv_backup_ready", "1 if recent writes can be restored.", registry=self.registry)
-        ready.set_function(is_ready)
+        ready_gauge = Gauge(
+            "raftkv_backup_ready", "1 if recent writes can be restored.", registry=self.registry
+        )
+        ready_gauge.set_function(is_ready)
         self.failures = self._make_counter("failures", "Failed backup operations. They are retried.")
         self.losses = self._make_counter("losses", "Times that missing or corrupt objects were found.")
         self.refused_writes = self._make_counter("refused_writes", "Writes that failed for lack of space.")

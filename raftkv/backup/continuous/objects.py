@@ -39,14 +39,14 @@ def read_segments(
 
 
 def write_snapshot(
-    bucket: BackupBucket, chain: BackupChain, file: IO[bytes], last_index: int, taken_ms: int
+    bucket: BackupBucket, chain: BackupChain, file: IO[bytes], last_index: int, taken_at_ms: int
 ) -> None:
     """Upload the snapshot in ``file`` in chunks.
 
-    ``last_index`` is the last log entry that the snapshot includes, and ``taken_ms`` is its Unix time.
+    ``last_index`` is the last log entry that the snapshot includes. ``taken_at_ms`` is a Unix time.
     """
     size_bytes = file.seek(0, os.SEEK_END)
-    snapshot = BackupSnapshot(last_index, taken_ms, chunk_count=ceil(size_bytes / CHUNK_BYTES))
+    snapshot = BackupSnapshot(last_index, taken_at_ms, chunk_count=ceil(size_bytes / CHUNK_BYTES))
     file.seek(0)
     names = chain.chunk_names(snapshot)
     for position, name in enumerate(names):

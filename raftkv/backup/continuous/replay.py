@@ -105,14 +105,14 @@ def open_backup_at(
     ``FatalNodeError``.
     """
     target_ms = None if target_time is None else (target_time - _EPOCH) // timedelta(milliseconds=1)
-    with ExitStack() as files:
+    with ExitStack() as temp_files:
         with translate_os_errors("the backup can't be written to TMPDIR"):
-            parts = _BackupReplayer(bucket, files, progress).replay_to_time(target_ms)
-            home = parts[0]
-            file = home.file
-            if home.shard_table is not None:
+            parts = _BackupReplayer(bucket, temp_files, progress).replay_to_time(target_ms)
+            home_part = parts[0]
+            file = home_part.file
+            if home_part.shard_table is not None:
                 # The backup file of a sharded store is a tar file with one snapshot per group.
-                file = files.enter_context(tempfile.TemporaryFile())
+                file = temp_files.enter_context(tempfile.TemporaryFile())
                 tar_parts = [
                     BackupPart(Path(), part.group_name, part.file, offset=0, size_bytes=part.file.tell())
                     for part in parts
@@ -129,8 +129,8 @@ def list_restore_windows(bucket: BackupBucket, progress: Progress | None) -> lis
 
     Raises the same errors as ``open_backup_at``.
     """
-    with ExitStack() as files, translate_os_errors("the backup can't be written to TMPDIR"):
-        return _BackupReplayer(bucket, files, progress).list_restore_windows()
+    with ExitStack() as temp_files, translate_os_errors("the backup can't be written to TMPDIR"):
+        return _BackupReplayer(bucket, temp_files, progress).list_restore_windows()
 
 
 class _BackupReplayer:
@@ -139,14 +139,14 @@ class _BackupReplayer:
     In all methods, a ``target_ms`` of None means the end of the backup.
     """
 
-    def __init__(self, bucket: BackupBucket, files: ExitStack, progress: Progress | None) -> None:
+    def __init__(self, bucket: BackupBucket, temp_files: ExitStack, progress: Progress | None) -> None:
         """List the bucket.
 
-        Temporary files are registered with ``files``. Closing that stack deletes them and leaves it usable,
-        so the replayer also closes it to discard a replay that it no longer needs.
+        Closing the ``temp_files`` stack deletes the files and leaves the stack usable, so the replayer also
+        closes it to discard a replay that it no longer needs.
         """
         self._bucket = bucket
-        self._temp_files = files
+        self._temp_files = temp_files
         self._progress = progress
         self._unreadable_objects: dict[str, UnreadableObjectError] = {}
         self._refresh_listing()
@@ -201,8 +201,8 @@ class _BackupReplayer:
             if cluster_id not in ids_at_start:
                 # A segment's ``since_ms`` is 0 if its start time is unknown.
                 segment_times_ms = [segment.since_ms or segment.until_ms for segment in chain.segments]
-                added_ms = min(segment_times_ms, default=start_ms)
-                group_windows.insert(0, RestoreWindow(start_ms, added_ms - 1))
+                added_at_ms = min(segment_times_ms, default=start_ms)
+                group_windows.insert(0, RestoreWindow(start_ms, added_at_ms - 1))
             if cluster_id not in ids_at_end and chain.newest_segment is not None:
                 group_windows.append(RestoreWindow(chain.newest_segment.until_ms + 1, end_ms))
             windows = _intersect_windows(windows, group_windows)
@@ -233,15 +233,12 @@ class _BackupReplayer:
             target_text = "the end of the backup" if target_ms is None else format_timestamp(target_ms)
             reasons = "; ".join(map(str, [error, *self._unreadable_objects.values()]))
             problem = f"{self._bucket.url}: {target_text} can't be restored: {reasons}"
-            earlier_ms = error.earlier_candidate_ms
-        raise BackupError(f"{problem}. {self._suggest_restore_points(target_ms, earlier_ms)}")
+            earlier_candidate_ms = error.earlier_candidate_ms
+        raise BackupError(f"{problem}. {self._suggest_restore_points(target_ms, earlier_candidate_ms)}")
 
-    def _suggest_restore_points(self, target_ms: int | None, earlier_ms: int | None) -> str:
-        """Return advice that names the nearest restore points before and after ``target_ms``.
-
-        The search for an earlier restore point starts at ``earlier_ms``, if there is such a candidate.
-        """
-        earlier_advice = self._suggest_earlier_restore_point(earlier_ms)
+    def _suggest_restore_points(self, target_ms: int | None, earlier_candidate_ms: int | None) -> str:
+        """Return advice that names the nearest restore points before and after ``target_ms``."""
+        earlier_advice = self._suggest_earlier_restore_point(earlier_candidate_ms)
         later_ms = None if target_ms is None else self._find_next_restore_point(target_ms)
         if later_ms is None:
             return earlier_advice or "No earlier moment can be restored"
@@ -299,10 +296,10 @@ class _BackupReplayer:
                 parts[self._home_cluster_id] = self._replay_cluster(
                     self._home_cluster_id, "the cluster", target_ms, index_limits
                 )
-            home = parts[self._home_cluster_id]
-            if home.shard_table is None:
-                return [home]
-            group_names = {group.cluster_id: name for name, group in home.shard_table.groups.items()}
+            home_part = parts[self._home_cluster_id]
+            if home_part.shard_table is None:
+                return [home_part]
+            group_names = {group.cluster_id: name for name, group in home_part.shard_table.groups.items()}
             for cluster_id, group_name in group_names.items():
                 if cluster_id in parts:
                     continue
@@ -314,13 +311,13 @@ class _BackupReplayer:
                     # The store may be older than this group, so suggest a time before the group was added.
                     if error.earlier_candidate_ms is None:
                         error.earlier_candidate_ms = _find_last_restore_point(
-                            home.chain, target_ms, home.cluster_added_indexes[cluster_id]
+                            home_part.chain, target_ms, home_part.cluster_added_indexes[cluster_id]
                         )
                     raise
             other_parts = [
                 parts[cluster_id] for cluster_id in group_names if cluster_id != self._home_cluster_id
             ]
-            ordered_parts = [home, *other_parts]
+            ordered_parts = [home_part, *other_parts]
             cutoffs = _find_replay_cutoffs(ordered_parts)
             if not cutoffs:
                 return ordered_parts
@@ -328,7 +325,7 @@ class _BackupReplayer:
                 index_limits[cluster_id] = first_excluded_index - 1
                 parts.pop(cluster_id).file.close()
         raise _NotRestorableError(
-            "some shards are missing from all groups", _find_last_restore_point(home.chain, target_ms)
+            "some shards are missing from all groups", _find_last_restore_point(home_part.chain, target_ms)
         )
 
     def _replay_cluster(
@@ -352,8 +349,10 @@ class _BackupReplayer:
                 self._unreadable_objects[error.name] = error
                 self._refresh_listing()
                 continue
-            earlier_ms = _find_last_restore_point(chain, target_ms, index_limits.get(cluster_id))
-            raise _NotRestorableError(_explain_why_not_restorable(chain, label, target_ms), earlier_ms)
+            earlier_candidate_ms = _find_last_restore_point(chain, target_ms, index_limits.get(cluster_id))
+            raise _NotRestorableError(
+                _explain_why_not_restorable(chain, label, target_ms), earlier_candidate_ms
+            )
 
     def _find_last_index_to_apply(self, chain: BackupChain, target_ms: int | None) -> int | None:
         """Return the index of the last entry to apply for ``target_ms``, or None if it can't be determined.

@@ -35,9 +35,10 @@ class _RetentionSetting(NamedTuple):
 
 
 class RetentionPolicy:
-    """The retention that applies to a bucket. Only ``refresh`` may be called from a second thread.
+    """Chooses, stores and tracks a bucket's retention period.
 
-    The callbacks ``inform`` and ``warn`` show status messages and warnings to the operator.
+    The callbacks ``inform`` and ``warn`` show status messages and warnings to the operator. Only
+    ``refresh_from_listing`` may be called from a second thread.
     """
 
     def __init__(
@@ -88,10 +89,10 @@ class RetentionPolicy:
         self.save()
         self._report_setting(self._current_setting, source)
 
-    def refresh(self, names: Iterable[str]) -> None:
-        """Adopt a newer setting if ``names``, a listing of the bucket, contains one."""
+    def refresh(self, object_names: Iterable[str]) -> None:
+        """Adopt a newer setting if the bucket's listing contains one."""
         with self._lock:
-            self._stored_settings = _parse_settings(names)
+            self._stored_settings = _parse_settings(object_names)
             newest = max(self._stored_settings, default=None)
             if newest and (self._current_setting is None or newest > self._current_setting):
                 if newest.duration_ms != self.duration_ms:
@@ -118,9 +119,9 @@ class RetentionPolicy:
         self._inform(f"Retention: {duration} ({source}). Older restore points are deleted")
 
 
-def _parse_settings(names: Iterable[str]) -> set[_RetentionSetting]:
+def _parse_settings(object_names: Iterable[str]) -> set[_RetentionSetting]:
     return {
         _RetentionSetting(int(match[1]), int(match[2]))
-        for name in names
+        for name in object_names
         if (match := _NAME_PATTERN.fullmatch(name))
     }

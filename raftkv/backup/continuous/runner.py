@@ -45,13 +45,13 @@ from raftkv.storage.snapshot import SnapshotReader
 
 # The interval between polls of the shard table and of each group's log.
 POLL_S = 1.0
-# The interval between checks for a stop signal. It also replaces ``POLL_S`` during shutdown.
+# The interval between checks for a stop signal. It also replaces ``POLL_INTERVAL_S`` during shutdown.
 _TICK_S = 0.1
 # The timeout of the request that checks whether the cluster was replaced.
 _PROBE_TIMEOUT_S = 2.0
 # Warn if the shard table has been unreadable for this long.
 _STALE_TABLE_WARNING_S = 10.0
-# The readiness probe fails if a group's newest restore point is older than this.
+# The readiness probe fails if a group's latest restore point is older than this.
 _MAX_READY_LAG_S = 60.0
 
 # The ``WarningThrottle`` topic of warnings that aren't about a single group.
@@ -109,7 +109,7 @@ class _RemoteCluster:
 
 
 class _GroupBackup:
-    """The backup state of one group."""
+    """One group's connection, copier and progress, shared by its copy thread and the other threads."""
 
     def __init__(self, name: str, remote: _RemoteCluster, started_at_s: float) -> None:
         self.name = name
@@ -121,7 +121,7 @@ class _GroupBackup:
         # Set when the group has left the shard table, so that its copy thread exits.
         self.is_removed = False
 
-        # The last warning. It is cleared when the backup is up to date again.
+        # Cleared when the backup is up to date again.
         self.last_warning: str | None = None
 
         # The lag is measured from this time while there is no restore point.
@@ -129,7 +129,7 @@ class _GroupBackup:
 
     @property
     def restorable_until_s(self) -> float | None:
-        """The time of the newest restore point, or None if there is none."""
+        """The time of the latest restore point, or None if there is none."""
         return None if self.copier is None else self.copier.restorable_until_s
 
     def is_restorable_to(self, time_s: float) -> bool:
@@ -158,7 +158,7 @@ class ContinuousBackup:
         Args:
             client: A client of the store to back up.
             bucket: The destination.
-            every_s: The interval between snapshots.
+            snapshot_interval_s: The interval between snapshots.
             retain_s: How long restore points are retained. If None, the bucket's stored retention applies.
             inform: Called from several threads with status messages, such as when a group has caught up.
             warn: Called from several threads with a message after a failure.
@@ -177,7 +177,7 @@ class ContinuousBackup:
         self._maintenance = BackupMaintenance(
             bucket, self._get_copiers, self.metrics, retention=self._retention, warn=self._report_failure
         )
-        # Set by the discovery thread at startup.
+        # Empty until the discovery thread has read the shard table.
         self._home_cluster_id = ""
 
         # The groups by cluster id. Several threads read this dict, so it is replaced instead of mutated.
@@ -218,7 +218,7 @@ class ContinuousBackup:
         self._inform(f"Stopped. {self._bucket.url} has all writes that were acknowledged before the signal")
 
     def _get_group_lags_s(self) -> dict[str, float]:
-        """Return the lag by group name, or this process's uptime until the groups are known."""
+        """Return the lag by group name. Until the groups are known, return the uptime under the name ""."""
         lags_s = {group.name: group.lag_s() for group in self._groups.values()}
         return lags_s or {"": time.monotonic() - self._started_at_s}
 
@@ -232,28 +232,28 @@ class ContinuousBackup:
     def _wait_and_raise_thread_errors(self) -> None:
         """Wait briefly, then re-raise the error of any thread that has failed."""
         self._completion_event.wait(_TICK_S)
-        for finished in [thread for thread in self._thread_futures if thread.done()]:
+        for finished in [future for future in self._thread_futures if future.done()]:
             self._thread_futures.remove(finished)
             finished.result()
 
     def _make_incomplete_backup_error(self, deadline_text: str) -> BackupError:
         """Build the error for a shutdown that couldn't copy the final writes."""
-        lagging = [
+        lagging_groups = [
             group for group in self._groups.values() if not group.is_restorable_to(self._stop_requested_at_s)
         ]
-        if lagging and all(group.restorable_until_s for group in lagging):
-            lag = format_duration(1000 * max(group.lag_s() for group in lagging))
-            state = f"may lack the writes of the last {lag}"
+        if lagging_groups and all(group.restorable_until_s for group in lagging_groups):
+            lag = format_duration(1000 * max(group.lag_s() for group in lagging_groups))
+            consequence = f"may lack the writes of the last {lag}"
         else:
-            state = "may be out of date, or impossible to restore"
+            consequence = "may be out of date, or impossible to restore"
         last_warning = next(
-            (group.last_warning for group in lagging if group.last_warning), self._last_general_warning
+            (group.last_warning for group in lagging_groups if group.last_warning), self._last_general_warning
         )
         suffix = (
             f". The last warning was: {last_warning.removesuffix('. Trying again')}" if last_warning else ""
         )
         return BackupError(
-            f"The last writes weren't copied {deadline_text}, so {self._bucket.url} {state}. Run this "
+            f"The last writes weren't copied {deadline_text}, so {self._bucket.url} {consequence}. Run this "
             f"command again to copy them{suffix}"
         )
 
@@ -324,7 +324,7 @@ class ContinuousBackup:
         return all(group.is_restorable_to(self._stop_requested_at_s) for group in self._groups.values())
 
     def _sleep_between_polls(self, duration_s: float) -> None:
-        """Sleep for ``duration_s``. A stop signal shortens this sleep and all later ones to ``_TICK_S``."""
+        """Sleep for ``duration_s``, or only for ``_STOP_POLL_INTERVAL_S`` once a stop signal arrives."""
         if self._stop_event.wait(duration_s):
             time.sleep(_TICK_S)
 
@@ -334,8 +334,8 @@ class ContinuousBackup:
         Raises ``BackupDivergedError`` if the bucket belongs to another store.
         """
         chains = group_into_chains(self._bucket.list_object_sizes())
-        is_foreign = any(chain.home_id != self._home_cluster_id for chain in chains.values())
-        if is_foreign or not self._bucket.claim_ownership(self._home_cluster_id):
+        belongs_to_another_store = any(chain.home_id != self._home_cluster_id for chain in chains.values())
+        if belongs_to_another_store or not self._bucket.claim_ownership(self._home_cluster_id):
             raise BackupDivergedError(
                 f"{self._bucket.url} has the backup of another cluster, and wasn't changed. "
                 "A cluster that was restored or recreated needs a new path"
@@ -416,10 +416,10 @@ class ContinuousBackup:
                 self._maintenance.scrub_objects()
 
     @contextmanager
-    def _warn_on_failure(self, subject: str, group: _GroupBackup | None = None) -> Iterator[None]:
+    def _warn_on_failure(self, prefix: str, group: _GroupBackup | None = None) -> Iterator[None]:
         """Turn backup and client errors into warnings, so that the caller's loop retries.
 
-        Each warning starts with ``subject``. ``BackupDivergedError`` is fatal, and propagates.
+        Each warning starts with ``prefix``. ``BackupDivergedError`` is fatal, and propagates.
         """
         try:
             yield
@@ -431,15 +431,15 @@ class ContinuousBackup:
             advice = (
                 "Deleting expired objects. If this persists, add space, or restart with a shorter --retain"
             )
-            self._report_failure(f"{subject}: {error}. {advice}", group)
+            self._report_failure(f"{prefix}: {error}. {advice}", group)
         except BackupError as error:
-            self._report_failure(f"{subject}: {error}. Trying again", group)
+            self._report_failure(f"{prefix}: {error}. Trying again", group)
         except RaftkvError as error:
             is_home_group = group is self._groups.get(self._home_cluster_id)
             reason = self._diagnose_replaced_cluster() if is_home_group else None
             if not reason:
                 reason = f"{error}".rstrip(".") + ". Trying again"
-            self._report_failure(f"{subject}: {reason}", group)
+            self._report_failure(f"{prefix}: {reason}", group)
 
     def _diagnose_replaced_cluster(self) -> str | None:
         """Return a warning if the endpoints now belong to another store, or else None."""
