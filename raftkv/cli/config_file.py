@@ -52,7 +52,7 @@ def get_config_key(option: click.Option) -> str:
 
 
 def has_higher_precedence_source(ctx: click.Context, first: str, second: str) -> bool:
-    """Return whether the parameter ``first`` was set by a source of higher precedence than ``second``."""
+    """Return whether the parameter named ``first`` has a higher-precedence source than ``second`` has."""
 
     def rank(name: str) -> int:
         source = ctx.get_parameter_source(name)
@@ -85,10 +85,10 @@ def _load_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | 
     if path is None:
         return
     ctx.meta[CONFIG_PATH_META_KEY] = path
-    root = ctx.find_root()
-    defaults = _ConfigFileReader(path, root).read_defaults()
+    root_ctx = ctx.find_root()
+    defaults = _ConfigFileReader(path, root_ctx).read_defaults()
     # The defaults are nested by command. Descend to the command that was given this --config.
-    for name in ctx.command_path.removeprefix(root.command_path).split():
+    for name in ctx.command_path.removeprefix(root_ctx.command_path).split():
         defaults = defaults.get(name, {})
     ctx.default_map = defaults
 
@@ -96,9 +96,9 @@ def _load_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | 
 class _ConfigFileReader:
     """Reads a TOML file, and checks its keys against the options of all commands."""
 
-    def __init__(self, path: Path, root: click.Context) -> None:
+    def __init__(self, path: Path, root_ctx: click.Context) -> None:
         self._path = path
-        self._root_ctx = root
+        self._root_ctx = root_ctx
 
         self._top_level_values: dict[str, Any] = {}
 
@@ -133,8 +133,7 @@ class _ConfigFileReader:
     def _build_command_defaults(self, command: click.Command | None, name: str, table: Any) -> dict[str, Any]:
         """Return the defaults of a command, or nested defaults for a command group.
 
-        ``name`` is the command's dotted name, such as ``wal.dump``, or "" for the root. ``table`` is its TOML
-        table.
+        ``dotted_name`` is a name such as ``wal.dump``, or "" for the root. ``table`` is its TOML table.
         """
         if not isinstance(table, dict):
             raise self._make_usage_error(f"{name} must be a table")
@@ -143,9 +142,9 @@ class _ConfigFileReader:
         return self._build_option_defaults(command, name, table)
 
     def _build_subcommand_defaults(
-        self, group: click.Group, name: str, table: dict[str, Any]
+        self, group: click.Group, dotted_name: str, table: dict[str, Any]
     ) -> dict[str, Any]:
-        prefix = f"{name}." if name else ""
+        prefix = f"{dotted_name}." if dotted_name else ""
         children = group.list_commands(self._root_ctx)
         if unknown_commands := list(table.keys() - children):
             raise self._make_usage_error(f"there is no command for [{prefix}{unknown_commands[0]}]")
@@ -157,7 +156,7 @@ class _ConfigFileReader:
         }
 
     def _build_option_defaults(
-        self, command: click.Command | None, name: str, table: dict[str, Any]
+        self, command: click.Command | None, dotted_name: str, table: dict[str, Any]
     ) -> dict[str, Any]:
         """Merge the command's table with its ambient top-level keys, and record which keys it matched."""
         options = {
@@ -169,12 +168,14 @@ class _ConfigFileReader:
         }
         table_values = {_normalize_key(key): value for key, value in table.items()}
         if unknown_keys := list(table_values.keys() - options.keys()):
-            raise self._make_usage_error(f"[{name}] has no option {unknown_keys[0]!r} that a file can set")
+            raise self._make_usage_error(
+                f"[{dotted_name}] has no option {unknown_keys[0]!r} that a file can set"
+            )
         matching_keys = self._top_level_values.keys() & options.keys()
         ambient_values = {
             key: self._top_level_values[key]
             for key in matching_keys
-            if is_ambient_option(name.replace(".", " "), key)
+            if is_ambient_option(dotted_name.replace(".", " "), key)
         }
         self._known_keys.update(matching_keys)
         self._ambient_keys.update(ambient_values)

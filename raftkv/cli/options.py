@@ -136,6 +136,7 @@ def _export_to_environment(ctx: click.Context, parameter: click.Parameter, value
 
 
 def _make_file_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
+    """Return an option whose path goes into ``RAFTKV_<OPTION>``, instead of to the command's function."""
     path_type = click.Path(exists=True, dir_okay=False, path_type=Path)
     return click.option(
         name, type=path_type, callback=_export_to_environment, expose_value=False, help=help_text
@@ -269,29 +270,31 @@ def pass_client(
     return decorate
 
 
+# Decorators for ordinary client commands. Besides adding options, they pass ``client`` and ``output``.
 read_options = pass_client("5s", "Give up after this time.", writes=False)
 write_options = pass_client("5s", "Give up after this time.", writes=True)
 
 
 class SubprocessCommand(click.Command):
-    """A command that runs the program in its last argument, ``command``.
+    """A click command that runs another program, as in ``raftkv lock NAME -- make test``.
 
-    If there is a ``--``, ``command`` must be exactly what follows it, so that a missing or surplus argument
-    can't change which program runs.
+    Its last click argument must be named ``command``, and receives the program's argv. If there is a ``--``,
+    that argv must be exactly what follows it, so that a missing or surplus argument can't change which
+    program runs.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         after_separator = args[args.index("--") + 1 :] if "--" in args else None
         remaining_args = super().parse_args(ctx, args)
         if after_separator is not None and not ctx.resilient_parsing:
-            command = ctx.params["command"]
+            program_argv = ctx.params["command"]
 
             # In ``lock NAME extra -- make``, click would take "extra" as the program.
-            if len(command) > len(after_separator):
-                ctx.fail(f"Got the unexpected argument {command[0]!r} before --.")
+            if len(program_argv) > len(after_separator):
+                ctx.fail(f"Got the unexpected argument {program_argv[0]!r} before --.")
 
             # In ``lock -- make test``, click would take "make" as NAME. But ``lock -- -name make`` is
             # allowed, because a NAME that starts with a dash can't be passed otherwise.
-            if len(command) < len(after_separator) and not after_separator[0].startswith("-"):
+            if len(program_argv) < len(after_separator) and not after_separator[0].startswith("-"):
                 ctx.fail("Only COMMAND comes after --: an argument is missing before it.")
         return remaining_args

@@ -30,7 +30,7 @@ class SigtermHandler:
 
 
 def has_seen_sigterm(handler: object) -> bool:
-    """Return whether ``handler``, from ``signal.getsignal``, is a ``SigtermHandler`` that has run."""
+    """Return whether ``handler`` (from ``getsignal``) is a ``RecordingSigtermHandler`` that has run."""
     return isinstance(handler, SigtermHandler) and handler.has_run
 
 

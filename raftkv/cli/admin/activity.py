@@ -30,10 +30,10 @@ def top(client: Client, output: str) -> None:
         return
     total = sum(activity["nodes"].values())
     click.echo(f"Requests in the last minute: {total}")
-    for name, column in _COLUMN_BY_TABLE.items():
+    for table_name, column in _COLUMN_BY_TABLE.items():
         rows = [
             (str(count), f"{count / (total or 1):.0%}", _escape_control_characters(label))
-            for label, count in activity[name].items()
+            for label, count in activity[table_name].items()
         ]
         if rows:
             click.echo()
@@ -88,9 +88,9 @@ def _format_request_row(request: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _escape_control_characters(name: str) -> str:
+def _escape_control_characters(text: str) -> str:
     """Escape control characters, but not backslashes, because keys arrive with escapes added by the node."""
-    return "\\".join(escape_bytes(part.encode()) for part in name.split("\\"))
+    return "\\".join(escape_bytes(part.encode()) for part in text.split("\\"))
 
 
 def _print_warnings(activity: Mapping[str, Any]) -> None:

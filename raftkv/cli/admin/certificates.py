@@ -48,6 +48,8 @@ class CertificatePaths(NamedTuple):
 class CertificateAuthority:
     """A CA that is loaded from ``directory``, or created there if it doesn't exist.
 
+    ``path`` is the CA's own certificate, which clients need to verify the nodes.
+
     The constructor raises ``OSError``, or ``ValueError`` if the existing CA files are invalid.
     """
 

@@ -95,9 +95,15 @@ class ObservedNode:
 
 @dataclass(frozen=True, slots=True)
 class ClusterEvent:
-    """A change in the cluster. ``kind`` is "leader", "leaderless", "election", "lost" or "returned".
+    """A change that was observed in the cluster.
 
-    "lost" and "returned" mean that a node, or another group of a sharded store, went down or came back.
+    ``kind`` is one of:
+
+    - "leader": a leader was seen for the first time in its term, or is back.
+    - "leaderless": no leader responds.
+    - "election": a node started an election or a pre-vote.
+    - "lost": a node, or another group of a sharded store, went down.
+    - "returned": it came back.
     """
 
     at_s: float
@@ -122,16 +128,18 @@ def find_unpolled_leader_id(nodes: Sequence[ObservedNode]) -> str | None:
     """Return the id of a leader that some node follows but that wasn't polled itself, or None."""
     polled_ids = {node.node_id for node in nodes}
     reported_leaders = [node.report.get("leader") for node in nodes if node.report is not None]
-    return next((str(name) for name in reported_leaders if name and name not in polled_ids), None)
+    return next(
+        (str(leader_id) for leader_id in reported_leaders if leader_id and leader_id not in polled_ids), None
+    )
 
 
 def compute_apply_lag(node: ObservedNode, leader: ObservedNode | None) -> int | None:
     """Return the number of committed entries that a node hasn't applied yet, or None if unknown."""
     if leader is None:
         return None
-    commit = leader.get_reported_int("commit_index")
-    applied = node.get_reported_int("last_applied")
-    return None if commit is None or applied is None else max(0, commit - applied)
+    commit_index = leader.get_reported_int("commit_index")
+    applied_index = node.get_reported_int("last_applied")
+    return None if commit_index is None or applied_index is None else max(0, commit_index - applied_index)
 
 
 class _Leader(NamedTuple):

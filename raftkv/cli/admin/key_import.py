@@ -89,21 +89,20 @@ def _decode_export(data: bytes) -> str:
 
 def _parse_entries(text: str) -> list[ExportEntry]:
     entries: list[ExportEntry] = []
-    # The part being parsed, for error messages.
-    location = "the file"
+    error_location = "the file"
     try:
         if text.lstrip().startswith("["):
             for number, fields in enumerate(json.loads(text), 1):
-                location = f"entry {number}"
+                error_location = f"entry {number}"
                 entries.append(_validate_entry(_parse_consul_entry(fields)))
         else:
             for number, line in enumerate(text.split("\n"), 1):
-                location = f"line {number}"
+                error_location = f"line {number}"
                 if line.strip():
                     entries.append(_validate_entry(_parse_raftkv_entry(json.loads(line))))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
-        raise CliError(f"nothing was imported: {location} is not from an export: {reason}") from None
+        raise CliError(f"nothing was imported: {error_location} is not from an export: {reason}") from None
     return entries
 
 
@@ -179,7 +178,7 @@ def _format_key_list(keys: Sequence[bytes]) -> str:
 
 
 def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) -> None:
-    written = 0
+    written_count = 0
     try:
         with (
             translate_client_errors(client.endpoints, unknown_advice="Run the import again"),
@@ -194,11 +193,11 @@ def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) 
                     for result in client.batch(puts).results:
                         if isinstance(result, RaftkvError):
                             raise result
-                written += len(puts)
+                written_count += len(puts)
                 advance(len(puts))
     except BaseException:
-        if written:
-            click.echo(f"The first {written:,} of {len(entries):,} keys are imported.", err=True)
+        if written_count:
+            click.echo(f"The first {written_count:,} of {len(entries):,} keys are imported.", err=True)
         raise
 
 

@@ -105,8 +105,8 @@ def render_summary(nodes: Sequence[ObservedNode]) -> Text:
     """Return a line with the leader, how many nodes are up, and how many more failures are tolerated."""
     leader = find_leader(nodes)
     responding_count = sum(1 for node in nodes if node.is_reachable)
-    if leader is None and (name := find_unpolled_leader_id(nodes)):
-        return Text(f"Leader {name}, which was not queried. To see all nodes, add --discover")
+    if leader is None and (leader_id := find_unpolled_leader_id(nodes)):
+        return Text(f"Leader {leader_id}, which was not queried. To see all nodes, add --discover")
     if leader is None:
         return Text(f"No leader. {responding_count} of {len(nodes)} nodes respond", style="bold red")
     members = {leader.name, *(link.peer_id for link in leader.peer_links)}
@@ -160,9 +160,9 @@ def render_warnings(nodes: Sequence[ObservedNode]) -> list[Text]:
 
 def format_event(event: ClusterEvent, now_s: float) -> str:
     """Format an event with its local time, such as ``14:03:22.1  n2 is the leader, term 4``."""
-    wall_s = time.time() - (now_s - event.at_s)
-    clock = time.strftime("%H:%M:%S", time.localtime(wall_s))
-    tenths = int(wall_s * 10) % 10
+    unix_time_s = time.time() - (now_s - event.at_s)
+    clock = time.strftime("%H:%M:%S", time.localtime(unix_time_s))
+    tenths = int(unix_time_s * 10) % 10
     return f"{clock}.{tenths}  {event.text}"
 
 
@@ -238,7 +238,7 @@ def _format_optional_int(number: int | None) -> str:
     return "" if number is None else str(number)
 
 
-def _format_age(seconds: float) -> str:
-    if seconds < 1:
+def _format_age(age_s: float) -> str:
+    if age_s < 1:
         return "just now"
-    return f"{seconds:.0f} s ago" if seconds < 120 else f"{seconds / 60:.0f} min ago"
+    return f"{age_s:.0f} s ago" if age_s < 120 else f"{age_s / 60:.0f} min ago"

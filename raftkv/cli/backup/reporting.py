@@ -46,7 +46,7 @@ def show_progress_bars(output: str) -> Iterator[Progress]:
         if done == total:
             return
         if advance is None:
-            # Steps with a total up to the threshold get no bar. Even a few chunks take long to download.
+            # Small totals normally get no bar, but even a few chunks take long to download.
             threshold = 1 if unit == CHUNKS_UNIT else PROGRESS_THRESHOLD
             advance = bar_stack.enter_context(show_progress_bar(unit, total, output, threshold=threshold))
             current_step = (unit, total)

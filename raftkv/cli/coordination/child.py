@@ -17,7 +17,7 @@ For example, with a grace period (``--grace``) of 10 s, and a lease TTL of 60 s:
   watchdog process (``watchdog.py``) sends these, so they arrive even if this process is suspended. The
   watchdog also stops the group if this process is killed.
 
-Deadlines (``until_s``, ``..._at_s``) use ``time.monotonic()``.
+Deadlines (``..._deadline_s``, ``..._at_s``) use ``time.monotonic()``.
 """
 
 from __future__ import annotations
@@ -115,16 +115,20 @@ class Watchdog:
         os.set_blocking(self._watchdog_stdout.fileno(), False)
 
     def spawn_command(
-        self, command: tuple[str, ...], env: Mapping[str, str], until_s: float, stdin: IO[bytes] | None
+        self,
+        command: tuple[str, ...],
+        env: Mapping[str, str],
+        lease_deadline_s: float,
+        stdin: IO[bytes] | None,
     ) -> subprocess.Popen[bytes]:
-        """Start ``command`` in a new process group, which may run until ``until_s``.
+        """Start ``command`` in a new process group, which may run until ``lease_deadline_s``.
 
         The new process first runs ``watchdog.py start``, which reports its group id to the watchdog and then
         execs ``command``.
         """
         # Send the first deadline from here. If the child sent it, it could arrive late and overwrite a newer
         # deadline.
-        self._watchdog_stdin.write(_encode_deadline(until_s))
+        self._watchdog_stdin.write(_encode_deadline(lease_deadline_s))
         fds = self._watchdog_stdin.fileno(), self._liveness_reader, self._start_error_writer
         argv = [*_WATCHDOG_COMMAND, "start", *map(str, fds), *command]
         return spawn_tracked_process(
@@ -141,9 +145,9 @@ class Watchdog:
         except BlockingIOError:
             return None
 
-    def set_deadline(self, group_id: int, until_s: float) -> None:
-        """Allow the process group to run until ``until_s``, restarting the watchdog if it has exited."""
-        message = f"group {group_id}\n".encode() + _encode_deadline(until_s)
+    def set_deadline(self, group_id: int, lease_deadline_s: float) -> None:
+        """Allow the process group to run until the deadline, restarting the watchdog if it has exited."""
+        message = f"group {group_id}\n".encode() + _encode_deadline(lease_deadline_s)
         try:
             self._watchdog_stdin.write(message)
         except BrokenPipeError:
@@ -191,25 +195,27 @@ def _open_pipe() -> Iterator[tuple[int, int]]:
         os.close(writer)
 
 
-def _encode_deadline(until_s: float) -> bytes:
+def _encode_deadline(lease_deadline_s: float) -> bytes:
     """Encode a ``time.monotonic()`` deadline as a watchdog input line, converted to the watchdog's clock."""
     clock_offset_s = watchdog.time_since_boot_s() - time.monotonic()
-    return f"until {until_s + clock_offset_s!r}\n".encode()
+    return f"until {lease_deadline_s + clock_offset_s!r}\n".encode()
 
 
 class ProcessGroup:
-    """Polling and signaling of a command's process group. ``ChildProcess`` decides when to send signals."""
+    """A handle to poll and signal a command's process group. ``SupervisedCommand`` decides when to signal."""
 
-    def __init__(self, process: subprocess.Popen[bytes], watchdog: Watchdog, until_s: float) -> None:
-        self._group_leader = process
+    def __init__(
+        self, group_leader: subprocess.Popen[bytes], watchdog: Watchdog, lease_deadline_s: float
+    ) -> None:
+        self._group_leader = group_leader
         self._watchdog = watchdog
-        self._job_control = TerminalJobControl(process.pid)
-        self._lease_deadline_s = until_s
+        self._job_control = TerminalJobControl(group_leader.pid)
+        self._lease_deadline_s = lease_deadline_s
 
-    def set_deadline(self, until_s: float) -> None:
-        if until_s != self._lease_deadline_s:
-            self._lease_deadline_s = until_s
-            self._watchdog.set_deadline(self._group_leader.pid, until_s)
+    def set_deadline(self, lease_deadline_s: float) -> None:
+        if lease_deadline_s != self._lease_deadline_s:
+            self._lease_deadline_s = lease_deadline_s
+            self._watchdog.set_deadline(self._group_leader.pid, lease_deadline_s)
 
     def has_lost_lease(self) -> bool:
         """Return whether the watchdog has started to stop the group because its lease is ending."""
@@ -277,7 +283,9 @@ class ProcessGroup:
 
 
 class ChildProcess:
-    """A running command, created by ``supervise_command``. It is a job if ``on_stop`` isn't None.
+    """A running command, and the policy for stopping it. See ``supervise_command`` for the arguments.
+
+    The command is a *job*, which may finish its work after SIGTERM, if ``on_stop`` isn't None.
 
     The time limit and the grace period are enforced only during calls to ``wait``.
     """
@@ -322,12 +330,12 @@ class ChildProcess:
         """Whether SIGKILL is scheduled, because the command was told to stop or its group leader exited."""
         return self._kill_at_s < inf
 
-    def set_deadline(self, until_s: float) -> None:
-        """Report that the lease is guaranteed to be valid until ``until_s`` (``time.monotonic()``).
+    def set_deadline(self, lease_deadline_s: float) -> None:
+        """Report that the lease is guaranteed to be valid until ``lease_deadline_s``.
 
         The call is cheap if the deadline hasn't changed.
         """
-        self._group.set_deadline(until_s)
+        self._group.set_deadline(lease_deadline_s)
 
     def wait(self, timeout_s: float) -> int | None:
         """Wait for the whole group to exit. Return ``exit_code``, or None if ``timeout_s`` elapses first."""
@@ -407,7 +415,7 @@ class ChildProcess:
             return
         self._send_signal(signum)
         if signum in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
-            # An idle worker would die from these signals, so a busy worker must exit after its job.
+            # These signals would kill this process between jobs, so it must also exit after the current job.
             self._on_stop()
 
     def _handle_stop_signal(self, signum: int) -> None:
@@ -456,14 +464,17 @@ def supervise_command(
     Leaving the block stops the command if necessary, and waits for its process group to exit. A command that
     can't be started gets the exit code that a shell would report.
 
-    ``variables`` are added to the command's environment.
-
-    ``lease`` is ``(ttl_s, valid_until_s)`` of the lease that the command depends on. Report renewals with
-    ``ChildProcess.set_deadline``.
-
-    ``on_stop`` is called from a signal handler when this process is asked to stop. Passing it marks the
-    command as a *job*: the first SIGTERM is forwarded only after the grace period, so that the job can
-    finish.
+    Args:
+        command: The program and its arguments.
+        variables: Added to the command's environment.
+        grace_s: How long the command may take to exit after a stop request.
+        time_limit_s: How long the command may run before it is stopped.
+        lease: ``(ttl_s, lease_deadline_s)`` of the lease that the command depends on, if any. Report renewals
+            with ``SupervisedCommand.set_lease_deadline``.
+        on_stop: Called from a signal handler when this process is asked to stop. Passing it marks the command
+            as a *job*: the first SIGTERM is forwarded only after the grace period, so that the job can
+            finish.
+        stdin: The command's input, or None to inherit this process's.
     """
     with (
         _buffer_signals() as (handled_signals, buffered_signals),
@@ -493,15 +504,18 @@ def spawn_process_group(
 ) -> Iterator[ProcessGroup]:
     """Start ``command`` in a new process group, guarded by a watchdog until the ``with`` block exits."""
     if lease is None:
-        # Without a deadline, the watchdog acts only if this process dies. It then allows ``grace_s``.
+        # Without a lease, the watchdog acts only if this process dies. It then waits ``grace_s`` between
+        # SIGTERM and SIGKILL.
         group_watchdog = Watchdog(sigterm_lead_s=grace_s, sigkill_lead_s=0)
-        until_s = inf
+        lease_deadline_s = inf
     else:
-        ttl_s, until_s = lease
-        group_watchdog = Watchdog(ttl_s * SIGTERM_TTL_FRACTION, ttl_s * SIGKILL_TTL_FRACTION)
+        ttl_s, lease_deadline_s = lease
+        group_watchdog = Watchdog(
+            sigterm_lead_s=ttl_s * SIGTERM_TTL_FRACTION, sigkill_lead_s=ttl_s * SIGKILL_TTL_FRACTION
+        )
     try:
-        process = group_watchdog.spawn_command(command, {**os.environ, **variables}, until_s, stdin)
-        yield ProcessGroup(process, group_watchdog, until_s)
+        process = group_watchdog.spawn_command(command, {**os.environ, **variables}, lease_deadline_s, stdin)
+        yield ProcessGroup(process, group_watchdog, lease_deadline_s)
     finally:
         group_watchdog.close()
 

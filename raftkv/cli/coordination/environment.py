@@ -87,19 +87,22 @@ def exec_command(
         stack.enter_context(show_client_warnings())
         environment = _DebouncedEnvironment(watched_prefixes, settle_s)
         while True:
-            variables = environment.variables
+            variables_at_start = environment.variables
             should_restart = False
             with supervise_command(
-                command, variables, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s
+                command,
+                variables_at_start,
+                grace_s=supervision.grace_s,
+                time_limit_s=supervision.time_limit_s,
             ) as child:
-                while (code := child.wait(POLL_S)) is None:
+                while (exit_code := child.wait(POLL_S)) is None:
                     environment.update()
-                    if environment.variables != variables and not child.is_stopping:
+                    if environment.variables != variables_at_start and not child.is_stopping:
                         print_to_stderr("The keys have changed: restarting the command")
                         should_restart = True
                         child.stop()
             if child.stop_requested or not should_restart:
-                sys.exit(code)
+                sys.exit(exit_code)
 
 
 class _WatchedPrefix:
@@ -129,8 +132,8 @@ class _DebouncedEnvironment:
         self._prefixes = prefixes
         self._settle_s = settle_s
 
-        # Pending changes take effect at the earlier of these times. With --settle 1s, these are 1 s after the
-        # latest change, and 10 s after the first. Both are ``inf`` while no change is pending.
+        # Pending changes take effect at the earlier of these two times. With --settle 1s, they are 1 s after
+        # the latest change, and 10 s after the first. Both are ``inf`` while no change is pending.
         self._settles_at_s = inf
         self._max_delay_ends_at_s = inf
         self.variables = self._build_variables()

@@ -27,7 +27,7 @@ HealthProbe = Callable[[float], None]
 
 
 class HealthCheck:
-    """A health check that runs a probe periodically in a background thread, and reports changes on stderr.
+    """Runs a probe periodically in a thread that starts immediately, and reports changes on stderr.
 
     ``on_result`` is called from that thread after each probe.
     """
@@ -40,6 +40,7 @@ class HealthCheck:
         run_in_daemon_thread(self._run_probe_loop, probe, interval_s)
 
     def _run_probe_loop(self, probe: HealthProbe, interval_s: float) -> None:
+        # None at first, so that the first result is always reported.
         was_healthy = None
         while True:
             next_probe_at_s = time.monotonic() + interval_s
@@ -98,12 +99,12 @@ def make_command_probe(
             )
         ) as process:
             try:
-                code = process.wait(timeout_s)
+                exit_code = process.wait(timeout_s)
             except subprocess.TimeoutExpired:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
                 raise OSError(f"no result within {timeout_s:g} s") from None
-        if code:
-            raise OSError(f"exit code {code}")
+        if exit_code:
+            raise OSError(f"exit code {exit_code}")
 
     return probe

@@ -122,7 +122,7 @@ def run_under_lock(
     is lost while the command runs.
     """
     init_supervisor()
-    waiter = _LockWaiter(target, value, wait_s)
+    acquirer = _LockWaiter(target, value, wait_s)
     while True:
         # This lease is renewed in the background. In a sharded store, ``key`` puts it in the lock's shard.
         lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=target.name)
@@ -130,7 +130,7 @@ def run_under_lock(
         try:
             lease.start()
             with show_client_warnings():
-                holder = waiter.acquire(lease)
+                holder = acquirer.acquire(lease)
 
             # From now on, a forced release of the lock also counts as a loss of the lease.
             lease.track_lock(holder.fencing_token)
@@ -167,10 +167,10 @@ def run_under_lock(
             except RaftkvError as error:
                 if not lost_while_running:
                     print_to_stderr(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
-        waiter.wait_for_retry_or_raise(retry_error)
+        acquirer.wait_for_retry_or_raise(retry_error)
 
 
-def acquire_with_existing_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
+def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float, value: bytes) -> Holder:
     """Acquire ``target`` with an existing lease.
 
     The lease outlives this process, so on a timeout or interrupt it must leave the wait queue explicitly.
@@ -178,18 +178,18 @@ def acquire_with_existing_lease(target: LockTarget, lease: int, wait_s: float, v
     exit_on_sigterm()
     try:
         with show_client_warnings():
-            return target.acquire(lease, value, wait_s)
+            return target.acquire(lease_id, value, wait_s)
     except (LockHeld, KeyboardInterrupt, SystemExit):
         try:
             if wait_s:
-                target.api.release(target.name, lease)
+                target.api.release(target.name, lease_id)
         except RaftkvError as error:
-            click.echo(f"Can't leave the queue ({error}). Lease {lease} may still get {target}", err=True)
+            click.echo(f"Can't leave the queue ({error}). Lease {lease_id} may still get {target}", err=True)
         raise
 
 
 class _LockWaiter:
-    """Lock acquisition across several attempts, each with a new lease, within a total time of ``wait_s``.
+    """Acquires a lock in several attempts, each with a new lease, within a total time of ``max_wait_s``.
 
     An early error usually means a misconfiguration, so retries become more tolerant in three stages:
 
@@ -198,12 +198,12 @@ class _LockWaiter:
     3. Once a lease was lost, all errors except permanent ones are retried.
     """
 
-    def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
+    def __init__(self, target: LockTarget, holder_value: bytes, max_wait_s: float) -> None:
         self._target = target
-        self._holder_value = value
-        self._max_wait_s = wait_s
+        self._holder_value = holder_value
+        self._max_wait_s = max_wait_s
         self._retry_state = RetryState(str(target), time.monotonic, background_errors={})
-        self._retry_state.deadline = time.monotonic() + wait_s
+        self._retry_state.deadline = time.monotonic() + max_wait_s
 
     def acquire(self, lease: KeptLease) -> Holder:
         """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""

@@ -141,10 +141,9 @@ def _watch_partitions(client: Client, name: str, limit: int | None, output: str)
         stop_quietly_on_interrupt(limit),
         show_client_warnings(),
         client.view(build_recipe_prefix("partitions", name)) as view,
-        view.changes() as states,
+        view.changes() as snapshots,
     ):
-        # Each state holds all keys under the prefix, not only the changed ones.
-        tables = (PartitionTable(name, items) for items in states)
+        tables = (PartitionTable(name, items) for items in snapshots)
         if output == "json":
             for document in islice(map(_table_to_json, tables), limit):
                 print_json(document)

@@ -37,12 +37,12 @@ class SupervisionLimits:
     time_limit_s: float = inf
 
 
-def supervision_options(command: Callable[..., None]) -> Callable[..., None]:
+def supervision_options(click_command: Callable[..., None]) -> Callable[..., None]:
     """Add ``--grace`` and ``--time-limit`` to a click command, passed as one ``supervision`` argument."""
 
-    @functools.wraps(command)
+    @functools.wraps(click_command)
     def wrapper(*, grace_s: float, time_limit_s: float, **rest: Any) -> None:
-        command(supervision=SupervisionLimits(grace_s, time_limit_s), **rest)
+        click_command(supervision=SupervisionLimits(grace_s, time_limit_s), **rest)
 
     return combine_options(
         click.option(
@@ -63,16 +63,16 @@ def supervision_options(command: Callable[..., None]) -> Callable[..., None]:
     )(wrapper)
 
 
-def init_supervisor(stop: Callable[[], object] | None = None) -> None:
+def init_supervisor(on_sigterm: Callable[[], object] | None = None) -> None:
     """Prepare this process for supervising commands.
 
-    While no command is running, SIGTERM calls ``stop``, or exits the process if ``stop`` is None.
+    While no command is running, SIGTERM calls ``on_sigterm``, or exits the process if that is None.
     """
     require_unix("Running a COMMAND")
-    if stop is None:
+    if on_sigterm is None:
         exit_on_sigterm()
     else:
-        signal.signal(signal.SIGTERM, SigtermHandler(stop))
+        signal.signal(signal.SIGTERM, SigtermHandler(on_sigterm))
     start_orphan_reaper()
     # The CLI starts with a raised garbage collection threshold, which only suits short-lived processes.
     restore_gc_threshold()
@@ -119,7 +119,7 @@ class CommandSpawnFailed(CommandFailed):
 def run_under_lease(
     lease: LeasedResource,
     command: tuple[str, ...],
-    variables: Mapping[str, str],
+    env_vars: Mapping[str, str],
     supervision: SupervisionLimits,
     *,
     ttl_s: float,
@@ -128,8 +128,8 @@ def run_under_lease(
 ) -> ChildProcess:
     """Run ``command`` while ``lease`` is valid, and return once its whole process group has exited.
 
-    ``variables`` are added to the command's environment, and ``ttl_s`` is the lease's TTL. ``on_stop`` is
-    only for jobs: see ``run_job_command``.
+    ``env_vars`` are added to the command's environment, and ``ttl_s`` is the lease's TTL. Passing ``on_stop``
+    marks the command as a job, which may finish after a stop request: see ``run_job_command``.
 
     Raises ``CommandAborted`` if the lease was lost or about to expire, and ``CommandSpawnFailed`` if no
     process can be created. A failed exec doesn't raise: it sets the result's ``start_error``.
@@ -144,7 +144,7 @@ def run_under_lease(
         time.sleep(POLL_S)
     supervisor = supervise_command(
         command,
-        variables,
+        env_vars,
         grace_s=supervision.grace_s,
         time_limit_s=supervision.time_limit_s,
         lease=(ttl_s, lease.valid_until),
@@ -167,7 +167,7 @@ def run_under_lease(
 def run_job_command(
     lease: LeasedResource,
     command: tuple[str, ...],
-    variables: Mapping[str, str],
+    env_vars: Mapping[str, str],
     supervision: SupervisionLimits,
     *,
     ttl_s: float,
@@ -180,7 +180,7 @@ def run_job_command(
     period. Raises ``CommandAborted`` if a lost lease or the stop request interrupted the command, and
     ``CommandFailed`` for other failures.
     """
-    child = run_under_lease(lease, command, variables, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
+    child = run_under_lease(lease, command, env_vars, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
     if child.start_error is not None:
         raise CommandSpawnFailed(command, child.start_error)
     if child.timed_out:

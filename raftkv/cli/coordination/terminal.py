@@ -26,10 +26,10 @@ def is_in_foreground() -> bool:
 
 
 class TerminalJobControl:
-    """Job control that moves the command's process group ``group`` to the foreground on demand."""
+    """Moves a command's process group to the terminal's foreground on demand, and back."""
 
-    def __init__(self, group: int) -> None:
-        self._command_pgid = group
+    def __init__(self, command_pgid: int) -> None:
+        self._command_pgid = command_pgid
         self._is_command_in_foreground = False
 
     def on_command_suspended(self, signum: int) -> None:
@@ -60,18 +60,18 @@ class TerminalJobControl:
     def _try_transfer_terminal(self, from_pgid: int, to_pgid: int) -> bool:
         """Make ``to_pgid`` the foreground group if ``from_pgid`` is now, and return whether that worked."""
         try:
-            terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
+            terminal_fd = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
         except OSError:
             return False
         # Block SIGTTOU, which would suspend a background process that changes the foreground group.
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTTOU,))
         try:
-            if os.tcgetpgrp(terminal) != from_pgid:
+            if os.tcgetpgrp(terminal_fd) != from_pgid:
                 return False
-            os.tcsetpgrp(terminal, to_pgid)
+            os.tcsetpgrp(terminal_fd, to_pgid)
         except OSError:
             return False
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
-            os.close(terminal)
+            os.close(terminal_fd)
         return True

@@ -43,7 +43,7 @@ EXIT_NOT_EXECUTABLE = 126
 # How long to wait for the group to exit after SIGKILL.
 KILL_TIMEOUT_S = 1.0
 
-# A file descriptor number high enough that scripts won't reuse it.
+# The command inherits the liveness pipe under at least this number, high enough that scripts won't reuse it.
 MIN_LIVENESS_FD = 100
 
 STDIN_FD = 0
@@ -72,7 +72,7 @@ def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
     SIGTERM is sent at 95 s and SIGKILL at 99 s. If the parent dies at 80 s, the deadline becomes 85 s, so
     SIGTERM is sent immediately and SIGKILL at 84 s.
     """
-    group = NO_GROUP
+    pgid = NO_GROUP
     lease_deadline_s = float("inf")
     leader_got_sigterm = False
     group_got_sigterm = False
@@ -80,31 +80,31 @@ def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
     partial_line = b""
     while True:
         now_s = time_since_boot_s()
-        has_command = group != NO_GROUP
+        has_command = pgid != NO_GROUP
         sigterm_at_s = lease_deadline_s - sigterm_lead_s
         sigkill_at_s = lease_deadline_s - sigkill_lead_s
 
         # Send the signals that are due.
         if has_command and now_s >= sigkill_at_s:
             report_stopping()
-            kill_deadline_s = now_s + KILL_TIMEOUT_S
-            while signal_group(group, signal.SIGKILL) and time_since_boot_s() < kill_deadline_s:
+            give_up_at_s = now_s + KILL_TIMEOUT_S
+            while signal_group(pgid, signal.SIGKILL) and time_since_boot_s() < give_up_at_s:
                 time.sleep(POLL_S)
             return
         if has_command and not leader_got_sigterm and now_s >= sigterm_at_s:
             leader_got_sigterm = True
             report_stopping()
-            signal_group_leader(group, signal.SIGTERM)
+            signal_group_leader(pgid, signal.SIGTERM)
 
             # Resume the group, because a suspended process can't handle SIGTERM.
-            signal_group(group, signal.SIGCONT)
+            signal_group(pgid, signal.SIGCONT)
         if leader_got_sigterm and not group_got_sigterm:
-            is_leader_alive = signal_group_leader(group, NULL_SIGNAL)
+            is_leader_alive = signal_group_leader(pgid, NULL_SIGNAL)
             if not is_leader_alive:
                 group_got_sigterm = True
-                signal_group(group, signal.SIGTERM)
+                signal_group(pgid, signal.SIGTERM)
         if leader_got_sigterm:
-            is_group_alive = signal_group(group, NULL_SIGNAL)
+            is_group_alive = signal_group(pgid, NULL_SIGNAL)
             if not is_group_alive:
                 return
 
@@ -119,7 +119,7 @@ def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
         if chunk:
             *lines, partial_line = (partial_line + chunk).split(b"\n")
             updates = dict(line.split() for line in lines)
-            group = int(updates.get(b"group", group))
+            pgid = int(updates.get(b"group", pgid))
             lease_deadline_s = float(updates.get(b"until", lease_deadline_s))
         elif has_command:
             # EOF: the parent has died. Shorten the deadline, so that SIGTERM is due now.
@@ -139,10 +139,10 @@ def report_stopping() -> None:
         pass
 
 
-def signal_group(group: int, signum: int) -> bool:
+def signal_group(pgid: int, signum: int) -> bool:
     """Send a signal to a process group. Return False if the group is gone or can't be signaled."""
     try:
-        os.killpg(group, signum)
+        os.killpg(pgid, signum)
     except ProcessLookupError:
         return False
     except PermissionError:
@@ -151,29 +151,29 @@ def signal_group(group: int, signum: int) -> bool:
     return True
 
 
-def signal_group_leader(group: int, signum: int) -> bool:
+def signal_group_leader(pgid: int, signum: int) -> bool:
     """Send a signal to the group leader only. Return False if it is gone or can't be signaled."""
     try:
-        os.kill(group, signum)
+        os.kill(pgid, signum)
     except (ProcessLookupError, PermissionError):
         return False
     return True
 
 
-def kill_group_on_pipe_close(pipe: int) -> None:
-    """Make the kernel kill this process group when the last writer closes ``pipe``.
+def kill_group_on_pipe_close(liveness_fd: int) -> None:
+    """Make the kernel kill this process group when the last writer closes the pipe ``liveness_fd``.
 
     This works as long as any process keeps the read end open. See "Managing signals" in fcntl(2).
     """
     if sys.platform == "linux":
         # With O_ASYNC, EOF on the pipe signals the pipe's owner. A negative owner is a process group.
-        fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
-        fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
+        fcntl.fcntl(liveness_fd, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(liveness_fd, fcntl.F_SETOWN, -os.getpid())
+        fcntl.fcntl(liveness_fd, fcntl.F_SETFL, os.O_ASYNC)
 
         # The command inherits this duplicate, which keeps the read end open.
-        fcntl.fcntl(pipe, fcntl.F_DUPFD, MIN_LIVENESS_FD)
-    os.close(pipe)
+        fcntl.fcntl(liveness_fd, fcntl.F_DUPFD, MIN_LIVENESS_FD)
+    os.close(liveness_fd)
 
 
 def register_group_and_exec(watchdog_fd: int, errors_fd: int, command: list[str]) -> None:

@@ -91,7 +91,7 @@ class ChangeHistoryReader:
         """Return the newest ``limit`` changes to keys that start with ``prefix``."""
         last_revisions = self._read_last_revisions(prefix)
 
-        # Revisions of different groups aren't comparable, so sort by time if the prefix spans shards.
+        # Revisions of different Raft groups aren't comparable, so sort by time if the prefix spans shards.
         revisions_are_comparable = is_in_one_shard(self._client, prefix)
 
         def newest_first(change: _KeyChange) -> tuple[float, int, str]:
@@ -100,7 +100,7 @@ class ChangeHistoryReader:
             return -time_s, -version.revision, change.key
 
         changes: list[_KeyChange] = []
-        message_writes: list[_KeyChange] = []
+        sync_message_writes: list[_KeyChange] = []
 
         # Visit the most recently changed keys first, and stop once no further key can be among the newest.
         # For example, with a limit of 2 and revisions 9 and 7 listed, stop at a key last changed at 6.
@@ -111,14 +111,15 @@ class ChangeHistoryReader:
                     break
             for version in islice(self._iter_versions(key), limit):
                 if is_sync_message(version.item):
-                    message_writes.append(_KeyChange(key, version))
+                    sync_message_writes.append(_KeyChange(key, version))
                 else:
                     changes.append(_KeyChange(key, version))
             changes = sorted(changes, key=newest_first)[:limit]
 
-        # A sync message normally annotates its transaction's changes. If none is listed, list the message.
+        # A sync message normally appears next to its transaction's changes. If none of those is listed, list
+        # the write of the message as a change of its own.
         listed_txns = {_get_transaction_id(change.version) for change in changes}
-        for write in message_writes:
+        for write in sync_message_writes:
             if _get_transaction_id(write.version) not in listed_txns:
                 changes.append(write)
         changes.sort(key=newest_first)

@@ -127,8 +127,8 @@ def _read_directory(
 
 def _normalize_file_value(data: bytes) -> bytes:
     """Strip the byte order mark and trailing newline from one-line text. Return other data unchanged."""
-    line = _ONE_LINE.fullmatch(decode_key(data))
-    return data if line is None else line[1].encode()
+    one_line_match = _ONE_LINE.fullmatch(decode_key(data))
+    return data if one_line_match is None else one_line_match[1].encode()
 
 
 # -- documents -----------------------------------------------------------------------------------------------

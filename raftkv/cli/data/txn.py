@@ -78,18 +78,18 @@ def _print_results(response: Mapping[str, Any], indent: str = "") -> None:
         click.echo(response["detail"], err=True)
     for operation in response.get("results") or ():
         # Each result is an object with one field, named after the operation, such as {"put": {...}}.
-        for name, result in operation.items():
-            click.echo(indent + _format_result(name, result))
+        for operation_name, result in operation.items():
+            click.echo(indent + _format_result(operation_name, result))
             for item in _get_result_items(result):
                 key = decode_field(item, "key")
                 value = decode_field(item, "value")
                 click.echo(f"{indent}  {escape_bytes(key)}\t{escape_bytes(value)}")
-            if name == "txn":
+            if operation_name == "txn":
                 _print_results(result, indent + "  ")
 
 
-def _format_result(name: str, result: Mapping[str, Any]) -> str:
-    match name:
+def _format_result(operation_name: str, result: Mapping[str, Any]) -> str:
+    match operation_name:
         case "put":
             verb = "created" if result.get("created") else "replaced"
             return f"put: {verb} (version {result.get('version')})"
@@ -105,7 +105,7 @@ def _format_result(name: str, result: Mapping[str, Any]) -> str:
         case "txn":
             return f"txn: applied '{'then' if result.get('succeeded') else 'else'}'"
         case _:
-            return f"{name}: {result.get('detail', result)}"
+            return f"{operation_name}: {result.get('detail', result)}"
 
 
 def _get_result_items(result: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -115,7 +115,7 @@ def _get_result_items(result: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def _submit_request_from_file(
-    call: Callable[..., Result], file: BinaryIO, options: Mapping[str, Any]
+    send_request: Callable[..., Result], file: BinaryIO, options: Mapping[str, Any]
 ) -> Mapping[str, Any]:
     """Send the request in ``file``, and return the node's response.
 
@@ -123,6 +123,6 @@ def _submit_request_from_file(
     they were too large to store, the ``results`` field is None.
     """
     try:
-        return call(read_text(file).encode(), **options).document
+        return send_request(read_text(file).encode(), **options).document
     except ResultsNotKept as error:
         return {**error.extra, "results": None, "detail": error.detail}

@@ -71,11 +71,11 @@ def prepare(
     """
     hosts = certificate_for.split(",") if certificate_for else []
     with translate_client_errors(endpoints, "It is safe to run the upgrade again"):
-        helm_release = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
+        preparer = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
         change = ReleaseChange(
             replicas, may_scale=scale, restore_digest=restore, is_rollback=rollback, certificate_hosts=hosts
         )
-        helm_release.prepare_change(change)
+        preparer.prepare_change(change)
 
 
 @kubernetes.command("verify-backup")

@@ -6,6 +6,9 @@
   member count.
 - Restores and rollbacks don't require all members, because they are used to recover from failures.
 - Every step is idempotent, because Helm may fail after any of them.
+
+A pod's *ordinal* is its number in the StatefulSet, such as 2 for "kv-2". Its member and its volume claim have
+the same ordinal.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from raftkv.cli.kubernetes.api import KubernetesClient
 from raftkv.cli.output import CliError
 from raftkv.client.calls.cluster import Members
 
-# The StatefulSet annotation that holds the ``restore_digest`` of the currently deployed revision.
+# The StatefulSet annotation that holds the ``restore_digest`` of the currently deployed Helm revision.
 _RESTORE_ANNOTATION = "raftkv/restore"
 _NOTHING_CHANGED = "Nothing was changed"
 
@@ -51,7 +54,7 @@ class ReleaseChange:
 
 
 class HelmRelease:
-    """The Kubernetes resources of the Helm release ``name``. ``connect`` opens a client for its cluster."""
+    """Prepares the Helm release ``name`` for a change. ``connect`` opens a client for its raftkv cluster."""
 
     def __init__(
         self, name: str, kubernetes: KubernetesClient, connect: Callable[[], AbstractContextManager[Client]]
@@ -102,8 +105,8 @@ class HelmRelease:
 
     def _prepare_installation(self, change: ReleaseChange) -> None:
         # An earlier installation may have left volumes behind, and each of their members needs a pod.
-        claims = self._list_member_resources("persistentvolumeclaims")
-        min_replicas = max(claims) + 1 if claims else 0
+        claims_by_ordinal = self._list_member_resources("persistentvolumeclaims")
+        min_replicas = max(claims_by_ordinal) + 1 if claims_by_ordinal else 0
         if min_replicas > change.replicas:
             raise CliError(
                 f"Installation refused: there are disks of {min_replicas} members, "
@@ -159,14 +162,14 @@ class HelmRelease:
                 click.echo(f"Removed the member {node}")
         if change.may_scale:
             # Kubernetes defers deleting each volume until its pod is gone.
-            claims = self._list_member_resources("persistentvolumeclaims")
-            for ordinal in sorted(claims.keys() - range(change.replicas)):
+            claims_by_ordinal = self._list_member_resources("persistentvolumeclaims")
+            for ordinal in sorted(claims_by_ordinal.keys() - range(change.replicas)):
                 self._kubernetes.request("DELETE", f"persistentvolumeclaims/data-{self._name}-{ordinal}")
 
     def _describe_unready_pods(self, ordinals: range) -> Iterator[str]:
-        pods = self._list_member_resources("pods")
+        pods_by_ordinal = self._list_member_resources("pods")
         for ordinal in ordinals:
-            conditions = pods.get(ordinal, {}).get("status", {}).get("conditions", [])
+            conditions = pods_by_ordinal.get(ordinal, {}).get("status", {}).get("conditions", [])
             if not any(
                 condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions
             ):
@@ -191,11 +194,11 @@ class HelmRelease:
         return int(match[1]) if match else _EXTERNAL_ORDINAL
 
 
-def _describe_unready_members(membership: Members, required: Sequence[str]) -> Iterator[str]:
+def _describe_unready_members(membership: Members, must_be_healthy: Sequence[str]) -> Iterator[str]:
     if not membership.leader:
         yield "the cluster has no leader"
     members = {member.id: member for member in membership.members}
-    for node in required:
+    for node in must_be_healthy:
         if node not in members:
             yield f"{node} isn't a member"
         elif not members[node].healthy:

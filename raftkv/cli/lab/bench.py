@@ -32,7 +32,7 @@ from raftkv.errors import RaftkvError
 
 @dataclass(slots=True)
 class BenchWorkload:
-    """The workload shared by all clients, and its results: latencies by operation and errors by code."""
+    """Sends the requests of all clients, and collects latencies by operation and errors by code."""
 
     prefix: str
     read_percent: int
@@ -43,17 +43,17 @@ class BenchWorkload:
     error_counts: Counter[str] = field(default_factory=Counter)
     request_counter: count[int] = field(default_factory=count)
 
-    async def create_keys(self, client: AsyncClient, numbers: range) -> None:
+    async def create_keys(self, client: AsyncClient, key_numbers: range) -> None:
         """Create the keys with the given numbers, before the measurement starts."""
-        for number in numbers:
+        for number in key_numbers:
             await client.put(f"{self.prefix}{number}", self.value)
 
     async def send_requests_until(self, client: AsyncClient, deadline_s: float) -> None:
         """Send requests back to back until ``time.perf_counter()`` reaches the deadline. Record results."""
         while (started_at_s := time.perf_counter()) < deadline_s:
-            number = next(self.request_counter)
-            key = f"{self.prefix}{number % self.key_count}"
-            kind = "get" if number % 100 < self.read_percent else "put"
+            request_number = next(self.request_counter)
+            key = f"{self.prefix}{request_number % self.key_count}"
+            kind = "get" if request_number % 100 < self.read_percent else "put"
             try:
                 if kind == "get":
                     await client.get(key, consistency=self.consistency)
@@ -121,64 +121,64 @@ def bench(
     The keys begin with raftkv-bench/. They are created first, and deleted at the end. Like all changes, these
     stay in the history.
     """
-    workload = BenchWorkload(
+    generator = BenchWorkload(
         prefix=f"raftkv-bench/{secrets.token_hex(4)}/",
         read_percent=reads,
         key_count=keys,
         value=b"x" * value_bytes,
         consistency=consistency,
     )
-    endpoint_lists = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
+    endpoint_rotations = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
     with translate_client_errors(endpoints):
-        elapsed_s = asyncio.run(_run_benchmark(workload, endpoint_lists, timeout_s, clients, time_s))
+        elapsed_s = asyncio.run(_run_benchmark(generator, endpoint_rotations, timeout_s, clients, time_s))
     summaries = {
         kind: _summarize_latencies(latencies_s, elapsed_s)
-        for kind, latencies_s in workload.latencies_s.items()
+        for kind, latencies_s in generator.latencies_s.items()
         if latencies_s
     }
     if output == "json":
-        print_json({"seconds": round(elapsed_s, 3), **summaries, "errors": dict(workload.error_counts)})
+        print_json({"seconds": round(elapsed_s, 3), **summaries, "errors": dict(generator.error_counts)})
     else:
         for kind, summary in summaries.items():
             click.echo(
                 f"{kind}  {summary['per_second']:,.0f}/s  p50 {summary['p50_ms']:.2f} ms"
                 f"  p99 {summary['p99_ms']:.2f} ms  max {summary['max_ms']:.2f} ms"
             )
-    if workload.error_counts:
-        codes = ", ".join(f"{number} {code}" for code, number in workload.error_counts.most_common())
-        raise CliError(f"{workload.error_counts.total()} requests failed: {codes}")
+    if generator.error_counts:
+        codes = ", ".join(f"{number} {code}" for code, number in generator.error_counts.most_common())
+        raise CliError(f"{generator.error_counts.total()} requests failed: {codes}")
 
 
 async def _run_benchmark(
-    workload: BenchWorkload,
-    endpoint_lists: Sequence[Sequence[str]],
+    generator: BenchWorkload,
+    endpoint_rotations: Sequence[Sequence[str]],
     timeout_s: float,
     concurrency: int,
     duration_s: float,
 ) -> float:
-    """Create the keys, run the workload, delete the keys, and return the measured duration in seconds.
+    """Create the keys, generate the load, delete the keys, and return the measured duration in seconds.
 
-    ``endpoint_lists`` holds every rotation of the endpoints, to spread the clients across the nodes. Raises
+    Each client gets one of the ``endpoint_rotations``, which spreads the clients across the nodes. Raises
     ``RaftkvError`` if the keys can't be created.
     """
     # ``learn=False`` turns off member discovery, so that only the given endpoints are used.
-    clients = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in endpoint_lists]
+    clients = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in endpoint_rotations]
     try:
         # Create a single key first, so that an unreachable cluster causes only one error.
-        await workload.create_keys(clients[0], range(1))
+        await generator.create_keys(clients[0], range(1))
         task_clients = [clients[i % len(clients)] for i in range(concurrency)]
         # Divide the remaining keys, from number 1 on, among the tasks.
         await asyncio.gather(
             *(
-                workload.create_keys(client, range(i, workload.key_count, concurrency))
+                generator.create_keys(client, range(i, generator.key_count, concurrency))
                 for i, client in enumerate(task_clients, 1)
             )
         )
         started_at_s = time.perf_counter()
         deadline_s = started_at_s + duration_s
-        await asyncio.gather(*(workload.send_requests_until(client, deadline_s) for client in task_clients))
+        await asyncio.gather(*(generator.send_requests_until(client, deadline_s) for client in task_clients))
         elapsed_s = time.perf_counter() - started_at_s
-        await clients[0].delete_prefix(workload.prefix)
+        await clients[0].delete_prefix(generator.prefix)
         return elapsed_s
     finally:
         for client in clients:

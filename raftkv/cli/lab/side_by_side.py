@@ -68,7 +68,10 @@ def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) ->
     """Render the diagrams side by side if they fit, and stacked otherwise."""
     is_wide = width >= MIN_SIDE_BY_SIDE_WIDTH
     table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
-    headings = [Text.assemble((name.upper(), "bold"), f"  {ELECTION_RULES[name]}") for name in recordings]
+    headings = [
+        Text.assemble((algorithm.upper(), "bold"), f"  {ELECTION_RULES[algorithm]}")
+        for algorithm in recordings
+    ]
     diagrams = [
         SequenceDiagram(recording, (width - _DIVIDER_WIDTH) // 2 if is_wide else width).render()
         for recording in recordings.values()
@@ -87,8 +90,8 @@ def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) ->
 
 def _render_stats(recordings: Mapping[str, ProtocolRecording]) -> Table:
     table = Table("", box=None, pad_edge=False, header_style="bold")
-    for name in recordings:
-        table.add_column(name.upper(), justify="right")
+    for algorithm in recordings:
+        table.add_column(algorithm.upper(), justify="right")
     for name, format_stat in STAT_FORMATTERS.items():
         table.add_row(name, *map(format_stat, recordings.values()))
     return table

@@ -1,7 +1,8 @@
 """``raftkv simulate``: run clusters in virtual time, inject faults, and check invariants after every step.
 
-Each seed yields one run, whose faults are numbered. A *probe* counts how often the runs reach a rare case. A
-*story* is the step-by-step account of a run that ``--record`` writes.
+Each seed yields one run, whose faults are numbered. A failing run is *shrunk* by rerunning it with fewer and
+fewer faults, as long as it still fails. A *probe* counts how often the runs reach a rare case. A *story* is
+the step-by-step account of a run that ``--record`` writes.
 """
 
 from __future__ import annotations
@@ -133,7 +134,6 @@ class _SimulationTotals:
     probe_hits: Counter[str] = field(default_factory=Counter)
     failed_seeds: list[int] = field(default_factory=list)
 
-    # The combined hash of all runs.
     digest: blake2b = field(default_factory=partial(blake2b, digest_size=8))
 
     def add(self, report: SimulationReport) -> None:
@@ -158,8 +158,9 @@ def _simulate_seeds(
 ) -> _SimulationTotals:
     """Run the seeds with a progress bar, print the first few failures, and return the totals.
 
-    The keyword arguments are the command's options of the same name. Unless ``only`` selects the faults, the
-    first failing run is also *shrunk*: rerun with fewer and fewer faults, as long as it still fails.
+    If ``fault_numbers`` is None, all faults are injected, and the first failing run is also shrunk. If
+    ``history`` is None, the seed decides whether key history is simulated. A ``process_count`` of None means
+    one per core.
     """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
@@ -199,13 +200,15 @@ def _simulate_seeds(
 
 
 def _show_minimized_failure(
-    report: SimulationReport, original_count: int, repeat_options: str, echo: Callable[[str], None]
+    report: SimulationReport, original_fault_count: int, repeat_options: str, echo: Callable[[str], None]
 ) -> None:
-    """Print a failing run that was shrunk from ``original_count`` faults, and the command to reproduce it.
+    """Print a failing run that was shrunk, and the command to reproduce it.
 
     ``repeat_options`` is appended to the printed command.
     """
-    echo(f"seed {report.seed} also fails with only {len(report.faults)} of its {original_count} faults:")
+    echo(
+        f"seed {report.seed} also fails with only {len(report.faults)} of its {original_fault_count} faults:"
+    )
     for fault in report.faults:
         echo(f"  {fault}")
     echo(f"  {report.failure}")

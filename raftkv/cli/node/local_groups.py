@@ -27,11 +27,11 @@ def resolve_group_directories(data_dir: Path, group_count: int, node_count: int)
 
     Raises ``CliError`` if the existing data in ``data_dir`` has a different node count, or more groups.
     """
-    existing_groups = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
-    if existing_groups > group_count:
+    existing_group_count = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
+    if existing_group_count > group_count:
         raise CliError(
-            f"{data_dir} has the data of {existing_groups} groups: "
-            f"use --groups {existing_groups}, or another --data-dir"
+            f"{data_dir} has the data of {existing_group_count} groups: "
+            f"use --groups {existing_group_count}, or another --data-dir"
         )
     if group_count > 1 and _count_node_directories(data_dir):
         raise CliError(
@@ -40,15 +40,15 @@ def resolve_group_directories(data_dir: Path, group_count: int, node_count: int)
         )
     directories = (
         {"": data_dir}
-        if group_count == 1 and not existing_groups
+        if group_count == 1 and not existing_group_count
         else _build_group_paths(data_dir, group_count)
     )
     for directory in directories.values():
         # If the node count changed, majorities of the old and the new cluster might not overlap.
-        if (existing_nodes := _count_node_directories(directory)) not in (0, node_count):
+        if (existing_node_count := _count_node_directories(directory)) not in (0, node_count):
             raise CliError(
-                f"{directory} has the data of {existing_nodes} nodes: "
-                f"use --nodes {existing_nodes}, or another --data-dir"
+                f"{directory} has the data of {existing_node_count} nodes: "
+                f"use --nodes {existing_node_count}, or another --data-dir"
             )
     return directories
 
@@ -61,21 +61,23 @@ def _count_node_directories(directory: Path) -> int:
     return sum(path.is_dir() and path.name[1:].isdigit() for path in directory.glob("n*"))
 
 
-def add_groups_and_rebalance(groups: Mapping[str, Sequence[str]], stopping: threading.Event) -> None:
+def add_groups_and_rebalance(urls_by_group: Mapping[str, Sequence[str]], stopping: threading.Event) -> None:
     """Register any new groups with the home cluster, and rebalance until every group owns shards.
 
-    ``groups`` maps each group name to its node URLs, home cluster first. No shard is moved if every group
-    already owns some.
+    The home cluster must come first in ``urls_by_group``. No shard is moved if every group already owns some.
     """
-    home, *other_groups = groups
-    with translate_client_errors(groups[home]), connect(groups[home], REQUEST_TIMEOUT_S) as client:
+    home, *other_groups = urls_by_group
+    with (
+        translate_client_errors(urls_by_group[home]),
+        connect(urls_by_group[home], REQUEST_TIMEOUT_S) as client,
+    ):
         table = client.shards.table()
         registered = {group.name for group in table.groups}
         for name in other_groups:
             if stopping.is_set():
                 return
             if name not in registered:
-                table = client.shards.add_group(name, groups[name])
+                table = client.shards.add_group(name, urls_by_group[name])
         if not all(group.shards for group in table.groups):
             table = client.shards.rebalance()
             wait_for_moves(

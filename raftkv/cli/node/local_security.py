@@ -62,13 +62,13 @@ def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup
         curl_options += f" --cert {_quote_absolute_path(certificate)} --key {_quote_absolute_path(key)}"
         cli_options += f" --cert {_quote_absolute_path(certificate)} --cert-key {_quote_absolute_path(key)}"
     os.environ.update({name: str(path) for name, path in env_paths.items()})
-    variables = " ".join(f"{name}={_quote_absolute_path(path)}" for name, path in env_paths.items())
+    env_assignments = " ".join(f"{name}={_quote_absolute_path(path)}" for name, path in env_paths.items())
     return SecuritySetup(
-        (node_cert.certificate, node_cert.key, node_cert.ca),
-        tuple(serve_options),
-        curl_options,
-        cli_options,
-        variables,
+        tls_paths=(node_cert.certificate, node_cert.key, node_cert.ca),
+        serve_options=tuple(serve_options),
+        curl_options=curl_options,
+        cli_options=cli_options,
+        env_assignments=env_assignments,
     )
 
 

@@ -25,8 +25,8 @@ _MAX_SHOWN_BYTES = 200
 
 
 class _DecodedBatch(NamedTuple):
-    # ``node.incarnation.sequence``, such as "n1.2.57". The incarnation counts the node's starts. None if the
-    # payload is empty or undecodable.
+    # ``creator.incarnation.sequence``, or None if the payload is empty or undecodable. The creator is the id
+    # of a node's data directory, and the incarnation counts that node's starts.
     batch_id: str | None
 
     # The commands as JSON objects. None if the payload is undecodable.
