@@ -42,12 +42,15 @@ class NodeResponse(NamedTuple):
 class PlaygroundCluster:
     """A cluster of node processes, with methods to inject faults and send REST requests.
 
-    ``port`` is the client port of the first node. ``origins`` are the origins of the playground page, from
-    which the nodes accept cross-origin requests.
+    The nodes use consecutive client ports, and accept cross-origin requests from the playground's web page.
     """
 
     def __init__(
-        self, directory: Path, port: int, origins: Collection[str], http: aiohttp.ClientSession
+        self,
+        directory: Path,
+        first_node_port: int,
+        page_origins: Collection[str],
+        http: aiohttp.ClientSession,
     ) -> None:
         self.nodes: dict[str, NodeProcess] = {}
         self.load = WriteLoadGenerator(http, [])
@@ -55,8 +58,8 @@ class PlaygroundCluster:
         # guided tutorials in ``stories.py``.
         self.scene: dict[str, Any] | None = None
         self._directory = directory
-        self._first_node_port = port
-        self._page_origins = origins
+        self._first_node_port = first_node_port
+        self._page_origins = page_origins
         self._http = http
         # A random id that changes with each new cluster. Empty until the cluster has started.
         self._run_id = ""
@@ -65,14 +68,14 @@ class PlaygroundCluster:
         self._relays: list[TcpRelay] = []
         self._paused_names: set[str] = set()
 
-    async def start(self, size: int, consensus: str = "raft", *options: str) -> str:
-        """Replace the cluster with a new one of ``size`` nodes, and return the name of its leader.
+    async def start(self, node_count: int, consensus: str = "raft", *options: str) -> str:
+        """Replace the cluster with a new one, and return the name of its leader.
 
         ``consensus`` is "raft", "paxos", or "mixed" to alternate between them. ``options`` are passed to
         ``raftkv serve``.
         """
         await self.stop()
-        nodes = self._prepare_nodes("g1", size, self._first_node_port)
+        nodes = self._prepare_nodes("g1", node_count, self._first_node_port)
         self._relays = make_relays(nodes)
         for relay in self._relays:
             await relay.open()
@@ -86,18 +89,20 @@ class PlaygroundCluster:
         self._run_id = token_hex(4)
         return leader
 
-    async def start_second_group(self, size: int) -> list[NodeProcess]:
+    async def start_second_group(self, node_count: int) -> list[NodeProcess]:
         """Start a second cluster, which can join the first as a group of a sharded store."""
-        self._second_group = self._prepare_nodes("g2", size, self._first_node_port + len(self.nodes))
+        self._second_group = self._prepare_nodes("g2", node_count, self._first_node_port + len(self.nodes))
         for node in self._second_group:
             node.start()
         await self._wait_for_leader_among(self._second_group)
         return self._second_group
 
-    def _prepare_nodes(self, group: str, size: int, port: int) -> list[NodeProcess]:
+    def _prepare_nodes(self, group: str, node_count: int, first_port: int) -> list[NodeProcess]:
         (self._directory / group).mkdir(parents=True)
         options = ["--min-free-disk=1000000", *(f"--allow-origin={origin}" for origin in self._page_origins)]
-        nodes = NodeProcess.plan_cluster(self._directory / group, size, first_port=port, options=options)
+        nodes = NodeProcess.plan_cluster(
+            self._directory / group, node_count, first_port=first_port, options=options
+        )
         for node in nodes:
             # This entry point adds disk fault injection, and exits when the process with this PID does.
             node.program = (sys.executable, "-P", "-m", "raftkv.cli.lab.playground_node", str(os.getpid()))
@@ -185,9 +190,9 @@ class PlaygroundCluster:
                 relay.abort_and_reject_connections(relay.target)
                 relay.heal()
 
-    def delay_links(self, seconds: float) -> None:
+    def delay_links(self, delay_s: float) -> None:
         for relay in self._relays:
-            relay.delay_s = seconds
+            relay.delay_s = delay_s
 
     def clear_faults(self) -> None:
         self.delay_links(0)

@@ -63,10 +63,10 @@ class WriteLoadGenerator:
             async with self._http.post(
                 f"{url}/v1/txn?timeout=1s", json=body, timeout=_WRITE_TIMEOUT
             ) as response:
-                has_failed = (await response.json(content_type=None)).get("outcome") == "not_applied"
+                is_not_applied = (await response.json(content_type=None)).get("outcome") == "not_applied"
                 if response.ok:
                     outcome = "acknowledged"
-                elif has_failed:
+                elif is_not_applied:
                     outcome = "failed"
                 else:
                     outcome = "unknown"
@@ -95,8 +95,8 @@ class WriteLoadGenerator:
             passed = True
             text = f"None of {len(acknowledged):,} acknowledged writes is missing."
             if unknown:
-                applied = len(unknown & stored)
-                text += f" Of the {len(unknown)} with an unknown outcome, {applied} were applied."
+                applied_count = len(unknown & stored)
+                text += f" Of the {len(unknown)} with an unknown outcome, {applied_count} were applied."
         self._last_verification = {"is_good": passed, "text": text}
         return passed, text
 

@@ -20,7 +20,7 @@ from raftkv.launcher import HOST, NodeProcess, reserve_ports
 
 
 class RelayEndpoint(Protocol):
-    """One end of a relay: a node, or a host that runs nodes."""
+    """What a relay needs to know about each of its two ends: a node, or a host that runs nodes."""
 
     @property
     def name(self) -> str: ...
@@ -49,7 +49,7 @@ class TcpRelay:
         self._unblocked_event.set()
         self._is_rejecting = False
         self._tasks: set[asyncio.Task[None]] = set()
-        # The open connections between the relay and each endpoint, by endpoint name.
+        # The open connections between the relay and each of its two peers, by peer name.
         self._writers: dict[str, set[asyncio.StreamWriter]] = {source.name: set(), target.name: set()}
         self._server: asyncio.Server | None = None
 
@@ -71,11 +71,11 @@ class TcpRelay:
         """Hold back all data in both directions until ``heal`` is called."""
         self._unblocked_event.clear()
 
-    def abort_and_reject_connections(self, endpoint: RelayEndpoint) -> None:
-        """Abort the connections on ``endpoint``'s side and reject new ones. The other end isn't notified."""
+    def abort_and_reject_connections(self, peer: RelayEndpoint) -> None:
+        """Abort the connections on ``peer``'s side and reject new ones. The other peer isn't notified."""
         self.block()
         self._is_rejecting = True
-        for writer in self._writers[endpoint.name]:
+        for writer in self._writers[peer.name]:
             writer.transport.abort()
 
     def heal(self) -> None:
@@ -93,8 +93,8 @@ class TcpRelay:
             if not self._is_rejecting:
                 target_reader, target_writer = await asyncio.open_connection(HOST, self.target.peer_port)
                 writers[self.target.name] = target_writer
-                for name, stream in writers.items():
-                    self._writers[name].add(stream)
+                for name, peer_writer in writers.items():
+                    self._writers[name].add(peer_writer)
                 await asyncio.gather(
                     self._forward_stream(reader, target_writer, self.target),
                     self._forward_stream(target_reader, writer, self.source),
@@ -103,9 +103,9 @@ class TcpRelay:
             # The target is down, or the relay is being closed.
             pass
         finally:
-            for name, stream in writers.items():
-                stream.transport.abort()
-                self._writers[name].discard(stream)
+            for name, peer_writer in writers.items():
+                peer_writer.transport.abort()
+                self._writers[name].discard(peer_writer)
             self._tasks.discard(task)
 
     async def _forward_stream(

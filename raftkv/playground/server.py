@@ -72,12 +72,12 @@ class _PlaygroundServer:
         self._settings = settings
         self._cluster = cluster
         self._command_lock = asyncio.Lock()
-        # The progress of the current guided story, as the JSON object that is sent to the page.
+        # The progress of the current guided story, as JSON for the page. None if no story is selected.
         self._story_progress: dict[str, Any] | None = None
         # The remaining steps of that story: a generator that runs one step and yields its narration.
         self._remaining_steps: StorySteps | None = None
-        # Record the built-in traces, which compare Raft and Paxos, up front: later, the event loop relays the
-        # nodes' heartbeats and must not block.
+        # Record the built-in traces, which compare Raft and Paxos, before the nodes start. After that, the
+        # event loop relays their heartbeats and must not block.
         comparisons = [
             play_scenario(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS
         ]
@@ -199,7 +199,7 @@ class _PlaygroundServer:
         if self._story_progress is None or self._remaining_steps is None:
             return
         try:
-            if text := await anext(self._remaining_steps, ""):
-                self._story_progress["texts"].append(" ".join(text.split()))
+            if narration := await anext(self._remaining_steps, ""):
+                self._story_progress["texts"].append(" ".join(narration.split()))
         except PlaygroundError as error:
             self._story_progress["failure"] = f"The story can't go on: {error}. Restart it under All stories."

@@ -31,17 +31,18 @@ _test_endpoints: set[str] = set()
 def isolate_clients(endpoints: str | None, inherited_env: Mapping[str, str]) -> Iterator[None]:
     """Restrict clients to running ``LocalCluster`` instances. New clients default to ``endpoints``, if given.
 
-    ``inherited_env`` is the environment at the start of the test session. A variable in ``_HIDDEN_VARIABLES``
-    is unset only if it still has its inherited value, so values set by the tests are preserved.
+    ``inherited_env`` is the environment at the start of the test session. Each of the
+    ``_REAL_CLUSTER_VARIABLES`` is unset only if it still has its inherited value, so values set by the tests
+    are preserved.
     """
     saved_allowlist = allowed_endpoints.current
-    hidden = [
+    inherited_variables = [
         name
         for name in _HIDDEN_VARIABLES
         if name in inherited_env and os.environ.get(name) == inherited_env[name]
     ]
-    changed = (*hidden, ENDPOINTS_VARIABLE, allowed_endpoints.ENV_VARIABLE)
-    saved_env = {name: os.environ.pop(name, None) for name in changed}
+    variables_to_unset = (*inherited_variables, ENDPOINTS_VARIABLE, allowed_endpoints.ENV_VARIABLE)
+    saved_env = {name: os.environ.pop(name, None) for name in variables_to_unset}
     _allow_only_test_endpoints()
     if endpoints is not None:
         os.environ[ENDPOINTS_VARIABLE] = endpoints

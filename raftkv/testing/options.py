@@ -31,14 +31,14 @@ class ReplaySpec(NamedTuple):
                 f"{text!r} can't be replayed: give a seed, or a value from a failure report, such as "
                 f"17:2,5@python{PYTHON_VERSION}"
             )
-        seed, faults, python = match.groups(default="")
-        if python not in ("", PYTHON_VERSION):
+        seed, faults, python_version = match.groups(default="")
+        if python_version not in ("", PYTHON_VERSION):
             raise ValueError(
-                f"this run is from Python {python}, and may differ with {PYTHON_VERSION}. "
-                f"Use Python {python}, or leave out @python{python}"
+                f"this run is from Python {python_version}, and may differ with {PYTHON_VERSION}. "
+                f"Use Python {python_version}, or leave out @python{python_version}"
             )
         if not faults:
-            return cls(int(seed), None)
+            return cls(int(seed), fault_numbers=None)
         # "none" contains no digits, so it yields the empty set.
         return cls(int(seed), frozenset(map(int, re.findall("[0-9]+", faults))))
 
@@ -53,7 +53,7 @@ class ReplaySpec(NamedTuple):
 
 @dataclass(slots=True)
 class SimulationOptions:
-    """The ``--raftkv-*`` options of pytest, which take precedence over the arguments of ``simulate``."""
+    """The ``--raftkv-*`` options of pytest. Unless None, they override the arguments of ``simulate``."""
 
     # The number of seeds to run per test.
     seed_count: int | None = None

@@ -95,9 +95,9 @@ def _new_cluster(config: pytest.Config) -> LocalCluster:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if (isolation := config.getini("raftkv_isolation")) not in _ISOLATION_MODES:
+    if (isolation_mode := config.getini("raftkv_isolation")) not in _ISOLATION_MODES:
         raise pytest.UsageError(
-            f"raftkv_isolation must be one of {', '.join(_ISOLATION_MODES)}, got {isolation!r}"
+            f"raftkv_isolation must be one of {', '.join(_ISOLATION_MODES)}, got {isolation_mode!r}"
         )
     config.addinivalue_line(
         "markers", f"{_NOT_ISOLATED_MARKER}: the test's clients of raftkv may use any endpoint"
@@ -105,13 +105,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
     # ``pytest_load_initial_conftests`` isn't called if this plugin is loaded by a conftest.
     _initialize_session_once(config)
-    seeds, replay, record = (config.getoption(f"--raftkv-{name}") for name in ("seeds", "replay", "record"))
-    if seeds is not None and seeds < 1:
-        raise pytest.UsageError(f"--raftkv-seeds must be at least 1, got {seeds}")
+    seed_count, replay_text, record_dir = (
+        config.getoption(f"--raftkv-{name}") for name in ("seeds", "replay", "record")
+    )
+    if seed_count is not None and seed_count < 1:
+        raise pytest.UsageError(f"--raftkv-seeds must be at least 1, got {seed_count}")
     previous_options = options.current
     try:
         options.current = options.SimulationOptions(
-            seeds, None if replay is None else options.ReplaySpec.parse(replay), record
+            seed_count, None if replay_text is None else options.ReplaySpec.parse(replay_text), record_dir
         )
     except ValueError as error:
         raise pytest.UsageError(f"--raftkv-replay: {error}") from None
@@ -122,13 +124,15 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None]:
     """Isolate a test that uses the cluster, including the setup and teardown of all its fixtures."""
     config = item.config
-    isolation = config.getini("raftkv_isolation")
+    isolation_mode = config.getini("raftkv_isolation")
 
     # A simulated test needs no isolation, because its endpoints are simulated too.
-    is_exempt = isolation == "off" or item.get_closest_marker(_NOT_ISOLATED_MARKER) or _is_simulated(item)
+    is_exempt = (
+        isolation_mode == "off" or item.get_closest_marker(_NOT_ISOLATED_MARKER) or _is_simulated(item)
+    )
     with ExitStack() as test_stack:
         config.stash[_TEST_EXIT_STACK] = None if is_exempt else test_stack
-        if is_exempt and isolation == "session":
+        if is_exempt and isolation_mode == "session":
             from raftkv.testing.isolation import suspend_isolation  # noqa: PLC0415 - slow
 
             test_stack.enter_context(suspend_isolation())

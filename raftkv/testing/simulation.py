@@ -1,6 +1,6 @@
 """The ``@simulate`` decorator, which runs a test against a simulated cluster with many seeds.
 
-Each seed yields one *run*, whose injected faults are numbered. The first failing run is *shrunk*: repeated
+Each seed yields one *run*, whose injected faults are numbered. The first failing run is *minimized*: repeated
 with fewer and fewer faults, as long as it still fails. Its report contains the *story* (a step-by-step
 account of the run) and instructions for replaying it. See docs/guide/testing.md.
 """
@@ -43,8 +43,8 @@ __all__ = ["NotSimulated", "ServiceError", "Sim", "SimulationFailed", "simulate"
 AsyncTestFunction = Callable[..., Awaitable[object]]
 
 _REPORT_WIDTH = 100
-# A story longer than ``_MAX_STEPS`` is abridged to its last steps, its first state changes (such as a process
-# going down), and the steps around each fault.
+# A longer story is abridged to its last steps, its first state changes (such as a process going down), and
+# the steps around each fault.
 _MAX_STEPS = 40
 _LAST_STEPS = 16
 _FIRST_STATE_CHANGES = 16
@@ -52,7 +52,7 @@ _STEPS_BEFORE_FAULT = 4
 _STEPS_AFTER_FAULT = 8
 # A gap of up to this many steps between those parts is shown in full, instead of being summarized.
 _MAX_SHOWN_GAP = 2
-# Hints for common mistakes, keyed by a fragment of the exception message.
+# Hints for common mistakes in tests.
 _HINTS = {
     "takes 0 positional arguments but 1": "A process gets a client: write async def worker(client).",
     "does not support the context manager": "The client is an AsyncClient: write async with.",
@@ -157,6 +157,8 @@ def _extract_sim_parameter(function: AsyncTestFunction) -> tuple[str, inspect.Si
 
 
 class _SeedRunner:
+    """Runs one test with many seeds, and minimizes and reports its first failure."""
+
     def __init__(self, test: SimTestFunction, duration_ms: float | None) -> None:
         self._test = test
         self._duration_ms = duration_ms
@@ -175,7 +177,7 @@ class _SeedRunner:
             else:
                 original_run = self._find_first_failure(count_or_replay)
                 run = original_run if original_run.failure is None else self._minimize_faults(original_run)
-        # Shrinking reruns the seed. If that didn't reproduce the failure, report the original run.
+        # Minimizing reruns the seed. If that didn't reproduce the failure, report the original run.
         is_repeatable = _get_failure_kind(run) == _get_failure_kind(original_run)
         run = run if is_repeatable else original_run
         if record_dir is not None:
@@ -193,9 +195,9 @@ class _SeedRunner:
         return error
 
     def _run_seed(
-        self, seed: int, faults: frozenset[int] | None = None, *, show_variables: bool = False
+        self, seed: int, fault_numbers: frozenset[int] | None = None, *, show_variables: bool = False
     ) -> ProgramRun:
-        """Run the test once. ``faults`` are the numbers of the faults to inject, or None for all.
+        """Run the test once, with only the given faults, or with all faults if ``fault_numbers`` is None.
 
         With ``show_variables``, the story also shows changes to the variables that the test's checked
         conditions use.
@@ -203,7 +205,7 @@ class _SeedRunner:
         # Free the previous run by collecting only the youngest generation. NB: do this before creating the
         # new run, which would otherwise be promoted to an older generation, and never be freed here.
         gc.collect(0)
-        run = ProgramRun(seed, self._duration_ms, faults, shows_variables=show_variables)
+        run = ProgramRun(seed, self._duration_ms, fault_numbers, shows_variables=show_variables)
         run.play(lambda: self._test(Sim(run)))
         return run
 
@@ -220,14 +222,14 @@ class _SeedRunner:
     def _minimize_faults(self, failed_run: ProgramRun) -> ProgramRun:
         """Return a run that fails in the same way, with as few faults as possible."""
 
-        def try_faults(faults: frozenset[int]) -> list[int] | None:
+        def try_faults(fault_numbers: frozenset[int]) -> list[int] | None:
             """Return the faults that were actually injected, or None unless the run fails in the same way."""
-            run = self._run_seed(failed_run.seed, faults)
+            run = self._run_seed(failed_run.seed, fault_numbers)
             if _get_failure_kind(run) != _get_failure_kind(failed_run):
                 return None
             return _get_injected_fault_numbers(run)
 
-        # A "busy" run exceeded the step limit. Don't shrink it, because every attempt would be slow.
+        # A "busy" run exceeded the simulator's step limit. Minimizing it would be too slow.
         if _get_failure_kind(failed_run) == "busy":
             return failed_run
         minimal_faults = frozenset(minimize_faults(_get_injected_fault_numbers(failed_run), try_faults))
@@ -280,15 +282,15 @@ def _build_abridged_story(run: ProgramRun) -> Story:
     if len(steps) <= _MAX_STEPS:
         return story
     state_changes = [index for index, step in enumerate(steps) if step.state]
-    selected = {*range(len(steps) - _LAST_STEPS, len(steps)), *state_changes[:_FIRST_STATE_CHANGES]}
+    shown_indexes = {*range(len(steps) - _LAST_STEPS, len(steps)), *state_changes[:_FIRST_STATE_CHANGES]}
     for fault in run.faults.injected:
         fault_position = sum(1 for step in steps if step.at_ms < round(fault.at_ms))
         start = max(0, fault_position - _STEPS_BEFORE_FAULT)
         end = min(len(steps), fault_position + _STEPS_AFTER_FAULT)
-        selected.update(range(start, end))
+        shown_indexes.update(range(start, end))
     story.steps = []
     gap_start = 0
-    for index in sorted(selected):
+    for index in sorted(shown_indexes):
         gap = steps[gap_start:index]
         if len(gap) > _MAX_SHOWN_GAP:
             omitted = f"… {len(gap)} more steps (record the run to see all)"

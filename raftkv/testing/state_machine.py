@@ -49,18 +49,23 @@ def check_state_machine(
         if not isinstance(command, bytes):
             raise TypeError(f"commands must be a list of bytes, but command {number} is {command!r:.200}")
         label = f"command {number} ({command!r:.200})"
-        # The messages for the three problems that the comparisons below can reveal.
-        nondeterministic = f"{label}: two fresh instances differ, so the state machine isn't deterministic"
-        incomplete = f"{label}: a round trip through snapshot() and restore() changes the state"
-        leftover_state = f"{label}: restore() doesn't replace all earlier state"
+        nondeterminism_message = (
+            f"{label}: two fresh instances differ, so the state machine isn't deterministic"
+        )
+        round_trip_message = f"{label}: a round trip through snapshot() and restore() changes the state"
+        leftover_state_message = f"{label}: restore() doesn't replace all earlier state"
 
         time_ms = 1000 * number
         result = apply_custom_command(original, time_ms, command)
         results.append(result)
-        _assert_equal(nondeterministic, "the result", result, apply_custom_command(twin, time_ms, command))
+        _assert_equal(
+            nondeterminism_message, "the result", result, apply_custom_command(twin, time_ms, command)
+        )
         snapshot = snapshot_custom_machine(original)
-        _assert_equal(nondeterministic, "the snapshot", snapshot, snapshot_custom_machine(twin))
-        _assert_equal(incomplete, "the result", result, apply_custom_command(restored, time_ms, command))
+        _assert_equal(nondeterminism_message, "the snapshot", snapshot, snapshot_custom_machine(twin))
+        _assert_equal(
+            round_trip_message, "the result", result, apply_custom_command(restored, time_ms, command)
+        )
 
         restored_snapshot = snapshot_custom_machine(restored)
         restored = factory()
@@ -69,14 +74,14 @@ def check_state_machine(
 
         # Attributes that differ even between identical runs, such as locks, can't be compared.
         state = {name: value for name, value in _get_attributes(original).items() if name not in ignore}
-        comparable = [name for name in state if _is_equal(state[name], getattr(twin, name, None))]
-        for problem, instance in ((incomplete, restored), (leftover_state, follower)):
-            for name in comparable:
+        comparable_names = [name for name in state if _is_equal(state[name], getattr(twin, name, None))]
+        for problem, instance in ((round_trip_message, restored), (leftover_state_message, follower)):
+            for name in comparable_names:
                 _assert_equal(problem, f"attribute {name!r}", state[name], getattr(instance, name, "<unset>"))
 
             # Compare snapshots only if the attributes don't cover the whole state, because a format such as
             # pickle can encode equal states differently.
-            if not state or len(comparable) < len(state):
+            if not state or len(comparable_names) < len(state):
                 _assert_equal(problem, "the snapshot", snapshot, snapshot_custom_machine(instance))
 
     # A ``MalformedResult`` means that ``apply`` raised ``ValueError``. A typo in the commands can cause this,

@@ -45,8 +45,8 @@ class RevisionGaps:
         observed_puts: The observed puts, by revision.
         unobserved_revisions: All other missing revisions, in ascending order.
         call_deadlines_s: The call deadline of each unobserved revision.
-        first_write_call_s: Per key, the earliest call of an unknown write that isn't an observed put.
-        first_delete_call_s: Per key, the earliest call of an unknown delete.
+        first_write_called_at_s: Per key, the earliest call of an unknown write that isn't an observed put.
+        first_delete_called_at_s: Per key, the earliest call of an unknown delete.
     """
 
     observed_puts: dict[int, ObservedPut]
@@ -71,15 +71,15 @@ class RevisionGaps:
 
 
 def match_missing_revisions(
-    writes: dict[int, Operation],
+    writes_by_revision: dict[int, Operation],
     completed: list[Operation],
     unknown_writes: list[Operation],
     external_revisions: Collection[int] = frozenset(),
 ) -> RevisionGaps:
     """Match missing revisions to unknown writes, or raise ``LinearizabilityViolation`` if that fails.
 
-    ``writes`` holds the completed writes by revision. ``completed`` holds all completed operations, including
-    reads; each must have a revision. ``external_revisions`` belong to writes outside this history.
+    ``writes_by_revision`` holds only completed writes. ``completed`` holds all completed operations,
+    including reads; each must have a revision. ``external_revisions`` belong to writes outside this history.
     """
     completed = sorted(completed, key=lambda op: op.revision or 0)
     revisions = [op.revision or 0 for op in completed]
@@ -93,13 +93,15 @@ def match_missing_revisions(
         return earliest_ends[bisect_left(revisions, revision)]
 
     # Step 1: collect the observed puts, and match each to an unknown write.
-    gaps = RevisionGaps(_collect_observed_puts(writes, completed, external_revisions, find_deadline_s))
+    gaps = RevisionGaps(
+        _collect_observed_puts(writes_by_revision, completed, external_revisions, find_deadline_s)
+    )
     unmatched = _exclude_observed_puts(gaps.observed_puts, unknown_writes)
 
     # Step 2: check that enough unknown writes are left for the other missing revisions.
     highest = revisions[-1] if revisions else 0
     external_count = sum(1 for revision in external_revisions if 1 <= revision <= highest)
-    gap_count = highest - len(writes) - len(gaps.observed_puts) - external_count
+    gap_count = highest - len(writes_by_revision) - len(gaps.observed_puts) - external_count
     if gap_count > len(unmatched):
         raise LinearizabilityViolation(
             f"there were responses with revisions up to {highest}, but {gap_count} of them belong to no write"
@@ -107,7 +109,7 @@ def match_missing_revisions(
             *completed[-1:],
         )
     if gap_count:
-        explained = {*writes, *gaps.observed_puts, *external_revisions}
+        explained = {*writes_by_revision, *gaps.observed_puts, *external_revisions}
         gaps.unobserved_revisions = [
             revision for revision in range(1, highest + 1) if revision not in explained
         ]
@@ -131,7 +133,7 @@ def match_missing_revisions(
 
 
 def _collect_observed_puts(
-    writes: dict[int, Operation],
+    writes_by_revision: dict[int, Operation],
     completed: list[Operation],
     external_revisions: Collection[int],
     find_deadline_s: Callable[[int], float],
@@ -140,7 +142,7 @@ def _collect_observed_puts(
     puts: dict[int, ObservedPut] = {}
     for key, item, operation in _iter_observed_items(completed):
         mod_revision = item.mod_revision
-        if mod_revision is None or mod_revision in writes:
+        if mod_revision is None or mod_revision in writes_by_revision:
             # ``revisions.py`` checks this item when it replays the completed writes.
             continue
         if mod_revision in external_revisions:
@@ -174,7 +176,9 @@ def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, It
                 yield from ((key, item, operation) for key, item in items)
 
 
-def _exclude_observed_puts(puts: dict[int, ObservedPut], unknown_writes: list[Operation]) -> list[Operation]:
+def _exclude_observed_puts(
+    observed_puts: dict[int, ObservedPut], unknown_writes: list[Operation]
+) -> list[Operation]:
     """Match each observed put to an unknown put, and return the unmatched unknown writes.
 
     Each observed put takes the latest call that meets its deadline, because the earlier calls can explain
@@ -186,10 +190,14 @@ def _exclude_observed_puts(puts: dict[int, ObservedPut], unknown_writes: list[Op
             unknown_puts_by_key[operation.action.key].append(operation)
     matched_ids: set[int] = set()
     # Puts whose value wasn't observed match any value, so they choose last.
-    revisions_with_value = sorted(revision for revision, put in puts.items() if put.item.value is not None)
-    revisions_without_value = sorted(revision for revision, put in puts.items() if put.item.value is None)
+    revisions_with_value = sorted(
+        revision for revision, put in observed_puts.items() if put.item.value is not None
+    )
+    revisions_without_value = sorted(
+        revision for revision, put in observed_puts.items() if put.item.value is None
+    )
     for revision in revisions_with_value + revisions_without_value:
-        observed = puts[revision]
+        observed = observed_puts[revision]
         candidates = unknown_puts_by_key[observed.key]
         matching_indexes = [
             index

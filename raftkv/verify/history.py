@@ -19,6 +19,8 @@ from types import MappingProxyType
 
 
 class RecordedOutcome(StrEnum):
+    """What the client learned about whether its operation took effect."""
+
     # The operation completed with a result: an applied write, a failed condition, or a read.
     OK = "ok"
     # The operation did not take effect, and never will.
@@ -201,6 +203,7 @@ class Operation:
 
     @property
     def key(self) -> bytes | None:
+        """The action's key, or None for a ``List``, which covers a range of keys."""
         return None if isinstance(self.action, List) else self.action.key
 
     @property
@@ -240,6 +243,6 @@ def split_keys_at_page_end(
     last_key, _ = result.items[-1]
     position = bisect_left(keys, last_key) if page.reverse else bisect_right(keys, last_key)
     split = min(max(start, position), end)
-    before = list(keys[start:split])
-    after = list(keys[split:end])
-    return (after, before) if page.reverse else (before, after)
+    lower_keys = list(keys[start:split])
+    upper_keys = list(keys[split:end])
+    return (upper_keys, lower_keys) if page.reverse else (lower_keys, upper_keys)

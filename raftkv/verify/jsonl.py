@@ -102,19 +102,21 @@ class _JsonFieldReader:
         return b64decode(encoded, validate=True)
 
     def reject_unknown_fields(self) -> None:
-        if extra := [name for name, value in self._fields.items() if value is not None]:
-            raise ValueError(f"{self._description} has an unknown field {extra[0]!r}")
+        if unknown_names := [name for name, value in self._fields.items() if value is not None]:
+            raise ValueError(f"{self._description} has an unknown field {unknown_names[0]!r}")
 
 
 def _parse_operation(reader: _JsonFieldReader) -> Operation:
     client = reader.pop("client", str)
-    call = float(reader.pop("call", _NUMBER))
+    called_at_s = float(reader.pop("call", _NUMBER))
     raw_outcome = reader.pop("outcome", str)
     if raw_outcome not in list(RecordedOutcome):
         raise ValueError(f"'outcome' can't be {raw_outcome!r}; it is one of {', '.join(RecordedOutcome)}")
     outcome = RecordedOutcome(raw_outcome)
     # An operation that got no response has no return time, which is represented as infinity.
-    end = float(reader.pop("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf))
+    returned_at_s = float(
+        reader.pop("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf)
+    )
     op_name = reader.pop("op", str)
     if op_name not in _ACTIONS:
         raise ValueError(f"'op' can't be {op_name!r}; it is one of {', '.join(_ACTIONS)}")
@@ -124,7 +126,7 @@ def _parse_operation(reader: _JsonFieldReader) -> Operation:
     if raw_result is not None:
         result = _parse_result(_ACTIONS[op_name], _JsonFieldReader(raw_result, "the result"))
     reader.reject_unknown_fields()
-    return Operation(client, action, call, end, outcome, result)
+    return Operation(client, action, called_at_s, returned_at_s, outcome, result)
 
 
 def _parse_result(action_type: type[Action], reader: _JsonFieldReader) -> Result:
@@ -158,10 +160,12 @@ def _parse_field(field: dataclasses.Field[Any], reader: _JsonFieldReader) -> Any
         case "Item":
             return _parse_dataclass(Item, reader) if reader.pop("found", bool) else None
     # The only remaining field is ``ListResult.items``.
-    entries = [_JsonFieldReader(entry, "an item") for entry in reader.pop(field.name, list)]
-    items = tuple((entry.pop_bytes("key"), _parse_dataclass(Item, entry)) for entry in entries)
-    for entry in entries:
-        entry.reject_unknown_fields()
+    item_readers = [_JsonFieldReader(entry, "an item") for entry in reader.pop(field.name, list)]
+    items = tuple(
+        (item_reader.pop_bytes("key"), _parse_dataclass(Item, item_reader)) for item_reader in item_readers
+    )
+    for item_reader in item_readers:
+        item_reader.reject_unknown_fields()
     return items
 
 

@@ -51,9 +51,10 @@ MAX_CACHE_BYTES = 256 * 2**20
 # The measured size of a cache entry, including its state but not its bit sets.
 _CACHE_ENTRY_BYTES = 400
 _STEPS_PER_LIMIT_CHECK = 1024
-# Iterative deepening: how many consecutive unknown writes each successive search allows. The last limit is
-# effectively infinite, so that search is exact, but legal histories rarely need it. Without the bounded
-# searches, one wrong guess about an unknown write would affect all later guesses.
+# Iterative deepening: the longest *unknown streak* (run of consecutive unknown writes) that each successive
+# search allows. The last limit is effectively infinite, so that search is exact, but legal histories rarely
+# need it. Without the bounded searches, one wrong guess about an unknown write would affect all later
+# guesses.
 _CONSECUTIVE_UNKNOWN_LIMITS = (1, 3, 1 << 30)
 
 
@@ -192,7 +193,8 @@ class _LinearizedSet(NamedTuple):
     completed_bits: int
     # Bit i is set if the i-th unknown write is linearized.
     unknown_bits: int
-    # The number of linearized operations from the revision chain.
+    # How many operations of the *revision chain* (the completed operations that have a revision, in revision
+    # order) are linearized.
     chain_position: int
 
 
@@ -331,22 +333,25 @@ class _LinearizationSearch:
             self._unlink(index)
         return True
 
-    def _can_reads_directly_follow_write(self, index: int, reads: list[int]) -> bool:
-        """Return whether no other operation must come between the one at ``index`` and its ``reads``."""
-        if not self.completed[index].has_changed_store:
+    def _can_reads_directly_follow_write(self, write_index: int, read_indexes: list[int]) -> bool:
+        """Return whether no other operation must come between a write and the reads of its value.
+
+        Always true if the operation at ``write_index`` changed nothing.
+        """
+        if not self.completed[write_index].has_changed_store:
             return True
         # Find the remaining operation with the earliest return, apart from this write and its reads.
         sentinel = len(self.completed)
-        other = self._next[sentinel]
-        while other == index or other in reads:
-            other = self._next[other]
-        return other == sentinel or all(
-            self.completed[read].call <= self.completed[other].end for read in reads
+        other_index = self._next[sentinel]
+        while other_index == write_index or other_index in read_indexes:
+            other_index = self._next[other_index]
+        return other_index == sentinel or all(
+            self.completed[index].call <= self.completed[other_index].end for index in read_indexes
         )
 
     def try_backtracking_search(self, max_unknown_streak: int) -> bool:
         """Return whether an order exists with at most ``max_unknown_streak`` consecutive unknown writes."""
-        completed_count = remaining = len(self.completed)
+        completed_count = remaining_count = len(self.completed)
         self._reset_linked_list()
         state: Hashable = self._model.initial
         cache: set[tuple[_LinearizedSet, Hashable]] = set()
@@ -355,7 +360,7 @@ class _LinearizationSearch:
         unknown_streak = 0
         iterations = 0
         candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
-        while remaining:
+        while remaining_count:
             iterations += 1
             if iterations % _STEPS_PER_LIMIT_CHECK == 0:
                 self._check_limits(len(cache))
@@ -368,7 +373,7 @@ class _LinearizationSearch:
                 index, state, linearized, unknown_streak, candidates = stack.pop()
                 if index < completed_count:
                     self._relink(index)
-                    remaining += 1
+                    remaining_count += 1
                 continue
             index, next_state = candidate
             next_linearized = self._add_to_linearized_set(linearized, index)
@@ -378,7 +383,7 @@ class _LinearizationSearch:
             stack.append(_Frame(index, state, linearized, unknown_streak, candidates))
             if index < completed_count:
                 self._unlink(index)
-                remaining -= 1
+                remaining_count -= 1
             state = next_state
             linearized = next_linearized
             unknown_streak = 0 if index < completed_count else unknown_streak + 1
@@ -435,9 +440,9 @@ class _LinearizationSearch:
         next_in_chain = (
             self._revision_chain[chain_position] if chain_position < len(self._revision_chain) else None
         )
-        earliest_return = self._get_earliest_remaining_return_s()
+        earliest_return_at_s = self._get_earliest_remaining_return_s()
         for position, write in enumerate(self.unknown_writes):
-            if write.call > earliest_return:
+            if write.call > earliest_return_at_s:
                 return
             is_linearized = linearized.unknown_bits & (1 << position)
             has_unused_equivalent = self._previous_equivalent_masks[position] & ~linearized.unknown_bits
@@ -456,12 +461,12 @@ class _LinearizationSearch:
         return math.inf if first_remaining == sentinel else self.completed[first_remaining].end
 
     def _iter_eligible_operations(self) -> Iterator[int]:
-        """Yield the index of each linked operation that was called by the earliest remaining return."""
+        """Yield the index of each remaining completed operation that is eligible to come next."""
         sentinel = len(self.completed)
         index = self._next[sentinel]
-        earliest_return = self._get_earliest_remaining_return_s()
-        while index < sentinel and self._earliest_calls_s[index] <= earliest_return:
-            if self.completed[index].call <= earliest_return:
+        earliest_return_at_s = self._get_earliest_remaining_return_s()
+        while index < sentinel and self._earliest_calls_s[index] <= earliest_return_at_s:
+            if self.completed[index].call <= earliest_return_at_s:
                 yield index
             index = self._next[index]
 

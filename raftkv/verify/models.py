@@ -43,9 +43,13 @@ class Model(Protocol):
     by_revision: bool
 
     @property
-    def initial(self) -> Hashable: ...
+    def initial(self) -> Hashable:
+        """The key's state before any operation."""
+        ...
 
-    def step(self, state: Any, operation: Operation) -> Hashable | None: ...
+    def step(self, state: Any, operation: Operation) -> Hashable | None:
+        """Return the state after ``operation``, or None if its result is impossible in ``state``."""
+        ...
 
     def leaves_room(self, state: Any, following: Operation) -> bool:
         """Return whether ``following``, the next operation by revision, can still come after ``state``."""
@@ -86,20 +90,20 @@ class Register:
 
 
 def _encode_lower_bound(revision: int) -> int:
-    """Encode "``revision`` or later" for a ``KeyState``, where exact revisions are never negative."""
+    """Encode "``revision`` or later" as a negative number. Exact revisions are never negative."""
     return -revision
 
 
-def _is_exact_revision(stored: int) -> bool:
-    return stored >= 0
+def _is_exact_revision(encoded_revision: int) -> bool:
+    return encoded_revision >= 0
 
 
-def _is_revision_compatible(stored: int, observed: int) -> bool:
-    """Return whether ``observed`` fits ``stored``, which is an exact revision or an encoded lower bound."""
-    if _is_exact_revision(stored):
-        return observed == stored
-    lower_bound = -stored
-    return observed >= lower_bound
+def _is_revision_compatible(encoded_revision: int, observed_revision: int) -> bool:
+    """Return whether an observed revision equals an exact revision, or satisfies a lower bound."""
+    if _is_exact_revision(encoded_revision):
+        return observed_revision == encoded_revision
+    lower_bound = -encoded_revision
+    return observed_revision >= lower_bound
 
 
 class KeyState(NamedTuple):
@@ -108,9 +112,11 @@ class KeyState(NamedTuple):
     ``version`` counts the key's puts. If the key doesn't exist, the version, ``create_revision`` and
     ``mod_revision`` are 0.
 
-    After an unknown write, those two revisions may be only lower bounds. For example, an unknown put that
-    follows revision 4 sets ``mod_revision`` to "5 or later". If a read then shows that the key was modified
-    at revision 7, the state is *refined* to exactly 7.
+    After an unknown write, those two revisions may be only lower bounds, which are stored negated. For
+    example, an unknown put that follows revision 4 sets ``mod_revision`` to -5, meaning "5 or later". If a
+    read then shows that the key was modified at revision 7, the state is *refined* to exactly 7.
+
+    ``min_store_revision`` is the revision that the store is known to have reached. It is never negated.
     """
 
     value: bytes
@@ -163,16 +169,16 @@ class KeyValue:
                 return _apply_read(state, result)
             case (Put() | Delete()) as write, ConditionNotMet():
                 return _apply_failed_condition(state, write.condition, result)
-            case Put(), (WriteResult() | None) as written:
+            case Put(), (WriteResult() | None) as write_result:
                 refined = _assume_condition(state, action.condition)
                 if refined is None:
                     return None
-                return _apply_put(refined, action.value, written, self._next_free_revision)
-            case Delete(), (DeleteResult() | None) as deleted:
+                return _apply_put(refined, action.value, write_result, self._next_free_revision)
+            case Delete(), (DeleteResult() | None) as delete_result:
                 refined = _assume_condition(state, action.condition)
                 if refined is None:
                     return None
-                return _apply_delete(refined, deleted, self._next_free_revision)
+                return _apply_delete(refined, delete_result, self._next_free_revision)
         raise ValueError(f"not an operation of a key-value store: {action}")
 
     def leaves_room(self, state: KeyState, following: Operation) -> bool:
@@ -262,12 +268,12 @@ def _assume_condition(state: KeyState, condition: Condition | None) -> KeyState 
         # Be lenient and leave the state unchanged, because it can't represent excluded revisions.
         return state
     # REVISION_IN: if only one of the listed revisions is possible, it is the key's exact revision.
-    possible = [
+    possible_revisions = [
         revision for revision in condition.revisions if _is_revision_compatible(state.mod_revision, revision)
     ]
-    if len(possible) == 1:
-        return _refine_mod_revision(state, possible[0], store_revision=None)
-    return state if possible else None
+    if len(possible_revisions) == 1:
+        return _refine_mod_revision(state, possible_revisions[0], store_revision=None)
+    return state if possible_revisions else None
 
 
 def _refine_mod_revision(

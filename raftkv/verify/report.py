@@ -127,8 +127,10 @@ class _TimelineLayout:
     def __init__(self, operations: list[Operation]) -> None:
         ends = {op.end for op in operations if math.isfinite(op.end) and op.outcome is RecordedOutcome.OK}
         times = sorted({op.call for op in operations} | ends)
-        step = (_BAR_COLUMNS - 1) / max(1, len(times) - 1)
-        self._column_by_time = {time_s: round(index * step) for index, time_s in enumerate(times)}
+        columns_per_event = (_BAR_COLUMNS - 1) / max(1, len(times) - 1)
+        self._column_by_time = {
+            time_s: round(index * columns_per_event) for index, time_s in enumerate(times)
+        }
 
     def column_range(self, operation: Operation) -> tuple[int, int]:
         """Return the first and last column of the operation's bar, inclusive."""
@@ -177,8 +179,8 @@ def format_result(operation: Operation) -> str:
             words = ["done", _format_labeled_number("v", version)]
         case DeleteResult(deleted, revision):
             words = ["done" if deleted else "nothing to delete"]
-        case ConditionNotMet(mod, revision):
-            words = ["refused", _format_labeled_number("mod", mod)]
+        case ConditionNotMet(mod_revision, revision):
+            words = ["refused", _format_labeled_number("mod", mod_revision)]
         case ReadResult(item, revision):
             words = ["none"] if item is None else [_format_item(item)]
         case ListResult(items, more, revision):

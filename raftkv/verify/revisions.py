@@ -60,13 +60,13 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
         if op.outcome is RecordedOutcome.OK and op.revision is None and op.has_changed_store
     ]
     try:
-        writes = _index_writes_by_revision(completed)
+        writes_by_revision = _index_writes_by_revision(completed)
         _check_real_time_order(completed)
-        for revision in writes.keys() & set(others):
+        for revision in writes_by_revision.keys() & set(others):
             reason = f"a write has revision {revision}, which is another client's"
-            raise LinearizabilityViolation(reason, writes[revision])
-        gaps = match_missing_revisions(writes, completed, unknown_writes, others)
-        _replay_and_check_responses(writes, completed, gaps)
+            raise LinearizabilityViolation(reason, writes_by_revision[revision])
+        gaps = match_missing_revisions(writes_by_revision, completed, unknown_writes, others)
+        _replay_and_check_responses(writes_by_revision, completed, gaps)
     except LinearizabilityViolation as violation:
         return violation.verdict
     return LINEARIZABLE
@@ -78,16 +78,16 @@ def _get_revision(operation: Operation) -> int:
 
 
 def _replay_and_check_responses(
-    writes: dict[int, Operation], completed: list[Operation], gaps: RevisionGaps
+    writes_by_revision: dict[int, Operation], completed: list[Operation], gaps: RevisionGaps
 ) -> None:
     """Check rule 3: replay the writes, and check each read after the last write that it should see."""
     replayer = _HistoryReplayer(gaps)
     reads = deque(sorted((op for op in completed if not op.has_changed_store), key=_get_revision))
-    for revision in sorted({*writes, *gaps.observed_puts}):
+    for revision in sorted({*writes_by_revision, *gaps.observed_puts}):
         while reads and _get_revision(reads[0]) < revision:
             replayer.check_non_mutating_operation(reads.popleft())
-        if revision in writes:
-            replayer.apply_completed_write(revision, writes[revision])
+        if revision in writes_by_revision:
+            replayer.apply_completed_write(revision, writes_by_revision[revision])
         else:
             replayer.apply_observed_put(revision)
     for operation in reads:
@@ -113,23 +113,23 @@ def _check_real_time_order(completed: list[Operation]) -> None:
     """Check rule 2 of the module docstring. Stale reads are exempt."""
     by_end = sorted(completed, key=lambda op: op.end)
     # The operation with the highest revision among those that returned before the current call.
-    highest: Operation | None = None
+    highest_returned: Operation | None = None
     position = 0
     for operation in sorted(completed, key=lambda op: op.call):
         while by_end[position].end < operation.call:
-            if highest is None or _get_revision(by_end[position]) > _get_revision(highest):
-                highest = by_end[position]
+            if highest_returned is None or _get_revision(by_end[position]) > _get_revision(highest_returned):
+                highest_returned = by_end[position]
             position += 1
-        if highest is None or operation.is_stale_read:
+        if highest_returned is None or operation.is_stale_read:
             continue
         revision = _get_revision(operation)
-        floor = _get_revision(highest)
-        if operation.has_changed_store and revision <= floor:
-            reason = f"a write has revision {revision}, but {floor} was returned before it was called"
-            raise LinearizabilityViolation(reason, highest, operation)
-        if revision < floor:
-            reason = f"a response has revision {revision}, but {floor} was returned before its call"
-            raise LinearizabilityViolation(reason, highest, operation)
+        min_revision = _get_revision(highest_returned)
+        if operation.has_changed_store and revision <= min_revision:
+            reason = f"a write has revision {revision}, but {min_revision} was returned before it was called"
+            raise LinearizabilityViolation(reason, highest_returned, operation)
+        if revision < min_revision:
+            reason = f"a response has revision {revision}, but {min_revision} was returned before its call"
+            raise LinearizabilityViolation(reason, highest_returned, operation)
 
 
 @dataclass(slots=True)
@@ -288,9 +288,11 @@ class _HistoryReplayer:
     def _get_key_state(self, key: bytes) -> _KnownKeyState:
         return self._key_states.get(key) or _KnownKeyState(item=None, known_at_revision=0, observed_by=None)
 
-    def _set_key_state(self, key: bytes, item: Item | None, revision: int, source: Operation | None) -> None:
+    def _set_key_state(
+        self, key: bytes, item: Item | None, revision: int, observed_by: Operation | None
+    ) -> None:
         existed = self._get_key_state(key).item is not None
-        self._key_states[key] = _KnownKeyState(item, revision, source)
+        self._key_states[key] = _KnownKeyState(item, revision, observed_by)
         if item is not None and not existed:
             insort(self._existing_keys, key)
         elif item is None and existed:
@@ -300,8 +302,10 @@ class _HistoryReplayer:
         self, operation: Operation, state: _KnownKeyState, reason: str
     ) -> LinearizabilityViolation:
         """Build a violation that blames ``operation``, and the operation that established ``state``."""
-        sources = [] if state.observed_by is None or state.observed_by is operation else [state.observed_by]
-        return LinearizabilityViolation(reason, *sources, operation)
+        other_culprits = (
+            [] if state.observed_by is None or state.observed_by is operation else [state.observed_by]
+        )
+        return LinearizabilityViolation(reason, *other_culprits, operation)
 
 
 def _merge_items(expected: Item | None, observed: Item | None) -> Item | None:
