@@ -87,8 +87,8 @@ def play(
         consensus: "raft", "paxos" or "mixed".
         groups: The number of groups. With more than one, the store is sharded.
         history: Whether to run a ``HistorySimulation``, which tests the on-disk history of keys and chooses
-            its own number of groups. None selects it for one in ``HISTORY_EVERY`` seeds, provided that
-            ``groups`` is 1.
+            its own number of groups. None selects it for one in ``HISTORY_SEED_INTERVAL`` seeds, provided
+            that ``groups`` is 1.
     """
     return play_and_report(_create_simulation(seed, only, consensus, groups, history))
 
@@ -109,7 +109,7 @@ def _create_simulation(
 def play_and_report(sim: AnySimulation) -> SimulationReport:
     """Run ``sim`` and return its report. An exception is caught and reported in the ``failure`` field."""
     failure = None
-    details = ""
+    traceback_text = ""
     try:
         # Runs are short enough to do without the cyclic garbage collector, which would take a tenth of their
         # time.
@@ -121,7 +121,7 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
                     cluster.close()
     except Exception as error:
         failure = f"{type(error).__name__}: {error}"
-        details = "\n\n" + traceback.format_exc().rstrip()
+        traceback_text = "\n\n" + traceback.format_exc().rstrip()
     return SimulationReport(
         seed=sim.seed,
         failure=failure,
@@ -132,7 +132,7 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
         node_count=sum(cluster.plan.size for cluster in sim.groups),
         faults=tuple(fault for cluster in sim.groups for fault in cluster.faults.injected),
         probes=sim.world.probes,
-        trace=sim.world.trace_tail + details,
+        trace=sim.world.trace_tail + traceback_text,
     )
 
 

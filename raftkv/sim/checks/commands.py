@@ -3,8 +3,9 @@
 The commands use three sets of keys: ``k0``, ``k1``, ... for ordinary values, ``n0`` and ``n1`` for counters,
 and ``r00`` to ``r29`` for *expensive* operations, which come close to the limit on one command's work.
 
-An idempotency key is either chosen by the user (``Once``), or *numbered* (``OnceForClient``): generated from
-a client's id and a sequence number.
+An idempotency key is either chosen by the user (``IdempotentCommand``), or *numbered* (``SequencedCommand``):
+generated from a client's id and a sequence number. A client *releases* a numbered key to declare that it
+won't retry the command.
 
 A value that is repeated in the argument of ``random.choice`` is meant to be drawn more often.
 """
@@ -100,7 +101,7 @@ class GeneratedCommand:
     # The command's own idempotency key. None if it has none, or deliberately reuses another command's key.
     idempotency_key: str | None = None
 
-    # Releases a numbered idempotency key, which declares that the client won't retry the command.
+    # None unless the command has a numbered idempotency key to release.
     release_idempotency_key: Callable[[], object] | None = None
 
     # Whether this is a delayed duplicate that arrives after its idempotency key was released.

@@ -177,7 +177,7 @@ class StoreModel:
         self._compacted_revision = 0
         self._next_lease_id = 1
 
-        # Copy-on-write, because ``ModelSummary`` objects share this dict.
+        # Copy-on-write, because ``ModelStateSummary`` objects share this dict.
         self._leases: dict[int, ModelLease] = {}
 
         # Every value that was ever put, to detect a put that is applied twice.
@@ -186,7 +186,7 @@ class StoreModel:
         self._work_limit = 0  # per command
         self._entry_work_used = 0
         self._budget = _UNLIMITED_BUDGET
-        self._user = ""
+        self._user = ""  # empty unless the command runs on behalf of a user
         # The command's uncommitted changes (``ABSENT`` for a deletion), and the values that it has put.
         self._pending_changes: dict[bytes, KeyVersion] = {}
         self._pending_values: list[bytes] = []
@@ -234,7 +234,7 @@ class StoreModel:
     def _revoke_lease(self, lease: int) -> int:
         """Remove a lease and its keys, and return the number of deleted keys."""
         self._leases = {lease_id: state for lease_id, state in self._leases.items() if lease_id != lease}
-        keys = sorted(key for key, version in self.keys.current.items() if version.lease == lease)
+        keys = sorted(key for key, key_state in self.keys.current.items() if key_state.lease == lease)
         self._pending_changes = dict.fromkeys(keys, ABSENT)
         self._commit_pending_changes()
         self._entry_work_used += ROW_COST * len(keys)
@@ -360,7 +360,7 @@ class StoreModel:
 
     def _remove_unused_implicit_leases(self) -> None:
         if any(state.is_implicit for state in self._leases.values()):
-            leases_in_use = {version.lease for version in self.keys.current.values()}
+            leases_in_use = {key_state.lease for key_state in self.keys.current.values()}
             self._leases = {
                 lease: state
                 for lease, state in self._leases.items()
@@ -440,7 +440,7 @@ class StoreModel:
     def _get_range(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool
     ) -> RangeResult:
-        rows = [(key, _to_item(version)) for key, version in self._read_range(start, end)]
+        rows = [(key, _to_item(key_state)) for key, key_state in self._read_range(start, end)]
         self._budget.spend_on_range_scan(ROW_COST * min(limit, len(rows)))
         if reverse:
             rows.reverse()
@@ -452,10 +452,10 @@ class StoreModel:
     def _delete_range(self, start: bytes, end: bytes | None, limit: int) -> DeleteResult:
         """Delete up to ``limit`` keys, or fewer to fit the budget. A limit of 0 means the whole range."""
         rows = self._read_range(start, end)
-        is_page = limit != 0
-        candidates = rows[:limit] if is_page else rows
-        row_leases = [version.lease for _, version in candidates]
-        delete_count = self._budget.spend_on_range_delete(row_leases, is_page=is_page)
+        is_paginated = limit != 0
+        candidates = rows[:limit] if is_paginated else rows
+        row_leases = [key_state.lease for _, key_state in candidates]
+        delete_count = self._budget.spend_on_range_delete(row_leases, is_page=is_paginated)
         for key, _ in rows[:delete_count]:
             self._remove_key(key)
         return DeleteResult(delete_count, self._current_revision, more=delete_count < len(rows))
@@ -472,17 +472,21 @@ class StoreModel:
         version = self._set_key(key, b"%d" % value, current.lease)
         return IncrementResult(value, self.keys.revision + 1, version)
 
-    def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
-        """Claim the first unclaimed job for ``lease``. If there is none, register ``waiter``, if given."""
+    def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter_name: bytes) -> ClaimResult:
+        """Claim the first unclaimed job for ``lease``.
+
+        If there is none, the result has no job, and the worker is registered as waiting, unless
+        ``waiter_name`` is empty.
+        """
         if lease not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
-        waiter_key = start + _WAITER_PREFIX + waiter
+        waiter_key = start + _WAITER_PREFIX + waiter_name
         job_key = self._find_unclaimed_job(start, end)
         if job_key is None:
-            if waiter:
+            if waiter_name:
                 self._set_key(waiter_key, b"", lease)
             return ClaimResult(None, self._current_revision)
-        if waiter and self._get_current_version(waiter_key).value is not None:
+        if waiter_name and self._get_current_version(waiter_key).value is not None:
             self._remove_key(waiter_key)
         job = self._mark_job_claimed(job_key, lease)
         return ClaimResult((job_key, job), self._current_revision)
@@ -527,7 +531,7 @@ class StoreModel:
         return _to_item(self._pending_changes[key])
 
     def _set_key(self, key: bytes, value: bytes, lease: int) -> int:
-        """Set a key, and return its new version.
+        """Add a write to the pending changes, and return the key's new version.
 
         The version increases once per revision, even if a command sets the key several times.
         """
@@ -564,7 +568,7 @@ class StoreModel:
         return self.keys.revision + 1 if self._pending_changes else self.keys.revision
 
     def _get_current_version(self, key: bytes) -> KeyVersion:
-        """Return the key's value and metadata, or ``ABSENT``. The ``version`` field counts writes."""
+        """Return the key's value and metadata, or ``ABSENT``."""
         return self._pending_changes.get(key) or self.keys.current.get(key, ABSENT)
 
     def _read_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
@@ -572,10 +576,10 @@ class StoreModel:
         self._budget.spend(len(self._pending_changes) // _PENDING_KEYS_PER_STEP)
         keys = sorted(key for key in {**self.keys.current, **self._pending_changes} if key >= start)
         rows = [(key, self._get_current_version(key)) for key in keys if end is None or key < end]
-        return [(key, version) for key, version in rows if version.value is not None]
+        return [(key, key_state) for key, key_state in rows if key_state.value is not None]
 
     def _make_rejection(self, reason: RejectionCode) -> RejectedResult:
-        return RejectedResult(reason, "", self.keys.revision)
+        return RejectedResult(reason, detail="", revision=self.keys.revision)
 
     def _make_abort_error(self, reason: RejectionCode) -> _CommandAborted:
         return _CommandAborted(self._make_rejection(reason))
@@ -593,6 +597,7 @@ class StoreModel:
         target = compare.target
         relation = compare.relation
         operand = compare.operand
+        # An ``end`` of None compares a single key, and b"" a range without an upper bound.
         if end is None:
             current = self._get_current_version(key)
             if target == CompareTarget.VALUE:
@@ -603,9 +608,9 @@ class StoreModel:
         visited = []
         # An empty range is compared like a single absent key.
         holds = bool(rows) or _is_comparison_true(ABSENT, target, relation, operand)
-        for _, version in rows:
-            visited.append(version)
-            holds = _is_comparison_true(version, target, relation, operand)
+        for _, key_state in rows:
+            visited.append(key_state)
+            holds = _is_comparison_true(key_state, target, relation, operand)
 
             # For EXISTS, the first row decides, because all other rows exist, too.
             if not holds or target == CompareTarget.EXISTS:
@@ -622,14 +627,14 @@ def _encode_receipt(job_key: bytes, job_value: bytes) -> bytes:
     return b"%d:" % len(job_key) + job_key + job_value
 
 
-def _is_comparison_true(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
+def _is_comparison_true(key_state: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
     actual: Any = {
-        CompareTarget.VALUE: version.value,
-        CompareTarget.VERSION: version.version,
-        CompareTarget.CREATE_REVISION: version.create_revision,
-        CompareTarget.MOD_REVISION: version.mod_revision,
-        CompareTarget.LEASE: version.lease,
-        CompareTarget.EXISTS: int(version.value is not None),
+        CompareTarget.VALUE: key_state.value,
+        CompareTarget.VERSION: key_state.version,
+        CompareTarget.CREATE_REVISION: key_state.create_revision,
+        CompareTarget.MOD_REVISION: key_state.mod_revision,
+        CompareTarget.LEASE: key_state.lease,
+        CompareTarget.EXISTS: int(key_state.value is not None),
     }[CompareTarget(target)]
     return actual is not None and bool(_RELATIONS[relation](actual, operand))
 
@@ -643,13 +648,13 @@ def _is_condition_met(kind: int, revisions: Sequence[int], mod_revision: int) ->
     }[ConditionKind(kind)]
 
 
-def _to_item(version: KeyVersion) -> Item:
-    assert version.value is not None
+def _to_item(key_state: KeyVersion) -> Item:
+    assert key_state.value is not None
     return Item(
-        version.value,
-        version.create_revision,
-        version.mod_revision,
-        version.version,
+        key_state.value,
+        key_state.create_revision,
+        key_state.mod_revision,
+        key_state.version,
         content_type=None,
-        lease=version.lease,
+        lease=key_state.lease,
     )

@@ -40,7 +40,7 @@ class KeyVersion(NamedTuple):
     lease: int  # the lease id, or 0 for none
 
 
-ABSENT = KeyVersion(0, None, 0, 0, 0)
+ABSENT = KeyVersion(mod_revision=0, value=None, create_revision=0, version=0, lease=0)
 
 KeyChange = tuple[int, bytes, KeyVersion, KeyVersion]
 """A change of a key: (revision, key, before, after)."""
@@ -124,14 +124,14 @@ class ClientResults(NamedTuple):
 class IdempotencyModel:
     """Stored results by idempotency key. Expiry isn't modeled, as no run lasts an hour of cluster time.
 
-    ``Once`` wraps a command with a string key, and ``OnceForClient`` wraps a command with a numbered key.
+    An ``IdempotentCommand`` has a string key, and a ``SequencedCommand`` has a numbered key.
     """
 
     def __init__(self) -> None:
-        # The results of ``Once`` commands by scoped key, oldest first.
+        # The results for string keys, oldest first, by scoped key (see ``resolve_scoped_key``).
         self.results_by_key: dict[str, ModelStoredResult] = {}
 
-        # Copy-on-write, because ``ModelSummary`` objects share this dict.
+        # Copy-on-write, because ``ModelStateSummary`` objects share this dict.
         self.clients: dict[str, ClientResults] = {}
 
     def resolve_scoped_key(self, command: Once | OnceForClient, user: str) -> str:
@@ -200,12 +200,12 @@ class ModelWorkBudget:
     - A range has a fixed cost, plus one step per 8 keys that its transaction has changed, plus a cost per row
       that it visits or returns. A range that exceeds the budget uses all of it up.
     - Outside a transaction, a single-key delete is exempt, and so is a put without a lease or TTL.
-    - A ``Batch`` is charged ``PLAIN_COST`` per command, in addition to the commands' own costs. In a batch, a
-      read of less than a KiB is exempt too.
+    - A ``BatchCommand`` is charged ``PLAIN_COST`` per command, in addition to the commands' own costs. In a
+      batch, a read of less than a KiB is exempt too.
     """
 
-    def __init__(self, steps: float) -> None:
-        self.remaining_steps = steps
+    def __init__(self, remaining_steps: float) -> None:
+        self.remaining_steps = remaining_steps
 
     def spend(self, steps: int) -> None:
         if steps > self.remaining_steps:
@@ -221,7 +221,7 @@ class ModelWorkBudget:
         """Spend the cost of deleting the rows of a range, and return the number of rows to delete.
 
         ``row_leases`` holds each row's lease id, or 0. The budget must cover the base cost of all rows. A
-        paginated delete (``is_page``) is then halved until the budget also covers the extra cost of leases.
+        paginated delete is then halved until the budget also covers the extra cost of leases.
 
         For example, 10 leased rows cost 60 steps, plus 80 for their leases. With 100 steps left, the page
         shrinks to 5 rows, which cost 70. With 50 steps left, the delete fails.

@@ -41,33 +41,35 @@ class PaxosChecker:
         # All slots up to this index have been verified as chosen.
         self._last_chosen_index = 0
 
-    def record_promise(self, acceptor: NodeId, ballot: Term) -> None:
-        self._promised_ballots[acceptor] = max(ballot, self._promised_ballots.get(acceptor, ballot))
+    def record_promise(self, acceptor_id: NodeId, ballot: Term) -> None:
+        self._promised_ballots[acceptor_id] = max(ballot, self._promised_ballots.get(acceptor_id, ballot))
 
-    def record_ack(self, acceptor: NodeId, ballot: Term, match_index: int) -> None:
+    def record_ack(self, acceptor_id: NodeId, ballot: Term, match_index: int) -> None:
         """Record that the acceptor has persisted the log of ``ballot``'s leader up to ``match_index``."""
         # Only an entry of the leader's own term counts as accepted.
         if (match_index, ballot) not in self._entries:
             return
-        last_processed = max(self._last_accepted_indexes.get((acceptor, ballot), 0), self._last_chosen_index)
-        self._last_accepted_indexes[acceptor, ballot] = max(match_index, last_processed)
+        last_processed = max(
+            self._last_accepted_indexes.get((acceptor_id, ballot), 0), self._last_chosen_index
+        )
+        self._last_accepted_indexes[acceptor_id, ballot] = max(match_index, last_processed)
         # Walk the log backwards, following each entry's link to the previous entry's term.
         entry_term: int = ballot
         for index in range(match_index, last_processed, -1):
-            self._accept_slot(acceptor, ballot, index, value=entry_term)
+            self._accept_slot(acceptor_id, ballot, index, value=entry_term)
             # The bootstrap entries aren't in ``_entries``, so the term stays the same for them.
             if (index, entry_term) in self._entries:
                 _, entry_term = self._entries[index, entry_term]
 
-    def _accept_slot(self, name: NodeId, ballot: Term, index: int, value: int) -> None:
-        acceptor = self._acceptors.setdefault((index, name), Acceptor())
-        acceptor.prepare(self._promised_ballots.get(name, Term(0)))
+    def _accept_slot(self, acceptor_id: NodeId, ballot: Term, index: int, value: int) -> None:
+        acceptor = self._acceptors.setdefault((index, acceptor_id), Acceptor())
+        acceptor.prepare(self._promised_ballots.get(acceptor_id, Term(0)))
         if not acceptor.accept(ballot, value):
             raise InvariantViolation(
-                f"paxos: {name} accepts {index} in {ballot} after {acceptor.promised_ballot}"
+                f"paxos: {acceptor_id} accepts {index} in {ballot} after {acceptor.promised_ballot}"
             )
         self._learners.setdefault(index, PaxosLearner()).record_acceptance(
-            name, AcceptedProposal(ballot, value)
+            acceptor_id, AcceptedProposal(ballot, value)
         )
         self._world.probes["slot accepted"] += 1
 

@@ -51,12 +51,16 @@ class ResponseChecker:
     """A checker for the responses to ``CommandGenerator``'s commands, and for reads of old revisions."""
 
     def __init__(
-        self, world: SimWorld, plan: SimulationPlan, reference: ReferenceChecker, commands: CommandGenerator
+        self,
+        world: SimWorld,
+        plan: SimulationPlan,
+        reference: ReferenceChecker,
+        command_generator: CommandGenerator,
     ) -> None:
         self._world = world
         self._plan = plan
         self._reference = reference
-        self._command_generator = commands
+        self._command_generator = command_generator
 
         # The earliest time at which each lease may expire.
         self._earliest_expiry_ms: dict[int, float] = {}
@@ -133,7 +137,7 @@ class ResponseChecker:
             return
         lease = result.lease
         self._command_generator.recent_leases.append(lease)
-        # Clients grant ``REUSED_LEASE`` repeatedly, so that id doesn't identify a single lease.
+        # Clients grant ``REUSED_LEASE_ID`` repeatedly, so that id doesn't identify a single lease.
         if lease != REUSED_LEASE:
             # A lease must last for its TTL from the time of the request, as measured by the fastest clock.
             until_ms = command.first_sent_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
@@ -147,10 +151,12 @@ class ResponseChecker:
         self._check_no_early_expiry(lease)
 
     def _check_no_early_expiry(self, lease: int) -> None:
-        expired_ms = self._expired_at_ms.get(lease)
+        expired_at_ms = self._expired_at_ms.get(lease)
         until_ms = self._earliest_expiry_ms.get(lease)
-        if expired_ms is not None and until_ms is not None and expired_ms < until_ms:
-            raise InvariantViolation(f"lease {lease} ended at {expired_ms:.0f} ms, before {until_ms:.0f} ms")
+        if expired_at_ms is not None and until_ms is not None and expired_at_ms < until_ms:
+            raise InvariantViolation(
+                f"lease {lease} ended at {expired_at_ms:.0f} ms, before {until_ms:.0f} ms"
+            )
 
     def check_historical_read(self, machine: KvMachine) -> None:
         """Read a key and a range at a random recent revision, and compare the results with the model."""

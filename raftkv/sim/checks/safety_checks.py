@@ -51,7 +51,8 @@ from raftkv.sim.world.durable import DurableState, get_log_end
 from raftkv.sim.world.world import SimWorld
 from raftkv.storage.identity import NodeIdentity
 
-# Votes and acknowledgements, which a node may send only after persisting the state that they promise.
+# Votes (including a candidate's vote for itself) and acknowledgements, which a node may send only after
+# persisting the state that they promise.
 PROMISE_MESSAGES = messages.AppendEntriesReply | messages.RequestVote | messages.RequestVoteReply
 
 _NO_BYTE_LIMIT = 1 << 62
@@ -117,9 +118,9 @@ class SafetyChecker:
     @property
     def membership(self) -> Membership:
         """The last committed membership."""
-        configs = (entry for entry in reversed(self.committed) if entry.kind is EntryKind.CONFIG)
-        last = next(configs, None)
-        return self._initial_membership if last is None else decode_membership(last.data)
+        config_entries = (entry for entry in reversed(self.committed) if entry.kind is EntryKind.CONFIG)
+        last_config = next(config_entries, None)
+        return self._initial_membership if last_config is None else decode_membership(last_config.data)
 
     def discard_votes(self, name: NodeId) -> None:
         """Discard the votes of a removed node, because a node added later under ``name`` is a new voter."""
@@ -422,26 +423,26 @@ class SafetyChecker:
             if isinstance(message, PROMISE_MESSAGES) and not is_rejected_vote:
                 self._check_vote_or_ack_persisted(sender, envelope)
 
-    def _check_vote_or_ack_persisted(self, sender: NodeId, promise: messages.Envelope) -> None:
+    def _check_vote_or_ack_persisted(self, sender: NodeId, envelope: messages.Envelope) -> None:
         durable = self._disks[sender]
-        message = promise.message
-        term = promise.term
+        message = envelope.message
+        term = envelope.term
         on_disk = durable.hard_state
         if on_disk.current_term < term:
             raise InvariantViolation(f"{sender} promises in term {term}, but its disk has {on_disk}")
         # A disk write batches several turns, so the disk may be ahead of the message, even in a later term.
-        same_term = on_disk.current_term == term
+        is_same_term = on_disk.current_term == term
         match message:
             case messages.AppendEntriesReply():
                 self._paxos_checker.record_ack(sender, term, message.match_index)
-                if same_term and message.match_index > len(durable.entries):
+                if is_same_term and message.match_index > len(durable.entries):
                     raise InvariantViolation(
                         f"{sender} acknowledges {message.match_index}, which isn't on disk"
                     )
             case messages.RequestVote():
                 last_entry = durable.entries[-1] if durable.entries else None
                 durable_log_end = (last_entry.term, last_entry.index) if last_entry else (0, 0)
-                if same_term and durable_log_end < (message.last_log_term, message.last_log_index):
+                if is_same_term and durable_log_end < (message.last_log_term, message.last_log_index):
                     raise InvariantViolation(f"{sender} is a candidate with a log that its disk doesn't have")
                 self._check_vote(term, sender, sender, on_disk)
                 transfer_targets = self._timeout_now_targets.get(Term(term - 1), ())
@@ -449,7 +450,7 @@ class SafetyChecker:
                     raise InvariantViolation(f"transfer: no leader asked {sender} to lead term {term}")
             case _:
                 # A granted ``RequestVoteReply``.
-                self._check_vote(term, sender, promise.receiver, on_disk)
+                self._check_vote(term, sender, envelope.receiver, on_disk)
 
     def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
         """Check that ``voter`` votes for only one candidate per term, and has persisted the vote."""
@@ -461,8 +462,10 @@ class SafetyChecker:
             raise InvariantViolation(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
 
 
-def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, disk: DurableState) -> None:
-    """Check that a transfer target's ``disk`` has the leader's ``last`` entry (Raft thesis, section 3.10).
+def check_transfer_target(
+    timeout_now: messages.Envelope, last_entry: SnapshotMeta, disk: DurableState
+) -> None:
+    """Check that a transfer target's ``disk`` has the leader's ``last_entry`` (Raft thesis, section 3.10).
 
     There are two exceptions, because the sender's knowledge may be out of date:
 
@@ -472,9 +475,9 @@ def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, di
     """
     if disk.is_replaced:
         return
-    if disk.hard_state.current_term <= timeout_now.term and not disk.has_entry(last):
+    if disk.hard_state.current_term <= timeout_now.term and not disk.has_entry(last_entry):
         raise InvariantViolation(
-            f"transfer: {timeout_now.receiver} is the target, but lacks entry {last.index}"
+            f"transfer: {timeout_now.receiver} is the target, but lacks entry {last_entry.index}"
         )
 
 

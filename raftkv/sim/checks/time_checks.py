@@ -9,6 +9,9 @@ The invariants of cluster time are explained in ``consensus/clock.py``:
 - Between two points at which a leader is able to commit, it advances by at most one election timeout.
 - A new leader continues from the latest cluster time known to itself or to a node that voted for it.
 
+A *grant*, or vote lease, is a voter's promise not to elect another leader for a while. Grants from a majority
+form the *leader lease*, during which the leader serves reads without contacting the voters.
+
 The main invariant of leader leases is that no node leads a later term while another node holds a lease. A
 violation shows only if an election happens at exactly the wrong time, so the preconditions are checked too:
 
@@ -29,7 +32,7 @@ from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import Index, InvariantViolation, NodeId, Term
 from raftkv.sim.checks.safety_checks import SafetyChecker
 
-# Tolerance for comparing cluster times, which are whole milliseconds.
+# Cluster times are rounded to whole milliseconds.
 SLACK_MS = 2.0
 # Tolerance for floating-point errors in conversions between clocks.
 ROUNDING_MS = 1e-6
@@ -182,11 +185,7 @@ class ClusterTimeChecker:
 def check_leader_lease(
     leader: ClockedServer, node: ConsensusNode, role: Leader, checks: SafetyChecker
 ) -> None:
-    """Check the leader lease. Called when ``leader`` may have received a grant or may confirm a read.
-
-    A *grant*, or vote lease, is a voter's promise not to elect another leader for a while. Grants from a
-    majority form the leader lease, during which the leader serves reads without contacting the voters.
-    """
+    """Check the leader lease. Called when ``leader`` may have received a grant or may confirm a read."""
     servers = leader.servers
     clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
@@ -211,14 +210,14 @@ def check_leader_lease(
             fail(f"{other.name} leads term {other.consensus.current_term}")
 
 
-def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_ms: float) -> None:
+def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_at_ms: float) -> None:
     """Check that ``voter`` honors its lease grant for as long as ``leader`` relies on it.
 
     A voter that is down is skipped: it can't vote, and it honors the grant after a restart.
     """
     if voter.consensus is None:
         return
-    relied_on_until_ms = leader.to_world_ms(expires_ms)
+    relied_on_until_ms = leader.to_world_ms(expires_at_ms)
     excess_ms = relied_on_until_ms - voter.to_world_ms(voter.consensus.vote_lease_expires_ms)
     if excess_ms > ROUNDING_MS:
         raise InvariantViolation(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")

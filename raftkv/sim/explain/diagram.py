@@ -1,6 +1,7 @@
-"""Rendering of a story (the recorded steps of a simulation) as a sequence diagram for the terminal.
+"""Rendering of a story (the recorded events of a simulation) as a sequence diagram for the terminal.
 
-Each node or process has a vertical line, called a *lane*. Time runs from top to bottom.
+Each node or process has a vertical line, called a *lane*. Time runs from top to bottom. A "log" row shows the
+term of each entry in each node's log.
 
 ::
 
@@ -22,7 +23,7 @@ from rich.text import Text
 
 from raftkv.sim.world.story import LogView, Story, StoryStep
 
-TIME_WIDTH = 5  # minimum, in characters
+TIME_WIDTH = 5  # in characters
 
 # The total width of all lanes in a diagram that shows logs, in characters.
 LANES_WIDTH = 30
@@ -51,7 +52,7 @@ def render_story(story: Story, console: Console) -> str:
 
 
 class SequenceDiagram:
-    """The layout of a story as a table of times, lanes and captions, for ``width`` terminal columns."""
+    """Lays out a story as a table of times, lanes and captions, for ``width`` terminal columns."""
 
     def __init__(self, story: Story, width: int) -> None:
         self._story = story
@@ -63,9 +64,9 @@ class SequenceDiagram:
         for lane in story.lanes:
             self._lane_columns[lane] = len(self._header)
             self._header += f"{lane} ".ljust(self._lane_width or _MIN_LANE_WIDTH)
-        # The state of each lane, such as "down", as of the last rendered step.
+        # The state of each lane, such as "down", as of the last rendered event.
         self._lane_states: dict[str, str] = {}
-        self._shows_seconds = any(step.at_ms >= 1000 for step in story.steps) and not story.first_logs
+        self._shows_seconds = any(event.at_ms >= 1000 for event in story.steps) and not story.first_logs
         time_width = max(TIME_WIDTH, len(self._format_time(story.end_ms)))
         self._is_wide = width >= time_width + 1 + len(self._header) + TEXT_WIDTH
         self._grid = Table.grid(padding=(0, 1, 0, 0))
@@ -80,13 +81,13 @@ class SequenceDiagram:
         self._add_row("s" if self._shows_seconds else "ms", Text(self._header, style="bold"))
         if logs:
             self._add_row("log", self._render_logs(logs))
-        for step in story.steps:
-            if step.logs != logs:
-                logs = step.logs
+        for event in story.steps:
+            if event.logs != logs:
+                logs = event.logs
                 self._add_row("log", self._render_logs(logs))
-            self._add_row(self._format_time(step.at_ms), self._render_arrows(step), _render_caption(step))
-            if step.state:
-                self._lane_states[step.node] = step.state
+            self._add_row(self._format_time(event.at_ms), self._render_arrows(event), _render_caption(event))
+            if event.state:
+                self._lane_states[event.node] = event.state
         if logs != story.last_logs:
             self._add_row("log", self._render_logs(story.last_logs))
         if story.omitted_steps:
@@ -119,21 +120,21 @@ class SequenceDiagram:
             line.append(" " * (self._lane_width - len(terms)))
         return line
 
-    def _render_arrows(self, step: StoryStep) -> Text:
-        """Render the lanes for one step, with arrows for the requests or replies of ``step.node``.
+    def _render_arrows(self, event: StoryStep) -> Text:
+        """Render the lanes for one event, with arrows for the requests or replies of ``event.node``.
 
-        ``step.others`` holds the peers that the node exchanges messages with, and is empty for a local event.
-        ``step.node`` is empty for an event that concerns no particular node.
+        ``event.others`` holds the peers that the node exchanges messages with, and is empty for a local
+        event. ``event.node`` is empty for an event that concerns no particular node.
         """
         cells = [" "] * len(self._header)
         for node, column in self._lane_columns.items():
             cells[column] = LANE_SYMBOLS.get(self._lane_states.get(node, ""), "│")
-        if not step.node:
+        if not event.node:
             return Text("".join(cells), style="dim cyan")
-        node_column = self._lane_columns[step.node]
-        endpoints = [node_column, *(self._lane_columns[other] for other in step.others)]
+        node_column = self._lane_columns[event.node]
+        endpoints = [node_column, *(self._lane_columns[other] for other in event.others)]
         cells[min(endpoints) : max(endpoints)] = "─" * (max(endpoints) - min(endpoints))
-        for other, accepted in step.others.items():
+        for other, accepted in event.others.items():
             other_column = self._lane_columns[other]
             # None marks an outgoing request. True and False mark a reply that accepts or rejects.
             if accepted is None:
@@ -144,17 +145,17 @@ class SequenceDiagram:
                     cells[node_column - 1] = "▶"
                 else:
                     cells[node_column + 1] = "◀"
-        cells[node_column] = "●" if step.others else EVENT_SYMBOLS.get(step.state, "★")
+        cells[node_column] = "●" if event.others else EVENT_SYMBOLS.get(event.state, "★")
         line = Text("".join(cells), style="cyan")
         for symbol, style in STYLES.items():
             line.highlight_words([symbol], style)
         return line
 
 
-def _render_caption(step: StoryStep) -> Text:
-    if not step.others:
-        return Text(step.text, style="bold")
-    is_request = None in step.others.values()
-    if step.message and is_request:
-        return Text.assemble((f"{step.message}: ", "cyan"), step.text)
-    return Text(step.text)
+def _render_caption(event: StoryStep) -> Text:
+    if not event.others:
+        return Text(event.text, style="bold")
+    is_request = None in event.others.values()
+    if event.message and is_request:
+        return Text.assemble((f"{event.message}: ", "cyan"), event.text)
+    return Text(event.text)

@@ -86,16 +86,18 @@ class LockstepCluster:
         )
 
     def run(self, duration_ms: int, until: Callable[[], bool] = lambda: False) -> None:
-        end_ms = self._now_ms + duration_ms
-        next_ms = self._now_ms + 1
-        while self._now_ms < end_ms and not until():
-            self._now_ms = min(next_ms, end_ms)
+        end_at_ms = self._now_ms + duration_ms
+        next_step_at_ms = self._now_ms + 1
+        while self._now_ms < end_at_ms and not until():
+            self._now_ms = min(next_step_at_ms, end_at_ms)
             self._step()
             self._recorder.record_tick(self._now_ms, self._messages_in_flight)
-            next_ms = self._now_ms + 1
+            next_step_at_ms = self._now_ms + 1
             # While nothing is in flight, skip ahead to the next timer.
             if not self._messages_in_flight and not self._pending_writes:
-                next_ms = max(next_ms, ceil(min(node.next_tick_due_ms for node in self._nodes.values())))
+                next_step_at_ms = max(
+                    next_step_at_ms, ceil(min(node.next_tick_due_ms for node in self._nodes.values()))
+                )
 
     def _step(self) -> None:
         """Deliver the last millisecond's messages, complete its writes, and collect each node's output."""
@@ -106,8 +108,7 @@ class LockstepCluster:
                 self._nodes[envelope.receiver].set_time(self._now_ms)
                 self._nodes[envelope.receiver].step(envelope)
         for node, ready in written:
-            # ``promises`` are votes and acknowledgements, which must wait for the write. ``mark`` tells the
-            # node which write has completed.
+            # Votes and acknowledgements had to wait for the write.
             self._send(ready.promises)
             if ready.write is not None:
                 node.on_persisted(ready.mark)

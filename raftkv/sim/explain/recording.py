@@ -1,9 +1,9 @@
 """Recording of a cluster's activity as a short story, for readers who are learning the protocol.
 
-A *story* is a list of steps that is shown as a sequence diagram, with one *lane* per node.
+A *story* is a list of events that is shown as a sequence diagram, with one *lane* per node.
 
-To keep the story short, a request sent to several nodes is a single step, and so are their replies.
-Heartbeats are only counted, and steps that repeat an earlier step are omitted.
+To keep the story short, a request sent to several nodes is a single event, and so are their replies.
+Heartbeats are only counted, and events that repeat an earlier event are omitted.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class ProtocolRecorder:
         return self._recording
 
     def record_event(self, node: ConsensusNode, description: str) -> None:
-        """Add a step whose text is the node's name followed by ``description``, such as "is killed"."""
+        """Add an event whose text is the node's name followed by ``description``, such as "is killed"."""
         nodes = self._nodes
         self._leader = find_leader(nodes)
         name = node.node_id
@@ -90,22 +90,22 @@ class ProtocolRecorder:
             recording.bytes += len(encode_envelopes([envelope]))
             if isinstance(message, messages.AppendEntries | messages.Promise):
                 recording.entries += len(message.entries)
-        for step in _build_message_steps(now_ms - self._started_ms, nodes, sent):
-            self._add_step_unless_repeated(step)
+        for event in _build_message_steps(now_ms - self._started_ms, nodes, sent):
+            self._add_step_unless_repeated(event)
         if self._leader is not None and self._leader.commit_index > self._commit_index:
             self._commit_index = self._leader.commit_index
             self.record_event(self._leader, f"commits entry {self._commit_index}: a majority has it on disk.")
 
-    def _add_step_unless_repeated(self, step: StoryStep) -> None:
-        if any(_make_dedup_key(step) == _make_dedup_key(earlier) for earlier in self._recording.steps):
+    def _add_step_unless_repeated(self, event: StoryStep) -> None:
+        if any(_make_dedup_key(event) == _make_dedup_key(earlier) for earlier in self._recording.steps):
             self._recording.omitted_steps += 1
         else:
-            self._recording.steps.append(step)
+            self._recording.steps.append(event)
 
 
-def _make_dedup_key(step: StoryStep) -> tuple[object, ...]:
-    """Return a key that is equal for steps that differ only in time, or in nodes with identical logs."""
-    return step.text, step.message, list(step.others.values()), step.logs.get(step.node)
+def _make_dedup_key(event: StoryStep) -> tuple[object, ...]:
+    """Return a key that is equal for events that differ only in time, or in nodes with identical logs."""
+    return event.text, event.message, list(event.others.values()), event.logs.get(event.node)
 
 
 def find_leader(nodes: NodesById) -> ConsensusNode | None:
@@ -124,34 +124,41 @@ def capture_logs(nodes: NodesById) -> dict[str, LogView]:
 
 
 def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope]) -> list[StoryStep]:
-    """Group simultaneously sent messages into one step per requesting node and message type."""
+    """Group simultaneously sent messages into one event per requesting node and message type."""
     groups: dict[tuple[NodeId, type], list[Envelope]] = {}
     for envelope in sent:
         if not isinstance(envelope.message, messages.Heartbeat | messages.HeartbeatReply):
             is_request = _classify_reply(envelope.message) is None
             requester = envelope.sender if is_request else envelope.receiver
             groups.setdefault((requester, type(envelope.message)), []).append(envelope)
-    steps = []
+    events = []
     for (requester, message_type), group in groups.items():
         # The distinct descriptions, in order.
         texts = list(dict.fromkeys(_describe_message(envelope, nodes) for envelope in group))
         # For each peer: whether it accepted, or None if the message is a request.
-        others: dict[str, bool | None] = {}
+        verdicts_by_peer: dict[str, bool | None] = {}
         for envelope in group:
             peer = envelope.receiver if envelope.sender == requester else envelope.sender
-            others[peer] = _classify_reply(envelope.message)
+            verdicts_by_peer[peer] = _classify_reply(envelope.message)
         if issubclass(message_type, messages.PreVoteReply | messages.RequestVoteReply):
             voters = len(nodes[requester].membership.voters)
 
             # The candidate votes for itself.
-            votes = 1 + list(others.values()).count(True)
+            votes = 1 + list(verdicts_by_peer.values()).count(True)
             texts.append(
                 f"{votes} of {voters} votes: {'a' if votes >= majority_size(voters) else 'no'} majority."
             )
-        steps.append(
-            StoryStep(at_ms, requester, " ".join(texts), capture_logs(nodes), message_type.__name__, others)
+        events.append(
+            StoryStep(
+                at_ms,
+                requester,
+                " ".join(texts),
+                capture_logs(nodes),
+                message_type.__name__,
+                verdicts_by_peer,
+            )
         )
-    return steps
+    return events
 
 
 def _classify_reply(message: messages.Message) -> bool | None:
@@ -186,8 +193,6 @@ def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
         case messages.PreVoteReply() | messages.RequestVoteReply():
             candidate_log = nodes[envelope.receiver].log
             voter_log = nodes[envelope.sender].log
-            # ``is_candidate_up_to_date`` tests whether the given log end is at least as recent as the
-            # voter's.
             is_behind = not voter_log.is_candidate_up_to_date(
                 candidate_log.last_index, candidate_log.last_term
             )

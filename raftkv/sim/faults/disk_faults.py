@@ -1,8 +1,8 @@
 """Disk faults, and failures while a snapshot is written or transferred.
 
 Each ``inject_<kind>`` method starts one kind of fault, or raises ``FaultNotApplicable``. Most durations are
-based on ``plan.outage_ms``, the mean length of a temporary fault. Values repeated in a ``choice`` are
-weights.
+based on ``plan.outage_ms``, the mean length of a temporary fault. A value is repeated in a ``choice`` to make
+it more likely.
 
 Durable data is corrupted on fewer than half of the nodes, so the cluster can always recover.
 """
@@ -19,10 +19,10 @@ from raftkv.sim.world.files import TornWriteMode
 from raftkv.sim.world.network import Link
 from raftkv.storage.record import COMMIT_RECORD_BYTES
 
-# Choices for the free space of a full disk. All of them are less than a leader needs.
+# All of these are less than the free space that a leader needs.
 FULL_DISK_FREE_BYTES = (0, 1_000, 100_000, 1_000_000)
 
-# Choices for the free space of a "tight" disk, which is small enough for the log of one run to fill it.
+# A "tight" disk has so little free space that the log of one run can fill it.
 TIGHT_DISK_FREE_BYTES = (3_000, 10_000, 50_000)
 
 
@@ -37,7 +37,6 @@ class DiskFaults:
         self._count_lost_disks = count_lost_disks
         self._snapshots_fail_until_ms = float("-inf")
 
-        # The probability of a failure after each step of taking a snapshot.
         self._snapshot_failure_rate = 0.0
 
         # For each stopping server, a callback that corrupts its log once it has stopped.
@@ -100,7 +99,7 @@ class DiskFaults:
             server.kill()
 
     def _try_flip_bit(self, server: SimServer, suffix: str | None = None) -> bool:
-        """Flip a bit of synced data if ``_can_corrupt`` allows it, and return whether a bit was flipped.
+        """Flip a bit of synced data if that is safe for the cluster, and return whether a bit was flipped.
 
         ``suffix`` selects the preferred type of file, ".log" or ".snap". Afterwards, the node must
         refuse to start, repair the corruption, or fall back to an older snapshot.
@@ -235,7 +234,7 @@ class DiskFaults:
             server.take_snapshot()
 
     def _maybe_corrupt_snapshot_and_reconnect(self, cut_links: list[Link]) -> None:
-        """Reconnect a lagging follower, sometimes after corrupting the leader's snapshot it may need."""
+        """Reconnect a lagging follower. Sometimes first corrupt the snapshot that it may be sent."""
         if self._injector.random.random() < 0.6:
             for server in self._injector.current_leaders():
                 self._try_flip_bit(server, suffix=".snap")

@@ -2,7 +2,7 @@
 
 This may also happen while all nodes are down. The other members must reject the node, and no acknowledged
 write may be lost. A majority of the disks always stays intact. A server with a replaced disk has
-``has_replaced_disk`` set, and also ``has_foreign_disk`` if every member can detect the replacement.
+``has_replaced_disk`` set, and also ``has_detectably_replaced_disk`` if every member can detect it.
 
 An older copy is restored only in the two cases in which it can be detected (docs/reference/guarantees.md,
 "What raftkv doesn't guarantee"):
@@ -40,12 +40,12 @@ from raftkv.sim.world.network import Link
 class DiskReplacementFaults:
     """Faults that wipe a disk or restore an old copy, including disk loss during bootstrap."""
 
-    def __init__(self, injector: FaultInjector, operator: MemberReplacer) -> None:
+    def __init__(self, injector: FaultInjector, member_replacer: MemberReplacer) -> None:
         self._injector = injector
         self._world = injector.world
         self._plan = injector.plan
         self._network = injector.network
-        self.operator = operator
+        self.operator = member_replacer
         # When the first initial member created its log, and thereby the cluster.
         self._cluster_created_at_ms: float | None = None
 
@@ -66,7 +66,7 @@ class DiskReplacementFaults:
         self._replace_disk(server, disk=None, description="an empty disk", is_foreign=True)
         if is_before_bootstrap:
             # Assume that the member hasn't been queried yet, and can join. If the cluster rejects it after
-            # all, ``handle_rejection_if_justified`` marks its disk as replaced again.
+            # all, ``handle_join_rejection_if_expected`` marks its disk as replaced again.
             server.has_replaced_disk = server.has_foreign_disk = False
             self._wiped_at_ms[server.name] = self._world.now_ms
 
@@ -74,19 +74,19 @@ class DiskReplacementFaults:
         """Return whether a majority of the disks would stay intact if ``server`` lost its disk."""
         if self._plan.replaces_members:
             # The cluster has one member fewer during a replacement.
-            max_lost = 1
+            max_lost_disks = 1
         elif self._plan.spare_count:
             # Plans with spare servers force random membership changes, after which any disk may be essential.
-            max_lost = 0
+            max_lost_disks = 0
         else:
-            max_lost = (self._plan.size - 1) // 2
+            max_lost_disks = (self._plan.size - 1) // 2
         if not self._cluster_exists():
             # A single node has nothing to lose before bootstrap.
-            return self._plan.size == 1 or len(self._find_wiped_during_bootstrap()) < max_lost
+            return self._plan.size == 1 or len(self._find_wiped_during_bootstrap()) < max_lost_disks
         return (
             self.operator.server_being_replaced is None
             and not server.has_lost_data
-            and self.count_lost_disks() < max_lost
+            and self.count_lost_disks() < max_lost_disks
         )
 
     def count_lost_disks(self) -> int:
@@ -111,7 +111,7 @@ class DiskReplacementFaults:
     ) -> None:
         """Kill ``server`` and replace its disk with ``disk``, or with an empty disk if that is None.
 
-        If the plan has an operator who ``replaces_members``, also start to remove and re-add the member.
+        If ``plan.replaces_members`` is set, also start to remove and re-add the member.
         """
         server.kill()
         self._world.trace(f"{server.name} gets {description}")
@@ -184,7 +184,7 @@ class DiskReplacementFaults:
             self._injector.restart_if_down(server)
 
     def handle_rejection_if_justified(self, server: SimServer) -> bool:
-        """Handle the cluster's rejection of the initial member ``server``. Return False if it is unjustified.
+        """Handle the rejection of the initial member ``server``, and return whether it was expected.
 
         There are two valid reasons:
 
@@ -208,8 +208,8 @@ class DiskReplacementFaults:
 
     def _find_wiped_during_bootstrap(self) -> list[SimServer]:
         """Return the unjoined members that may have been wiped after they responded to a bootstrap query."""
-        # A response can't be older than ``TIMEOUT_S``, the timeout of the bootstrap queries.
-        earliest_query_ms = (self._cluster_created_at_ms or self._world.now_ms) - TIMEOUT_S * 1000
+        # A response can't be older than the timeout of its query.
+        earliest_query_at_ms = (self._cluster_created_at_ms or self._world.now_ms) - TIMEOUT_S * 1000
         unjoined = [
             server
             for server in self._injector.servers
@@ -218,11 +218,11 @@ class DiskReplacementFaults:
         return [
             server
             for server in unjoined
-            if self._wiped_at_ms.get(server.name, -math.inf) >= earliest_query_ms
+            if self._wiped_at_ms.get(server.name, -math.inf) >= earliest_query_at_ms
         ]
 
     def inject_restore_old_disk(self) -> None:
-        """Copy a disk now, and restore the copy once the other members can detect that it is outdated.
+        """Copy a disk now, and restore the copy once the other members can detect that it is stale.
 
         In half of the cases, also kill the node, so that it restarts with a later incarnation.
         """
@@ -261,8 +261,8 @@ class DiskReplacementFaults:
 
     def _can_all_detect_stale_copy(self, server: SimServer, copy: DurableState) -> bool:
         """Return whether all logs register a later incarnation than ``copy``, or another data directory."""
-        # The membership entry that made the copy outdated.
-        outdated_by: Entry | None = None
+        # The membership entry that made the copy stale, or None while the copy is acceptable.
+        superseding_entry: Entry | None = None
         # ``committed`` is the cluster's current committed log, which all disks and copies share.
         for entry in copy.committed:
             if entry.kind is EntryKind.CONFIG:
@@ -271,11 +271,13 @@ class DiskReplacementFaults:
                     registered.directory == copy.directory_id and registered.number <= copy.incarnation
                 )
                 if is_copy_acceptable:
-                    outdated_by = None
-                elif outdated_by is None:
-                    outdated_by = entry
+                    superseding_entry = None
+                elif superseding_entry is None:
+                    superseding_entry = entry
         members = [member for member in self._injector.servers if not member.has_foreign_disk]
-        return outdated_by is not None and all(member.durable.has_entry(outdated_by) for member in members)
+        return superseding_entry is not None and all(
+            member.durable.has_entry(superseding_entry) for member in members
+        )
 
     def _can_leader_detect_stale_copy(self, server: SimServer, copy: DurableState) -> bool:
         """Return whether a leader knows that ``server`` acknowledged committed entries that ``copy`` lacks.

@@ -15,7 +15,6 @@ from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import TOTAL_BYTES
 
-# Choices for how far a clock is set away from true time.
 _JUMPS_MS = (3_000.0, 15_000.0, 30_000.0, 3_600_000.0)
 _PAGE_BYTES = 4096
 
@@ -125,8 +124,8 @@ class HistoryFaults:
         self._injector.slow_down_disk(server, fsync_delay_ms=100.0)
         self._schedule_recovery(partial(setattr, server.archive, "wakeup_delay_ms", 0.0))
 
-    def _schedule_recovery(self, recover: Callable[[], object]) -> None:
-        self._injector.call_later(self._injector.random.uniform(1_000, 6_000), recover)
+    def _schedule_recovery(self, end_fault: Callable[[], object]) -> None:
+        self._injector.call_later(self._injector.random.uniform(1_000, 6_000), end_fault)
 
     def inject_miss_changes(self) -> None:
         """Partition a follower until the other nodes have discarded the entries that it lacks."""

@@ -27,16 +27,16 @@ def format_links(links: Iterable[Link]) -> str:
 class FaultInjector:
     """Access to a simulated cluster, with the operations from which faults are composed."""
 
-    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: ClusterContext, servers_by_name: Mapping[NodeId, SimServer]) -> None:
         self.world = context.world
 
         # The scheduler swaps in a fault's own random generator while it injects that fault.
         self.random = context.world.random
         self.plan = context.plan
         self.network = context.network
-        self.servers_by_name = servers
-        self.servers = list(servers.values())
-        self.server_names = list(servers)
+        self.servers_by_name = servers_by_name
+        self.servers = list(servers_by_name.values())
+        self.server_names = list(servers_by_name)
         self.is_stopped = False
 
     def call_later(self, delay_ms: float, callback: Callable[[], object]) -> None:
@@ -134,7 +134,7 @@ class FaultInjector:
         A random subset of the receivers is notified of the broken connection.
         """
         cut_links = self.network.cut_links(links)
-        # The empty name marks a step that concerns no particular node.
+        # The empty name marks an event that concerns no particular node.
         self.world.record_story_step("", f"cut {format_links(cut_links)}")
         notify_probability = self.random.choice((0.0, 0.5, 1.0))
         for sender, receiver in cut_links:

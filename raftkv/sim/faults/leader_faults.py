@@ -1,8 +1,8 @@
 """Faults that hit a leader at the worst possible time.
 
-Leader leases and cluster time depend on when a leader notices that it has been deposed. The "stale_leader"
-fault delays this for as long as possible, and reads through the stale leader must fail. The fault has four
-variants, whose method names appear in the trace.
+Leader leases and cluster time (the replicated clock that advances only under a working leader) depend on when
+a leader notices that it has been deposed. The "stale_leader" fault delays this for as long as possible, and
+reads through the stale leader must fail. The fault has four variants, whose method names appear in the trace.
 
 The "divergent_logs" fault targets Paxos elections, in which a candidate adopts entries from its voters. For
 example:
@@ -46,7 +46,7 @@ class _LogFork:
     # The node that adopts both logs.
     hub: SimServer
 
-    # Killed once it has written its first entry.
+    # None until it is elected. Killed once it has written its first entry.
     second_leader: SimServer | None = None
     cut_links: tuple[Link, ...] = ()
 
@@ -118,8 +118,7 @@ class LeaderFaults:
     def inject_reelect_leader(self) -> None:
         """Partition a leader until another node is elected, and then transfer leadership back to it.
 
-        The time that it spent partitioned must not count as cluster time, the replicated clock that advances
-        only under a working leader.
+        The time that it spent partitioned must not count as cluster time.
         """
         leader = self._injector.pick_leader()
         cut_links = self._network.cut_links(self._list_bidirectional_links(leader))
@@ -286,17 +285,17 @@ class LeaderFaults:
         duration_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
         self._injector.call_later(duration_ms, partial(self._end_log_fork, fork))
 
-    def _advance_log_fork(self, name: NodeId) -> None:
+    def _advance_log_fork(self, new_leader_name: NodeId) -> None:
         """Isolate the fork's second leader when it is elected, or schedule the end if the hub wins."""
         fork = self._current_fork
         if fork is None or self._injector.is_stopped:
             return
-        if name == fork.hub.name:
+        if new_leader_name == fork.hub.name:
             # Keep the partition for a few of the hub's slow fsyncs, so that only the fork's two leaders have
             # acknowledged the hub's entries when its first write completes.
             self._injector.call_later(4 * fork.hub.extra_fsync_delay_ms, partial(self._end_log_fork, fork))
         elif fork.second_leader is None:
-            fork.second_leader = self._injector.servers_by_name[name]
+            fork.second_leader = self._injector.servers_by_name[new_leader_name]
             self._cut_all_links_except(fork, links=())
             # Give the second leader time to write its first entry.
             self._injector.call_later(

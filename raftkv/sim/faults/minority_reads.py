@@ -23,6 +23,8 @@ READS_PER_PARTITION = 12
 
 
 class MinorityReadFaults:
+    """Injects the "minority_reads" fault, which tries to provoke a stale read."""
+
     def __init__(self, injector: FaultInjector, clients: SimClients) -> None:
         self._injector = injector
         self._clients = clients
@@ -37,9 +39,9 @@ class MinorityReadFaults:
         membership = leader.consensus.membership
         others = [server for server in self._injector.other_servers(leader) if server.accepts_requests]
         members = [server for server in others if server.name in membership.members]
-        peers = [server for server in members if _has_quorum_without(membership, leader, server)]
-        if peers:
-            self._partition_and_schedule_reads(leader, self._injector.pick_server_from(peers))
+        suitable_peers = [server for server in members if _has_quorum_without(membership, leader, server)]
+        if suitable_peers:
+            self._partition_and_schedule_reads(leader, self._injector.pick_server_from(suitable_peers))
             return
         if self._plan.spare_count:
             spare = self._injector.pick_server_from([server for server in others if server not in members])

@@ -41,9 +41,9 @@ def draw_membership_change(random: Random, names: list[NodeId]) -> MembershipCha
 class MemberReplacer:
     """A simulated operator that replaces one member at a time, even after fault injection has stopped.
 
-    ``server.joins`` (the equivalent of ``--join``) marks the phase: False while the old member is being
-    removed, and True while the new member is being added. ``server.has_replaced_disk`` marks a server whose
-    *disk* was replaced, until it is a voter again.
+    ``server.starts_as_new_member`` (the equivalent of ``--join``) marks the phase: False while the old member
+    is being removed, and True while the new member is being added. ``server.has_replaced_disk`` stays set
+    through both phases, until the server is a voter again.
     """
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
@@ -56,7 +56,6 @@ class MemberReplacer:
         self.server_being_replaced: SimServer | None = None
         self._requested_change_type: type[MembershipChange] | None = None
 
-        # The timeout of each membership change request.
         self.request_timeout_ms = context.plan.request_timeout_ms
 
         self._request_deadline_ms = 0.0
@@ -107,7 +106,7 @@ class MemberReplacer:
     def _prepare_empty_disk(self, server: SimServer) -> None:
         """Give ``server`` an empty data directory, so that it joins as a new member."""
         server.kill()
-        # A "foreign" disk is one that the members must reject, whereas they must accept this one.
+        # Unlike a disk that a fault has replaced, this one must be accepted by the members.
         server.replace_disk(disk=None, is_foreign=False)
         self._checks.discard_votes(server.name)
         server.starts_as_new_member = True

@@ -146,7 +146,7 @@ class ProcessFaults:
         server.change_members(change, force=force, timeout_ms=self._plan.request_timeout_ms)
 
     def inject_compact(self) -> None:
-        """Compact the key history, retaining the latest ``features.keep`` revisions."""
+        """Compact the key history, retaining the latest ``features.retained_changes`` revisions."""
         server = self._pick_serving_server()
         revision = server.machine.store.revision - self._plan.features.retained_changes
         if revision > 0:

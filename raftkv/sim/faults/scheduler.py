@@ -38,7 +38,7 @@ class FaultScheduler:
     ) -> None:
         self._world = context.world
         injector = self._injector = FaultInjector(context, servers)
-        # The faults attempted so far, including those that weren't applicable.
+        # Includes the faults that weren't applicable.
         self.injected: tuple[ScheduledFault, ...] = ()
         self.member_replacer = MemberReplacer(context, servers)
         self.disk_replacements = DiskReplacementFaults(injector, self.member_replacer)

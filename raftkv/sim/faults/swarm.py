@@ -96,6 +96,7 @@ def maybe_add_snapshot_entry_limit(plan: SimulationPlan, random: Random) -> Simu
 
 
 def draw_base_plan(random: Random) -> SimulationPlan:
+    """Draw the cluster, its workload and its basic faults, without any optional feature."""
     pick = random.choice
     uniform = random.uniform
     timing = _draw_timing(random)
@@ -234,10 +235,10 @@ def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationP
     if random.random() >= (0.6 if has_leases else 0.3):
         return plan
     faults = (*plan.fault_rates, ("stale_leader", _draw_fault_rate(random, plan.timing, 0.1, 0.4)))
-    lease_reads = plan.lease_read_fraction
-    if has_leases and not lease_reads:
-        lease_reads = random.choice((0.3, 0.9))
-    return replace(plan, fault_rates=faults, lease_read_fraction=lease_reads)
+    lease_read_fraction = plan.lease_read_fraction
+    if has_leases and not lease_read_fraction:
+        lease_read_fraction = random.choice((0.3, 0.9))
+    return replace(plan, fault_rates=faults, lease_read_fraction=lease_read_fraction)
 
 
 def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
@@ -266,7 +267,7 @@ def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> Simulat
 
     # Old copies are drawn more often, because the preconditions for restoring one are rarely met.
     kinds = random.choice(((lost_disk, old_copy), (lost_disk,), (old_copy,), (old_copy,)))
-    # Restoring an old copy must wait until all members know of a later incarnation of the node. Other faults
+    # Restoring an old copy must wait until all members know that the node has restarted since. Other faults
     # delay that, so half of these plans omit them.
     other_faults = plan.fault_rates if random.random() < 0.5 else ()
     replaces_members = random.random() < 0.4
@@ -306,7 +307,7 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
     if plan.spare_count or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
         return plan
     faults = ((CORRUPT_SNAPSHOT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
-    # With no margin, the leader retains no extra entries for slow followers, so they need the snapshot.
+    # The leader retains no extra entries for slow followers, so they need the snapshot.
     return replace(plan, fault_rates=faults, snapshots=replace(plan.snapshots, retained_entries=0))
 
 

@@ -135,8 +135,10 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     else:
         sim.world.probes["leader with a hung disk needed"] += 1
         # Wait for as long as a replacement could take, and until the write has finished (has an outcome).
-        end_ms = sim.world.now_ms + within_ms
-        sim.run_until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), servers)
+        wait_until_ms = sim.world.now_ms + within_ms
+        sim.run_until(
+            2 * within_ms, lambda: sim.world.now_ms >= wait_until_ms and bool(write.outcome), servers
+        )
         if not leader.is_leader:
             raise InvariantViolation(f"{leader.name} gave up leadership, but no other node can be elected")
         sim.check_availability(servers, _READS_ONLY)
@@ -184,9 +186,9 @@ def _run_large_value_load(
     value_bytes = sim.clients.max_padding_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
     # The number of large values that a link can carry within the recovery timeout.
     max_backlog = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
-    end_ms = world.now_ms + LOW_BANDWIDTH_ELECTION_TIMEOUTS * sim.plan.timing.election_timeout_max_ms
+    send_until_ms = world.now_ms + LOW_BANDWIDTH_ELECTION_TIMEOUTS * sim.plan.timing.election_timeout_max_ms
     pending_requests: dict[SimServer, list[ClientRequest]] = {server: [] for server in servers}
-    while world.now_ms < end_ms:
+    while world.now_ms < send_until_ms:
         for server, requests in pending_requests.items():
             requests[:] = [request for request in requests if not request.outcome]
             backlog = _max_log_lag_entries(servers) + sum(map(len, pending_requests.values()))
@@ -221,10 +223,10 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     random = sim.world.random
     leader = _find_leader(servers)
     probability = random.choice((0.0, 0.5, 1.0))
-    full = [server for server in servers if server is leader or random.random() < probability]
-    for server in full:
+    full_servers = [server for server in servers if server is leader or random.random() < probability]
+    for server in full_servers:
         server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES))
-    with_space = [server for server in servers if server not in full]
+    with_space = [server for server in servers if server not in full_servers]
     if any(server.name in sim.checks.membership.voters for server in with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
         sim.run_until(
@@ -242,12 +244,12 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
             error="a majority has disk space, but writes are rejected",
         )
     sim.check_availability(servers)
-    restarted = random.choice(full)
+    restarted = random.choice(full_servers)
     restarted.kill()
     restarted.start()
     sim.run_until_converged(servers)
     sim.check_availability(servers)
-    for server in full:
+    for server in full_servers:
         server.files.restore_free_space()
 
 
@@ -259,23 +261,25 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     """
     random = sim.world.random
     leader = _find_leader(servers)
-    slow = random.choice([server for server in servers if server is not leader] or [leader])
-    if slow is leader or not _form_voter_majority(sim, [server for server in servers if server is not slow]):
+    slow_server = random.choice([server for server in servers if server is not leader] or [leader])
+    if slow_server is leader or not _form_voter_majority(
+        sim, [server for server in servers if server is not slow_server]
+    ):
         return
     if random.random() < 0.5:
-        slow.fsync_gate.hang()
+        slow_server.fsync_gate.hang()
     else:
-        slow.extra_fsync_delay_ms = 2 * sim.plan.timing.election_timeout_max_ms
+        slow_server.extra_fsync_delay_ms = 2 * sim.plan.timing.election_timeout_max_ms
     limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
-    max_bytes = _measure_log_bytes(slow) + _MAX_LOG_GROWTH_FACTOR * limit_bytes
+    max_tolerated_bytes = _measure_log_bytes(slow_server) + _MAX_LOG_GROWTH_FACTOR * limit_bytes
     for _ in range(_LOG_FILL_COUNT * _VALUES_PER_LOG):
         _require_write_succeeds(sim, servers, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
-        if _measure_log_bytes(slow) > max_bytes:
+        if _measure_log_bytes(slow_server) > max_tolerated_bytes:
             raise InvariantViolation(
-                f"{slow.name} has {_measure_log_bytes(slow)} bytes of log, limit {limit_bytes}"
+                f"{slow_server.name} has {_measure_log_bytes(slow_server)} bytes of log, limit {limit_bytes}"
             )
-    slow.fsync_gate.resume()
-    slow.extra_fsync_delay_ms = 0.0
+    slow_server.fsync_gate.resume()
+    slow_server.extra_fsync_delay_ms = 0.0
     sim.run_until_converged(servers)
     sim.run_until(
         sim.recovery_timeout_ms,

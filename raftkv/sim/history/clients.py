@@ -1,8 +1,9 @@
 """REST clients for history reads, rollbacks and purges. Every response is checked against ``HistoryModel``.
 
-The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond.
+The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond. A *group* is one of the
+clusters of a sharded store.
 
-The model works in *virtual time*, the simulation's true time, as in ``requested_ms``. A correct wall clock
+The model works in *virtual time*, the simulation's true time, as in ``requested_at_ms``. A correct wall clock
 shows ``EPOCH_MS`` plus the virtual time, but faults make wall clocks jump. A request can name a point in time
 (a "moment" in the API) in three ways:
 
@@ -10,8 +11,7 @@ shows ``EPOCH_MS`` plus the virtual time, but faults make wall clocks jump. A re
 - ``RelativeTime``: an age, such as "200ms".
 - ``QueriedPointInTime``: a revision, or a point that an earlier response returned.
 
-The model understands only the third, so the first two are converted to it. A *group* is one of the clusters
-of a sharded store.
+The model understands only the third, so the first two are converted to it.
 """
 
 from __future__ import annotations
@@ -45,7 +45,6 @@ from raftkv.sim.node.rest import read_http_stream, send_http_request
 from raftkv.sim.node.server import EPOCH_MS, SimServer
 
 _TIMEOUT_S = 2.0
-# How long a watch stays open.
 _WATCH_DURATION_S = 0.2
 # Tolerance for times in runs without clock jumps.
 _ROUNDING_TOLERANCE_MS = 2.0
@@ -148,19 +147,22 @@ class HistoryClients:
         return pages
 
     def _resolve_point_in_time(
-        self, when: _AnyPointInTime, text: str, requested_ms: float, responded_ms: float
+        self, when: _AnyPointInTime, text: str, requested_at_ms: float, responded_ms: float
     ) -> QueriedPointInTime:
         """Convert ``when`` to the model's point in time, which later requests can refer to as ``text``."""
         if isinstance(when, QueriedPointInTime):
             return when
-        earliest_ms, latest_ms = self._compute_time_bounds(when, requested_ms, responded_ms)
+        earliest_at_ms, latest_at_ms = self._compute_time_bounds(when, requested_at_ms, responded_ms)
         tolerance_ms = _JUMP_TOLERANCE_MS if self._clusters.clock_jumps else _ROUNDING_TOLERANCE_MS
         return self._model.point_in_time_range(
-            text, min(earliest_ms, requested_ms) - tolerance_ms, latest_ms + tolerance_ms, responded_ms
+            text,
+            min(earliest_at_ms, requested_at_ms) - tolerance_ms,
+            latest_at_ms + tolerance_ms,
+            responded_ms,
         )
 
     def _compute_time_bounds(
-        self, when: WallClockReading | RelativeTime, requested_ms: float, responded_ms: float
+        self, when: WallClockReading | RelativeTime, requested_at_ms: float, responded_at_ms: float
     ) -> tuple[float, float]:
         """Return the earliest and the latest virtual time that ``when`` may refer to.
 
@@ -170,27 +172,27 @@ class HistoryClients:
         """
         jumps = self._clusters.clock_jumps
         if isinstance(when, WallClockReading):
-            earliest_ms = latest_ms = when.at_ms
+            earliest_at_ms = latest_at_ms = when.at_ms
         else:
-            earliest_ms = requested_ms - when.age_ms
-            latest_ms = responded_ms - when.age_ms
+            earliest_at_ms = requested_at_ms - when.age_ms
+            latest_at_ms = responded_at_ms - when.age_ms
         if not jumps:
-            return earliest_ms, latest_ms
+            return earliest_at_ms, latest_at_ms
 
         # The timeline is a cluster's record of when each change happened. It is unreliable in two cases:
         # - There are several groups, because each uses its own clocks.
         # - A backward jump may have gone undetected, because there was no leader.
-        jump_cutoff_ms = earliest_ms - _JUMP_TOLERANCE_MS
+        jump_cutoff_ms = earliest_at_ms - _JUMP_TOLERANCE_MS
         is_single_group = len(self._clusters.all_groups) == 1
         is_timeline_reliable = is_single_group and self._clusters.jumps_hidden_until_ms < jump_cutoff_ms
         clocks_agree = len({server.clock_skew_ms for server in self._clusters.member_servers()}) == 1
         is_after_last_jump = jumps[-1].at_ms < jump_cutoff_ms
         if is_timeline_reliable and clocks_agree and is_after_last_jump:
             self._world.probes["moment after a jump of clocks"] += 1
-            return earliest_ms, latest_ms
+            return earliest_at_ms, latest_at_ms
         if isinstance(when, RelativeTime):
             # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
-            return (earliest_ms if is_timeline_reliable else -inf), inf
+            return (earliest_at_ms if is_timeline_reliable else -inf), inf
         # The reading may be interpreted with any skew that a clock has had. For example, if a clock was ever
         # 3000 ms ahead, the reading ``EPOCH_MS + 5000`` refers to a virtual time between 2000 and 5000.
         skews_ms = (0.0, *(jump.skew_ms for jump in jumps))
@@ -210,7 +212,7 @@ class HistoryClients:
         self, server: SimServer, keys: KeySelector, when: QueriedPointInTime | WallClockReading
     ) -> None:
         """Read a key or list a prefix as of ``when``, and check the response."""
-        requested_ms = self._world.now_ms
+        requested_at_ms = self._world.now_ms
         at_text = _format_point_in_time(when)
         observed: dict[bytes, ObservedVersion | None] = {}
         list_revision: int | None = None
@@ -227,9 +229,9 @@ class HistoryClients:
             if len(self._clusters.all_groups) == 1:
                 list_revision = pages[0]["revision"]
 
-        point = self._resolve_point_in_time(when, at_text, requested_ms, self._world.now_ms)
+        point = self._resolve_point_in_time(when, at_text, requested_at_ms, self._world.now_ms)
         for key in (*self._list_known_keys(keys), *observed):
-            self._model.check_observed_version(server.name, point, key, observed.get(key), requested_ms)
+            self._model.check_observed_version(server.name, point, key, observed.get(key), requested_at_ms)
             if list_revision and self._find_version_at_revision(key, list_revision) != observed.get(key):
                 raise InvariantViolation(
                     f"history: a list from {server.name} doesn't match revision {list_revision}"
@@ -244,17 +246,17 @@ class HistoryClients:
 
     async def preview_diff(self, server: SimServer, keys: KeySelector, when: _AnyPointInTime) -> DiffPreview:
         """Request a diff from ``when`` to now, and check it."""
-        requested_ms = self._world.now_ms
+        requested_at_ms = self._world.now_ms
         pages = await self._fetch_all_pages(
             server, "GET /v1/diff", {**keys.query_params, "from": _format_point_in_time(when)}
         )
-        since = self._resolve_diff_start(when, pages[0], requested_ms)
-        return self._check_diff(server, keys, pages, since, requested_ms)
+        since = self._resolve_diff_start(when, pages[0], requested_at_ms)
+        return self._check_diff(server, keys, pages, since, requested_at_ms)
 
     def _resolve_diff_start(
-        self, when: _AnyPointInTime, page: JsonObject, requested_ms: float
+        self, when: _AnyPointInTime, page: JsonObject, requested_at_ms: float
     ) -> QueriedPointInTime:
-        return self._resolve_point_in_time(when, page["from_moment"], requested_ms, self._world.now_ms)
+        return self._resolve_point_in_time(when, page["from_moment"], requested_at_ms, self._world.now_ms)
 
     def _check_diff(
         self,
@@ -262,37 +264,39 @@ class HistoryClients:
         keys: KeySelector,
         pages: Sequence[JsonObject],
         since: QueriedPointInTime,
-        requested_ms: float,
+        requested_at_ms: float,
     ) -> DiffPreview:
         """Check each key's reported change, or the absence of a change, against the model."""
         model = self._model
         member = server.name
-        until = model.point_during_request(pages[0]["to_moment"], requested_ms, self._world.now_ms)
+        until = model.point_during_request(pages[0]["to_moment"], requested_at_ms, self._world.now_ms)
         changes = {change["key"].encode(): change for page in pages for change in page["changes"]}
-        unknown_keys = [key for key, change in changes.items() if change["change"] == "unknown"]
+        keys_without_history = [key for key, change in changes.items() if change["change"] == "unknown"]
         for key in dict.fromkeys((*self._list_known_keys(keys), *changes)):
-            # For evictable keys, one unknown key also stands for all keys that sort after it.
-            if key in unknown_keys or (keys.is_evictable and unknown_keys and min(unknown_keys) <= key):
+            # For evictable keys, one key without history also stands for all keys that sort after it.
+            if key in keys_without_history or (
+                keys.is_evictable and keys_without_history and min(keys_without_history) <= key
+            ):
                 continue
             if key in changes:
                 before = _parse_observed_version(changes[key]["before"])
-                model.check_observed_version(member, since, key, before, requested_ms)
+                model.check_observed_version(member, since, key, before, requested_at_ms)
                 after = _parse_observed_version(changes[key]["after"])
-                model.check_observed_version(member, until, key, after, requested_ms)
+                model.check_observed_version(member, until, key, after, requested_at_ms)
             else:
                 model.check_unchanged(member, (since, until), key)
-        self._world.probes["diff with unknown keys" if unknown_keys else "diff complete"] += 1
-        return DiffPreview(since, until, unknown_keys)
+        self._world.probes["diff with unknown keys" if keys_without_history else "diff complete"] += 1
+        return DiffPreview(since, until, keys_without_history)
 
     async def compare_member_diffs(
-        self, servers: Sequence[SimServer], keys: KeySelector, time: WallClockReading
+        self, servers: Sequence[SimServer], keys: KeySelector, reading: WallClockReading
     ) -> None:
-        """Request a diff since ``time`` from several members concurrently, and check the responses.
+        """Request a diff since ``reading`` from several members concurrently, and check the responses.
 
-        Unless a write is applied in the meantime, all members must resolve ``time`` to the same state.
+        Unless a write is applied in the meantime, all members must resolve ``reading`` to the same state.
         """
-        requested_ms = self._world.now_ms
-        query = {**keys.query_params, "from": _format_point_in_time(time)}
+        requested_at_ms = self._world.now_ms
+        query = {**keys.query_params, "from": _format_point_in_time(reading)}
         requests = (self._fetch_all_pages(server, "GET /v1/diff", query) for server in servers)
         results = await asyncio.gather(*requests, return_exceptions=True)
         responses = []
@@ -302,19 +306,19 @@ class HistoryClients:
             if isinstance(result, BaseException):
                 raise result
             pages = result
-            responses.append((server, pages, self._resolve_diff_start(time, pages[0], requested_ms)))
-        was_idle = self._clusters.last_applied_ms < requested_ms
+            responses.append((server, pages, self._resolve_diff_start(reading, pages[0], requested_at_ms)))
+        was_idle = self._clusters.last_applied_ms < requested_at_ms
         if was_idle and len(responses) > 1:
             self._world.probes["members compared"] += 1
         for server, pages, since in responses:
             # The model requires all responses about one point in time to agree. So to compare the members,
             # check every response against the first response's point in time.
             _, _, first_since = responses[0]
-            self._check_diff(server, keys, pages, first_since if was_idle else since, requested_ms)
+            self._check_diff(server, keys, pages, first_since if was_idle else since, requested_at_ms)
 
     async def check_version_list(self, server: SimServer, key: bytes) -> None:
         """List the versions of ``key``, and check the response."""
-        requested_ms = self._world.now_ms
+        requested_at_ms = self._world.now_ms
         pages = await self._fetch_all_pages(server, "GET /v1/history", {"key": key})
         listed = [
             ModelVersion(
@@ -326,9 +330,9 @@ class HistoryClients:
             for page in pages
             for version in page["versions"]
         ]
-        # The timestamp before which all history was discarded, if any.
+        # The timestamp before which all history was discarded, or "" if none was.
         history_start = max(page["since"] or "" for page in pages)
-        # "purged" or "thinned" if later versions of this key were discarded too.
+        # "purged" or "thinned" (evicted) if later versions of this key were discarded too, otherwise "".
         removal_reason = max(page["removed"] or "" for page in pages)
         if removal_reason or (history_start and self._clusters.clock_jumps):
             complete_after_ms = inf  # any version may be missing
@@ -338,14 +342,14 @@ class HistoryClients:
         else:
             complete_after_ms = -inf  # no version may be missing
         self._model.check_listed_versions(
-            server.name, key, listed, requested_ms, complete_after_ms=complete_after_ms
+            server.name, key, listed, requested_at_ms, complete_after_ms=complete_after_ms
         )
         extent = "cut off" if history_start else "whole"
         self._world.probes[f"versions {removal_reason or extent}"] += 1
 
     async def check_deleted_list(self, server: SimServer, keys: KeySelector) -> None:
         """List the deleted keys, and check the response. If it claims to be complete, check for omissions."""
-        requested_ms = self._world.now_ms
+        requested_at_ms = self._world.now_ms
         pages = await self._fetch_all_pages(server, "GET /v1/history/deleted", keys.query_params)
         listed = {
             deletion["key"].encode(): deletion["revision"] for page in pages for deletion in page["keys"]
@@ -354,13 +358,13 @@ class HistoryClients:
         is_complete = not any(page["since"] for page in pages)
         known_keys = self._list_known_keys(keys) if is_complete else []
         for key in (*listed, *known_keys):
-            self._model.check_listed_deletion(server.name, key, listed.get(key), requested_ms)
+            self._model.check_listed_deletion(server.name, key, listed.get(key), requested_at_ms)
         if listed:
             self._world.probes["deleted keys listed"] += 1
 
     async def check_watch(self, server: SimServer, key: bytes, first: ModelVersion) -> None:
         """Watch a key briefly, starting at its version ``first``, and check the events."""
-        requested_ms = self._world.now_ms
+        requested_at_ms = self._world.now_ms
         query = _build_query({"key": key, "from": first.revision, "prev": "true"})
         request = Request("GET", "/v1/watch", query, {"Accept": "application/x-ndjson"})
         self._world.trace(f"{server.name} GET {build_request_target(request)}")
@@ -376,7 +380,7 @@ class HistoryClients:
             for event in map(msgspec.json.decode, response.body.splitlines())
             if event["event"] in ("put", "delete")
         ]
-        self._model.check_watch_events(server.name, key, first, events, requested_ms)
+        self._model.check_watch_events(server.name, key, first, events, requested_at_ms)
         if events:
             self._world.probes["past watched"] += 1
             if FORWARDED_HEADER.lower() in response.headers:
@@ -389,10 +393,10 @@ class HistoryClients:
     ) -> list[bytes]:
         """Roll keys back, check the result, and return the keys that were skipped.
 
-        If ``to`` is a ``DiffPreview``, roll back to the diff's start, and skip keys that changed after its
-        end.
+        If ``to`` is a ``DiffSummary``, the diff serves as a preview: roll back to its start, and skip keys
+        that changed after its end.
         """
-        requested_ms = self._world.now_ms
+        requested_at_ms = self._world.now_ms
         model = self._model
         if isinstance(to, DiffPreview):
             target = to.since
@@ -400,13 +404,13 @@ class HistoryClients:
             query = {"unchanged_since": to.until.text}
         else:
             target = self._resolve_point_in_time(
-                to, _format_point_in_time(to), requested_ms, responded_ms=inf
+                to, _format_point_in_time(to), requested_at_ms, responded_ms=inf
             )
             # Without a preview, keys are skipped if they change after the request. That point in time isn't a
             # parameter of the request, so it needs no text.
-            unchanged_since = model.point_during_request(text="", requested_ms=requested_ms)
+            unchanged_since = model.point_during_request(text="", requested_ms=requested_at_ms)
             query = {}
-        rollback = PendingRollback(keys.covers, target, unchanged_since, requested_ms)
+        rollback = PendingRollback(keys.covers, target, unchanged_since, requested_at_ms)
         model.pending_rollbacks.append(rollback)
         pages = await self._fetch_all_pages(
             server, "POST /v1/rollback", {**keys.query_params, "to": target.text, **query}
@@ -420,9 +424,9 @@ class HistoryClients:
 
     async def purge(self, server: SimServer, key: bytes) -> None:
         """Erase the history of ``key``, and record that in the model."""
-        requested_ms = self._world.now_ms
+        requested_at_ms = self._world.now_ms
         await self.send_request(server, "POST /v1/purge", {"key": key})
-        self._model.record_purge(key, requested_ms)
+        self._model.record_purge(key, requested_at_ms)
         self._world.probes["key purged"] += 1
 
 

@@ -123,7 +123,7 @@ class HistoryModel:
     """All versions of all keys, and the checks of the members' responses against them.
 
     The checks raise ``InvariantViolation``. In their arguments, ``member`` is the name of the responding
-    member, and ``requested_ms`` is the time at which the request was sent.
+    member, and ``requested_at_ms`` is the time at which the request was sent.
     """
 
     def __init__(self, world: SimWorld) -> None:
@@ -157,10 +157,10 @@ class HistoryModel:
         previous.successor = version
         self.versions_by_key[key].append(version)
 
-    def record_purge(self, key: bytes, requested_ms: float) -> None:
-        """Record that a purge of ``key``, sent at ``requested_ms``, was acknowledged."""
+    def record_purge(self, key: bytes, requested_at_ms: float) -> None:
+        """Record that a purge of ``key``, sent at ``requested_at_ms``, was acknowledged."""
         for version in self.get_or_create_versions(key):
-            if version.replaced_ms < requested_ms and version.value is not None:
+            if version.replaced_ms < requested_at_ms and version.value is not None:
                 version.purged_ms = min(version.purged_ms, self._world.now_ms)
 
     def get_or_create_versions(self, key: bytes) -> list[ModelVersion]:
@@ -192,7 +192,7 @@ class HistoryModel:
         return QueriedPointInTime(str(version.revision), was_current, version.applied_ms)
 
     def point_in_time_range(
-        self, text: str, earliest_ms: float, latest_ms: float, responded_ms: float = inf
+        self, text: str, earliest_at_ms: float, latest_at_ms: float, responded_at_ms: float = inf
     ) -> QueriedPointInTime:
         """Return the point in time for a wall-clock time or an age, which lies within the given bounds.
 
@@ -202,12 +202,12 @@ class HistoryModel:
 
         def may_be_current(version: ModelVersion) -> bool:
             return (
-                version.proposed_ms <= latest_ms
-                and version.applied_ms <= responded_ms
-                and version.replaced_ms >= earliest_ms
+                version.proposed_ms <= latest_at_ms
+                and version.applied_ms <= responded_at_ms
+                and version.replaced_ms >= earliest_at_ms
             )
 
-        return QueriedPointInTime(text, may_be_current, earliest_ms)
+        return QueriedPointInTime(text, may_be_current, earliest_at_ms)
 
     def _find_possible_versions(self, point: QueriedPointInTime, key: bytes) -> list[ModelVersion]:
         """Return the versions that may have been current at ``point`` and agree with the responses so far."""
@@ -226,7 +226,7 @@ class HistoryModel:
         point: QueriedPointInTime,
         key: bytes,
         observed: ObservedVersion | None,
-        requested_ms: float,
+        requested_at_ms: float,
     ) -> None:
         """Check the version of ``key`` that a member has reported for ``point``."""
         first_observed = point.observed_versions.setdefault(key, observed)
@@ -243,10 +243,10 @@ class HistoryModel:
             raise InvariantViolation(
                 f"history: {member} has {observed} for {key!r} at {point.text}, not {expected}"
             )
-        _check_not_purged(member, key, possible, requested_ms)
+        _check_not_purged(member, key, possible, requested_at_ms)
 
     def check_unchanged(self, member: str, points: Sequence[QueriedPointInTime], key: bytes) -> None:
-        """Check that a key that a diff omits may have had the same value at both points in time."""
+        """Check that ``key``, which a diff omits, may have had the same value at both ``points``."""
         before, after = (self._find_possible_versions(point, key) for point in points)
         if _collect_values(before).isdisjoint(_collect_values(after)):
             candidates = [[version.as_observed for version in versions] for versions in (before, after)]
@@ -259,7 +259,7 @@ class HistoryModel:
         member: str,
         key: bytes,
         listed: Sequence[ModelVersion],
-        requested_ms: float,
+        requested_at_ms: float,
         *,
         complete_after_ms: float,
     ) -> None:
@@ -268,11 +268,11 @@ class HistoryModel:
         The response claims that no version proposed after ``complete_after_ms`` is missing.
         """
         versions = self.get_or_create_versions(key)
-        matched = [self._match_listed_version(member, key, reported, requested_ms) for reported in listed]
+        matched = [self._match_listed_version(member, key, reported, requested_at_ms) for reported in listed]
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
-        current_since_request = [version for version in versions if version.replaced_ms >= requested_ms]
+        current_since_request = [version for version in versions if version.replaced_ms >= requested_at_ms]
         if matched and matched[0].value is not None:
             starts_with_current = matched[0] in current_since_request
         else:
@@ -282,7 +282,7 @@ class HistoryModel:
         required_versions = [
             version
             for version in versions
-            if complete_after_ms < version.proposed_ms and version.applied_ms < requested_ms
+            if complete_after_ms < version.proposed_ms and version.applied_ms < requested_at_ms
         ]
         is_complete = all(version in matched for version in required_versions)
         if not (starts_with_current and is_valid_sequence and is_complete):
@@ -293,7 +293,7 @@ class HistoryModel:
             )
 
     def _match_listed_version(
-        self, member: str, key: bytes, reported: ModelVersion, requested_ms: float
+        self, member: str, key: bytes, reported: ModelVersion, requested_at_ms: float
     ) -> ModelVersion:
         """Check one ``reported`` version, and return the model's version with the same revision and value.
 
@@ -309,7 +309,7 @@ class HistoryModel:
             raise InvariantViolation(
                 f"history: {member} lists {reported.as_observed}, which was never a version of {key!r}"
             )
-        _check_not_purged(member, key, candidates, requested_ms)
+        _check_not_purged(member, key, candidates, requested_at_ms)
         version = candidates[0]
         version.reported_time = version.reported_time or reported.reported_time
         if reported.reported_time is not None and (reported.reported_time, reported.user) != (
@@ -328,7 +328,7 @@ class HistoryModel:
         key: bytes,
         first: ModelVersion,
         events: Sequence[ObservedWatchEvent],
-        requested_ms: float,
+        requested_at_ms: float,
     ) -> None:
         """Check that a watch from ``first`` received each change once and in order, until it ended."""
         versions = self.get_or_create_versions(key)
@@ -339,17 +339,17 @@ class HistoryModel:
         if list(events) != expected:
             raise InvariantViolation(f"history: a watch of {key!r} at {member} gets {events}, not {expected}")
         for version in chain(*pairs):
-            _check_not_purged(member, key, [version], requested_ms)
+            _check_not_purged(member, key, [version], requested_at_ms)
 
     def check_listed_deletion(
-        self, member: str, key: bytes, revision: int | None, requested_ms: float
+        self, member: str, key: bytes, revision: int | None, requested_at_ms: float
     ) -> None:
         """Check what a list of deleted keys says about ``key``.
 
         ``revision`` is the listed revision of the deletion, or None if a complete list omits the key.
         """
         versions = self.get_or_create_versions(key)
-        current_since_request = [version for version in versions if version.replaced_ms >= requested_ms]
+        current_since_request = [version for version in versions if version.replaced_ms >= requested_at_ms]
         placeholder = versions[0]
         valid_revisions: list[int | None] = []
         for version in current_since_request:
@@ -430,9 +430,11 @@ def _collect_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:
     return {version.value for version in versions}
 
 
-def _check_not_purged(member: str, key: bytes, versions: Sequence[ModelVersion], requested_ms: float) -> None:
+def _check_not_purged(
+    member: str, key: bytes, versions: Sequence[ModelVersion], requested_at_ms: float
+) -> None:
     """Fail if all ``versions`` that a response may refer to were purged before the request was sent."""
-    if all(version.purged_ms < requested_ms for version in versions):
+    if all(version.purged_ms < requested_at_ms for version in versions):
         raise InvariantViolation(
             f"history: {member} serves {versions[0].as_observed} of {key!r}, which was purged"
         )

@@ -19,7 +19,7 @@ SETTINGS_ARCHIVE_BYTES = 192 << 10
 # Faults that ``history_faults.py`` implements.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
 TRANSIENT_FAULTS = ("short_of_space", "block_archive", "slow_archive")
-# General faults, which other simulations use too.
+# Faults that other simulations use too.
 _OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
 
 
@@ -28,7 +28,7 @@ class HistoryPlan:
     """The plan of a history simulation. The default is a healthy cluster that retains its entire history."""
 
     duration_ms: float = 20_000.0
-    # The number of nodes in the home cluster.
+    # The number of nodes in the first (home) cluster.
     node_count: int = 3
 
     # Archive size limits, assigned to the servers round-robin. 0 means no archive.

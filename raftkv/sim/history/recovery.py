@@ -56,21 +56,21 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
 class _RecoveryChecker:
     """Finds the reasons why the members of one group (cluster) haven't recovered yet.
 
-    The history of ``purged_keys`` may have been erased on request. If changes may expire during the run, the
-    archives aren't compared, because each member removes expired changes at a different time.
+    The history of ``possibly_purged_keys`` may have been erased on request. If changes may expire during the
+    run, the archives aren't compared, because each member removes expired changes at a different time.
     """
 
     def __init__(
         self,
         group: HistorySimGroup,
         members: list[SimServer],
-        purged_keys: set[bytes],
+        possibly_purged_keys: set[bytes],
         *,
         changes_may_expire: bool,
     ) -> None:
         self._group = group
         self._members = members
-        self._purged_keys = purged_keys
+        self._purged_keys = possibly_purged_keys
         self._changes_may_expire = changes_may_expire
         self._servers_to_scrub = [server for server in members if server.archive.was_corrupted]
 
@@ -154,6 +154,7 @@ class _RecoveryChecker:
     def _find_unexpected_warnings(
         self, server: SimServer, archives: dict[SimServer, ArchiveContents], *, is_too_small: bool
     ) -> Iterator[str]:
+        """Yield the server's health problems, except for warnings about history that really is missing."""
         allowed_warnings = []
         if not any(archive.is_complete_after(self._history_base_revision) for archive in archives.values()):
             allowed_warnings.append(_HISTORY_LOST_WARNING)

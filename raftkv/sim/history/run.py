@@ -60,7 +60,7 @@ class HistorySimulation:
         consensus: str = "raft",
         plan: HistoryPlan | None = None,
     ) -> None:
-        """``only`` holds the numbers of the scheduled faults to inject (None: all)."""
+        """Build the store. If ``only`` is given, only the faults with these numbers are injected."""
         if plan is None:
             plan = draw_plan(Random(f"history of {seed}"))
             plan = maybe_add_transient_faults(plan, Random(f"passing faults of {seed}"))

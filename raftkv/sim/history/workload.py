@@ -50,7 +50,6 @@ class HistoryWorkload:
         self.pinned_points: list[QueriedPointInTime] = []
         # The ends of diffs. They were resolved from "now", so they don't depend on any clock.
         self.diff_end_points: list[QueriedPointInTime] = []
-        # Samples of the members' wall clocks.
         self.clock_readings: list[WallClockReading] = []
 
         # Keys for which a purge was requested, whether or not it succeeded.
@@ -176,7 +175,7 @@ class HistoryWorkload:
         return RelativeTime(age_ms=self._random.choice((200, 2_000, 8_000)))
 
     async def _read_history(self) -> None:
-        """Send a random kind of history read. ``HistoryClients`` checks the response."""
+        """Send a random kind of history read. ``CheckedHistoryClients`` checks the response."""
         clients = self._clients
         draw = self._random.random()
         keys = self._pick_key_selector()

@@ -40,11 +40,11 @@ class ArchiveContents(NamedTuple):
 
 
 class _FaultyArchiveFile(ArchiveFile):
-    """A real ``ArchiveFile`` that raises the errors currently injected into its ``ArchiveDisk``."""
+    """A real ``ArchiveFile`` that raises the errors currently injected into its ``SimArchiveStorage``."""
 
-    def __init__(self, path: Path, cluster_id: str, disk: ArchiveDisk) -> None:
+    def __init__(self, path: Path, cluster_id: str, storage: ArchiveDisk) -> None:
         super().__init__(path, cluster_id, syncs=False)
-        self._disk = disk
+        self._disk = storage
 
     @property
     def _db(self) -> apsw.Connection:

@@ -24,7 +24,6 @@ DATA_DIRECTORY = Path("/data")
 _PEER_PORT = 1
 _CLIENT_PORT = 2
 
-# Approximate size of a log entry.
 _ENTRY_BYTES = 60
 _UNLIMITED_BYTES = 1 << 50
 _UNLIMITED_ENTRIES = 1 << 50

@@ -42,5 +42,5 @@ class ClusterContext:
     # Called when a node has applied one slice (part) of a large entry, but not yet the whole entry.
     on_slice: Callable[[NodeId], None]
 
-    # Returns whether an injected fault explains why a node can't join.
+    # Returns whether an injected fault explains why a node can't join. If so, it also handles the rejection.
     is_join_rejection_expected: Callable[[NodeId], bool]

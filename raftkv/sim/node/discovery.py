@@ -87,7 +87,7 @@ def _handle_bootstrap_query(server: DiscoverableServer, request: bytes) -> bytes
 
 
 def _describe_cluster(server: DiscoverableServer) -> bytes | None:
-    """Return the part of the ``GET /v1/cluster`` response that joining nodes need."""
+    """Return the part of ``GET /v1/cluster`` that joining nodes need, or None if unavailable."""
     if server.node is None:
         return None
     addresses = server.node.replica.node.membership.addresses

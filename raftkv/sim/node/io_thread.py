@@ -27,6 +27,7 @@ class SimIoThread:
         """``name`` is the real thread's name, such as "raftkv-snapshot-reader", which reveals its job."""
         self._host = host
         self._loop = host.loop
+        # Reading a snapshot counts as a step of a snapshot transfer.
         self._reads_snapshots = "reader" in name
         self._writes_snapshots = name == "raftkv-snapshots"
         # Whether each call is an opportunity for the faults that target snapshot I/O.
@@ -68,20 +69,19 @@ class SimIoThread:
             error = exception
         on_done: Callback = partial(self._on_call_done, future, result, error)
         duration_ms = 0.0
-        syncs = host.files.sync_calls - syncs_before
+        fsync_count = host.files.sync_calls - syncs_before
         if self._uses_archive:
             # The archive is outside the simulated file system, so each call counts as one fsync.
-            syncs += 1
-        if syncs:
-            duration_ms = sum([host.draw_fsync_ms() for _ in range(syncs)])
+            fsync_count += 1
+        if fsync_count:
+            duration_ms = sum([host.draw_fsync_ms() for _ in range(fsync_count)])
             # A gate holds back the completion while a fault makes the disk hang.
             on_done = partial(host.fsync_gate.call_when_unblocked, on_done)
         if self._writes_snapshots:
             on_done = partial(host.snapshot_gate.call_when_unblocked, on_done)
         host.run_in_thread(THREAD_WAKEUP_MS + duration_ms, on_done)
         if self._reports_snapshot_steps:
-            is_transfer = self._reads_snapshots
-            host.context.on_snapshot_step(host.name, is_transfer)
+            host.context.on_snapshot_step(host.name, self._reads_snapshots)
 
     def _on_call_done(self, future: asyncio.Future[Any] | None, result: Any, error: Exception | None) -> None:
         if future is not None:

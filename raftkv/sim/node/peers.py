@@ -54,9 +54,9 @@ ReplyCallback = Callable[..., None]
 
 
 class PeerServer(SimHost, Protocol):
-    """The subset of ``SimServer`` that peer connections use."""
+    """The subset of ``SimServer`` that ``SimPeerTransport`` uses."""
 
-    # The sequence number of the server's current process.
+    # The number of processes that the server has started, which identifies its current process.
     process_number: int
     peer_network: SimPeerNetwork | None
     consensus: ConsensusNode | None
@@ -87,7 +87,6 @@ class _SnapshotStream:
 
     # The link's connection number when the transfer started.
     connection_number: int
-    # Whether the receiver has acknowledged any message.
     has_progress: bool = False
 
     # Whether the sender has itself installed a snapshot from another node.
@@ -103,7 +102,7 @@ async def call_peer(
     on_arrival: Callable[[ReplyCallback], None],
     timeout_s: float,
     *,
-    connection: int | None = None,
+    connection_number: int | None = None,
     extra_delay_ms: float = 0.0,
 ) -> Any:
     """Simulate a remote call to ``peer``, and return its result or raise its error.
@@ -111,13 +110,14 @@ async def call_peer(
     The request takes ``extra_delay_ms`` longer than usual. When it reaches ``peer``, ``on_arrival`` is called
     with a callback that sends the response.
 
-    Raises ``TimeoutError`` if a message is lost, or if the connection with the number ``connection`` has
-    broken. The default is the link's current connection.
+    Raises ``TimeoutError`` if a message is lost, or if the connection ``connection_number`` has broken. The
+    default is the link's current connection.
     """
     network = server.context.network
     request_link = (server.name, peer)
     response_link = (peer, server.name)
-    connection_number = network.links[request_link].generation if connection is None else connection
+    if connection_number is None:
+        connection_number = network.links[request_link].generation
     future = server.loop.create_future()
 
     def reply(result: object, error: Exception | None = None) -> None:
@@ -134,7 +134,7 @@ async def call_peer(
 
 
 class SimPeerNetwork:
-    """Implements ``server.environment.PeerTransport``."""
+    """One process's connections to its peers. Implements ``server.environment.PeerTransport``."""
 
     def __init__(self, server: PeerServer, local_hello: Hello, callbacks: PeerCallbacks) -> None:
         self.server = server
@@ -177,9 +177,9 @@ class SimPeerNetwork:
     def _disconnect(self, node: NodeId) -> None:
         """Close the connections to and from ``node``, and notify that node."""
         local_name = self.server.name
-        remote_network = self.server.servers[node].peer_network
+        remote_transport = self.server.servers[node].peer_network
         if node in self._accepted_connections or (
-            remote_network is not None and local_name in remote_network._accepted_connections
+            remote_transport is not None and local_name in remote_transport._accepted_connections
         ):
             self._context.network.disconnect(local_name, node, notified=(node,))
         self._accepted_connections.pop(node, None)
@@ -188,8 +188,7 @@ class SimPeerNetwork:
     def send(self, envelopes: Sequence[Envelope]) -> None:
         envelopes = [envelope for envelope in envelopes if envelope.receiver in self.registry]
         if envelopes and not self.server.loop.is_closed():
-            # No node accepts messages from a server with a foreign (detectably replaced) disk, so they aren't
-            # checked.
+            # No node accepts messages from a server with a detectably replaced disk, so they aren't checked.
             if not self.server.has_foreign_disk:
                 self._context.checks.check_sent_messages(self.server.name, envelopes)
             self._context.network.send(envelopes)
@@ -200,8 +199,10 @@ class SimPeerNetwork:
         for peer in self._addresses:
             if peer in self.server.servers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)
-                connection = network.links[name, peer].generation
-                network.send_stream_chunk((name, peer), connection, extra_delay_ms=0.0, on_arrival=receive)
+                connection_number = network.links[name, peer].generation
+                network.send_stream_chunk(
+                    (name, peer), connection_number, extra_delay_ms=0.0, on_arrival=receive
+                )
 
     def get_peer_views(self) -> list[PeerView]:
         return self.registry.get_peer_views()
@@ -225,7 +226,8 @@ class SimPeerNetwork:
         node = self.server.consensus
         is_member = node is not None and sender in node.membership.members
 
-        # If this server's own disk was replaced, its log may be too old to recognize the foreign disk.
+        # If this server's own disk was replaced too, its log may be too old to detect the sender's
+        # replacement.
         if remote.has_foreign_disk and is_member and not self.server.has_replaced_disk:
             raise InvariantViolation(f"identity: {self.server.name} accepts {sender} with another disk")
         self._accepted_connections[sender] = connection_id
@@ -264,14 +266,14 @@ class SimPeerNetwork:
         """Handle a broken connection to ``peer``, which may already have been replaced by a new one."""
         local_name = self.server.name
         links = self._context.network.links
-        remote_network = self.server.servers[peer].peer_network
+        remote_transport = self.server.servers[peer].peer_network
         # Report a direction as down unless its current connection has already been accepted.
         incoming = self._accepted_connections.get(peer)
         if incoming is None or incoming.connection_number != links[peer, local_name].generation:
             self._accepted_connections.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
         outgoing = _ConnectionId(self.server.process_number, links[local_name, peer].generation)
-        if remote_network is None or remote_network._accepted_connections.get(local_name) != outgoing:
+        if remote_transport is None or remote_transport._accepted_connections.get(local_name) != outgoing:
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.callbacks.on_peer_lost(peer)
 
@@ -285,6 +287,7 @@ class SimPeerNetwork:
                 remote.loop.spawn(partial(remote.peer_network.handle_archive_query, request, reply))
 
         response: bytes = await call_peer(self.server, peer, on_arrival, ARCHIVE_TIMEOUT_S)
+        # Probes are the simulator's coverage counters.
         self._context.world.probes["archive asked by a peer"] += 1
         return response
 
@@ -306,20 +309,22 @@ class SimPeerNetwork:
         server = self.server
         if peer not in self.server.servers:
             raise SnapshotTransferError(f"{peer} can't be found")
-        connection = self._context.network.links[server.name, peer].generation
-        stream = _SnapshotStream(server, offer, connection, is_relayed=server.durable.has_installed_snapshot)
+        connection_number = self._context.network.links[server.name, peer].generation
+        transfer = _SnapshotStream(
+            server, offer, connection_number, is_relayed=server.durable.has_installed_snapshot
+        )
         meta = offer.meta
         self._context.world.trace(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
-        response = await self._send_snapshot_message(peer, stream, offer)
+        response = await self._send_snapshot_message(peer, transfer, offer)
         if response != _CONTINUE_TRANSFER:
             return response
         async for chunk_group in chunks:
             for chunk in chunk_group:
-                await self._send_snapshot_message(peer, stream, chunk)
-        return await self._send_snapshot_message(peer, stream, None)
+                await self._send_snapshot_message(peer, transfer, chunk)
+        return await self._send_snapshot_message(peer, transfer, message=None)  # marks the end
 
     async def _send_snapshot_message(
-        self, peer: NodeId, stream: _SnapshotStream, message: SnapshotMessage
+        self, peer: NodeId, transfer: _SnapshotStream, message: SnapshotMessage
     ) -> str:
         """Send one message, and return ``_CONTINUE_TRANSFER`` or the peer's final response.
 
@@ -332,7 +337,7 @@ class SimPeerNetwork:
         def on_arrival(reply: ReplyCallback) -> None:
             if receiver.peer_network is not None:
                 receiver.loop.post_callback(
-                    receiver.peer_network.receive_snapshot_message, stream, message, reply
+                    receiver.peer_network.receive_snapshot_message, transfer, message, reply
                 )
 
         self._allow_transfer_fault()
@@ -345,40 +350,39 @@ class SimPeerNetwork:
                 peer,
                 on_arrival,
                 timeout_s,
-                connection=stream.connection_number,
+                connection_number=transfer.connection_number,
                 extra_delay_ms=delay_ms,
             )
         except TimeoutError:
-            if stream.has_progress:
+            if transfer.has_progress:
                 self._context.world.probes["stream cut in the middle"] += 1
             raise SnapshotTransferError(f"{peer} took nothing in time") from None
-        stream.has_progress = True
+        transfer.has_progress = True
         return response
 
     def _allow_transfer_fault(self) -> None:
         """Give the faults that target snapshot transfers a chance to hit this server."""
-        is_transfer = True
-        self._context.on_snapshot_step(self.server.name, is_transfer)
+        self._context.on_snapshot_step(self.server.name, True)  # True: the step belongs to a transfer
 
     def receive_snapshot_message(
-        self, stream: _SnapshotStream, message: SnapshotMessage, reply: ReplyCallback
+        self, transfer: _SnapshotStream, message: SnapshotMessage, reply: ReplyCallback
     ) -> None:
-        """Pass a message to the task that receives ``stream``. An accepted offer starts that task."""
-        if isinstance(message, SnapshotOffer) and self.try_accept_peer(stream.sender.name):
-            self._incoming_snapshots[stream] = asyncio.Queue()
-            self.server.loop.create_task(self._receive_snapshot(stream))
-        if stream in self._incoming_snapshots:
-            self._incoming_snapshots[stream].put_nowait((message, reply))
+        """Pass a message to the task that receives ``transfer``. An offer from an accepted peer starts it."""
+        if isinstance(message, SnapshotOffer) and self.try_accept_peer(transfer.sender.name):
+            self._incoming_snapshots[transfer] = asyncio.Queue()
+            self.server.loop.create_task(self._receive_snapshot(transfer))
+        if transfer in self._incoming_snapshots:
+            self._incoming_snapshots[transfer].put_nowait((message, reply))
         else:
             self._reject_snapshot(reply, "it was given up")
 
     def _reject_snapshot(self, reply: ReplyCallback, reason: str) -> None:
         reply(None, SnapshotTransferError(f"{self.server.name} refuses it: {reason}"))
 
-    async def _receive_snapshot(self, stream: _SnapshotStream) -> None:
+    async def _receive_snapshot(self, transfer: _SnapshotStream) -> None:
         """Process the messages of one transfer until it completes, is rejected or times out."""
         incoming: IncomingSnapshot | None = None
-        queue = self._incoming_snapshots[stream]
+        queue = self._incoming_snapshots[transfer]
         timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
         if len(self._incoming_snapshots) > 1:
             self._context.world.probes["snapshot offered during another"] += 1
@@ -389,46 +393,46 @@ class SimPeerNetwork:
                         message, reply = await queue.get()
                     try:
                         if isinstance(message, SnapshotOffer):
-                            incoming = self._handle_snapshot_offer(stream)
+                            incoming = self._handle_snapshot_offer(transfer)
                         else:
                             assert incoming is not None
                             await _store_snapshot_message(incoming, message)
                     except SnapshotRejected as error:
-                        self._count_transfer_result(stream, incoming, is_rejected=True)
+                        self._count_transfer_result(transfer, incoming, is_rejected=True)
                         self._reject_snapshot(reply, str(error))
                         return
                     is_needed = incoming is not None
                     is_last_message = message is None
                     if is_last_message or not is_needed:
-                        self._count_transfer_result(stream, incoming, is_rejected=False)
+                        self._count_transfer_result(transfer, incoming, is_rejected=False)
                         reply("taken" if is_needed else "not needed")
                         return
                     reply(_CONTINUE_TRANSFER)
                     self._allow_transfer_fault()
             finally:
-                del self._incoming_snapshots[stream]
+                del self._incoming_snapshots[transfer]
                 if incoming is not None:
                     incoming.abort()
 
-    def _handle_snapshot_offer(self, stream: _SnapshotStream) -> IncomingSnapshot | None:
-        """Pass the stream's offer to the node. Return None if the node doesn't need the snapshot."""
+    def _handle_snapshot_offer(self, transfer: _SnapshotStream) -> IncomingSnapshot | None:
+        """Pass the transfer's offer to the node. Return None if the node doesn't need the snapshot."""
         if self.server.consensus is not None:
-            stream.receiver_commit_index = self.server.consensus.commit_index
-        return self.callbacks.on_snapshot_offer(stream.sender.name, stream.offer)
+            transfer.receiver_commit_index = self.server.consensus.commit_index
+        return self.callbacks.on_snapshot_offer(transfer.sender.name, transfer.offer)
 
     def _count_transfer_result(
-        self, stream: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_rejected: bool
+        self, transfer: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_rejected: bool
     ) -> None:
-        """Count the way in which a transfer ended in the probes, the simulator's coverage counters."""
+        """Count how a transfer ended. ``incoming`` is None if the node didn't accept the offer."""
         node = self.server.consensus
         probes = self._context.world.probes
         if is_rejected:
-            if node is not None and stream.offer.term < node.current_term:
+            if node is not None and transfer.offer.term < node.current_term:
                 probes["stale-term stream refused"] += 1
         elif incoming is None:
-            was_committed = stream.offer.meta.index <= stream.receiver_commit_index
+            was_committed = transfer.offer.meta.index <= transfer.receiver_commit_index
             probes["snapshot not needed" if was_committed else "snapshot matched the log"] += 1
-        elif stream.is_relayed:
+        elif transfer.is_relayed:
             probes["installed snapshot sent on"] += 1
 
 

@@ -108,11 +108,10 @@ class SimServer:
         # The server's wall clock is ahead by this much.
         self.clock_skew_ms = 0.0
 
-        # The number of processes started so far.
+        # The number of processes started so far, which identifies the current process.
         self.process_number = 0
         self.is_up = False
 
-        # Whether the front end is open to clients.
         self.is_open_to_clients = False
 
         # Whether the process has received SIGTERM.
@@ -128,6 +127,7 @@ class SimServer:
 
         # The number of snapshots installed from other nodes, across all processes.
         self.installed_snapshot_count = 0
+        # Each new process replaces the following objects.
         self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
         self.machine = CheckedMachine(self._on_batch_applied)
         self.node: CheckedNode | None = None
@@ -142,9 +142,10 @@ class SimServer:
         # Whether the disk was replaced with an empty disk or an older copy.
         self.has_replaced_disk = False
 
-        # Whether all members can detect that the disk was replaced. They must reject such a "foreign" disk.
+        # Whether all members can detect the replacement, and must therefore reject this server.
         self.has_foreign_disk = False
 
+        # Whether the node joins an existing cluster, instead of bootstrapping as an initial member.
         self.starts_as_new_member = False
 
         # If set, a new member starts with ``--add-self`` and this peer address.
@@ -183,12 +184,12 @@ class SimServer:
         """Run the main task of the process, like ``server/process.py``."""
         plan = self.context.plan
         host = self.context.client_host(self.name)
-        consensus = self.setup.draw_consensus()
+        consensus_algorithm = self.setup.draw_consensus()
         config = build_node_config(
             plan,
             self.name,
             host,
-            consensus,
+            consensus_algorithm,
             joins=self.starts_as_new_member,
             add_self_address=self.add_self_address,
         )
@@ -246,7 +247,7 @@ class SimServer:
         self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
-        # Corruption may make the startup fail only if the simulator expects that.
+        # Once a startup has begun a repair, startups may fail with corruption until one of them succeeds.
         if config.repair and not must_succeed:
             self.durable.needs_startup_repair = True
         must_succeed = must_succeed and not self.durable.needs_startup_repair
@@ -401,7 +402,10 @@ class SimServer:
         return DiskCopy(self.files.copy_durable_files(), self.durable.copy())
 
     def replace_disk(self, disk: DiskCopy | None, *, is_foreign: bool) -> None:
-        """Replace the disk with ``disk``, or with an empty disk if None. The server must be down."""
+        """Replace the disk with ``disk``, or with an empty disk if None. The server must be down.
+
+        ``is_detectable`` means that all members can detect the replacement.
+        """
         disk = disk or DiskCopy({}, DurableState(self.durable.committed))
         self.files.replace_all_files(disk.files)
         self.archive.delete()
@@ -455,7 +459,11 @@ class SimServer:
 
     def put(self, key: bytes, value: bytes, timeout_ms: float) -> None:
         command = encode(Put(key, value))
-        self._spawn_request("", timeout_ms, lambda service, deadline: service.propose(command, deadline))
+        self._spawn_request(
+            probe_name=None,
+            timeout_ms=timeout_ms,
+            call=lambda service, deadline: service.propose(command, deadline),
+        )
 
     def compact(self, revision: int, timeout_ms: float) -> None:
         command = encode(Compact(revision))
@@ -472,10 +480,10 @@ class SimServer:
             lambda service, deadline: service.change_members(change, force=force, deadline=deadline),
         )
 
-    def _spawn_request(self, probe_name: str, timeout_ms: float, call: ServiceCall) -> None:
+    def _spawn_request(self, probe_name: str | None, timeout_ms: float, call: ServiceCall) -> None:
         """Start a request in the background, if the node is running.
 
-        The result is discarded. Unless ``probe_name`` is empty, a probe counts the success or failure.
+        The result is discarded. If ``probe_name`` is given, a probe counts the success or failure.
         """
         if self.node is None:
             return
@@ -571,7 +579,7 @@ class SimServer:
 
 
 class SimFrontEnd:
-    """A stub front end that serves no protocol. It only maintains ``SimServer.is_open_to_clients``."""
+    """A front end that serves no protocol. It only maintains ``SimServer.is_open_to_clients``."""
 
     def __init__(self, server: SimServer) -> None:
         self._server = server
@@ -614,8 +622,8 @@ class SimEnvironment:
         return self._server.disk
 
     def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerNetwork:
-        peers = self._server.peer_network = SimPeerNetwork(self._server, local_hello, callbacks)
-        return peers
+        transport = self._server.peer_network = SimPeerNetwork(self._server, local_hello, callbacks)
+        return transport
 
     def create_io_thread(self, name: str) -> SimIoThread:
         return SimIoThread(self._server, name)

@@ -42,7 +42,7 @@ Method = Callable[..., Any]
 # The time within which a lock release normally reaches the cluster.
 _LOCK_RELEASE_DELAY_MS = 100.0
 
-# The ``lock_wait_started_ms`` of a process that isn't waiting for a lock.
+# The ``waiting_for_lock_since_ms`` of a process that isn't waiting for a lock.
 _NOT_WAITING = float("inf")
 
 # These methods aren't observed, because they aren't single requests for the store's data.

@@ -33,7 +33,7 @@ _PLAN = SimulationPlan(
     timing=RaftTiming(heartbeat_ms=1_000.0, election_timeout_min_ms=1_500.0, election_timeout_max_ms=2_500.0),
     intervals=TaskIntervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
     snapshots=SnapshotPlan(retained_entries=1000),
-    # No built-in workload. ``keep`` is the number of changes that the history retains.
+    # Disable the built-in workload.
     features=FeaturesPlan(
         write_fraction=0.0, ttl_choices_ms=(), retained_changes=100_000, watch_interval_ms=0.0
     ),
@@ -41,7 +41,7 @@ _PLAN = SimulationPlan(
 
 
 class _UncheckedNode(CheckedNode):
-    """A node that skips the invariant checks, and reports applied entries to its ``SimCluster``."""
+    """A node that skips the invariant checks, and reports applied entries to its cluster."""
 
     # Undo the overrides of ``CheckedNode``.
     replica_class = NodeRuntime.replica_class
@@ -86,7 +86,7 @@ class SimCluster(Simulation):
         self._last_applied_index = self._last_applied_term = 0
         self.network.is_traced = False
 
-        # ``ProgramFaults`` injects the faults instead.
+        # ``ProgramFaultInjector`` injects the faults instead.
         self.faults.stop()
         # Every simulated node serves clients on port 2.
         self.endpoints = [f"http://{name}:2" for name in self.servers]

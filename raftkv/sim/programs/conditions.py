@@ -22,7 +22,7 @@ _DATA_TYPES = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque,
 
 
 class FailableRun(Protocol):
-    """The subset of a run that ``ConditionChecker`` uses to report failures."""
+    """The subset of ``ProgramRun`` that its checkers use to report failures."""
 
     world: SimWorld
     failure: RunFailure | None
@@ -48,20 +48,20 @@ class ConditionChecker:
         # Variable name -> its last formatted value. None if variables aren't shown.
         self._recorded_values: dict[str, str] | None = {} if shows_variables else None
 
-    def record_variable_changes(self, process: str) -> None:
-        """Add a story step for each variable that has changed, and attribute it to ``process``."""
+    def record_variable_changes(self, process_name: str) -> None:
+        """Add each variable that has changed to the story, and attribute the change to the process."""
         if self._recorded_values is not None:
             for condition in (*self.always_conditions, *self.eventually_conditions):
                 for name, text in _format_closure_variables(condition):
                     if self._recorded_values.setdefault(name, text) != text:
                         self._recorded_values[name] = text
-                        self._run.world.record_story_step(process, f"changes {name} to {text}")
+                        self._run.world.record_story_step(process_name, f"changes {name} to {text}")
 
-    def check_always(self, process: str) -> None:
-        """Check the ``always`` conditions after a step of ``process``."""
+    def check_always(self, process_name: str) -> None:
+        """Check the ``always`` conditions after the process has run a callback."""
         if self._run.failure is not None:
             return
-        self.record_variable_changes(process)
+        self.record_variable_changes(process_name)
         for condition in self.always_conditions:
             try:
                 if inspect.isawaitable(result := self._call_condition(condition)):

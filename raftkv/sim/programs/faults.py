@@ -1,13 +1,15 @@
 """Fault scheduling and injection for simulated programs.
 
+A *process* runs the user's program, and a *node* belongs to the raftkv cluster. A process takes a *step* when
+it makes a call or sleeps. To *repair* a fault is to undo it.
+
 A program may run for milliseconds or minutes, and is vulnerable only during short windows. Most faults are
 therefore scheduled not for a time, but for the nth occurrence of an event, called a *trigger*: for example,
 the third step of a process that holds a lock. Early occurrences are more likely, so that short programs get
 faults too. The duration of a fault is scaled to the TTLs that the program uses.
 
-A *process* runs the user's program, and a *node* belongs to the raftkv cluster. Each kind of fault is
-implemented by the method ``_inject_<kind>``, except for the "request" faults, which ``services.py``
-implements.
+Each kind of fault is implemented by the method ``_inject_<kind>``, except for the "request" faults, which
+``services.py`` implements.
 """
 
 from __future__ import annotations
@@ -39,9 +41,9 @@ _NODE_FAULTS = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_
 _FAULTS_BY_TRIGGER = {
     # A random time during the run.
     "time": (*_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
-    # A process takes a step when it makes a call or sleeps.
+    # A step of any process.
     "step": (*_PROCESS_FAULTS, *_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
-    # "holding" is a step of a process that holds a lock or is a leader.
+    # A step of a process that holds a lock or is a leader.
     "holding": _PROCESS_FAULTS,
     # The cluster commits an entry while a process waits for a write.
     "commit": ("kill_leader", "pause_leader", "outage", "isolate", "kill"),
@@ -55,25 +57,25 @@ _FAULT_COUNTS = (0, 0, 1, 1, 2, 3)
 # Triggers for deployments, which are drawn in addition to the other faults.
 _DEPLOY_TRIGGERS = ("time", "step")
 
-# Each probability is the fraction of the runs that have the fault.
+# Each probability below is the fraction of the runs that have the fault.
 _PROXY_PROBABILITY = 1 / 3
 _BALANCER_PROBABILITY = 1 / 5
-_FOREIGN_SERVER_PROBABILITY = 1 / 5
-_REFUSAL_PROBABILITY = 1 / 4
 
 # A foreign server is an unrelated HTTP server that takes over a node's address, and responds to every request
 # with the same status.
+_FOREIGN_SERVER_PROBABILITY = 1 / 5
 _FOREIGN_SERVER_TRIGGERS = ("time", "step", "commit")
 _FOREIGN_STATUSES = ("200 OK", "302 Found", "403 Forbidden", "404 Not Found", "500 Internal Server Error")
 
 # In a refusal, the nodes deny a process access for a while.
+_REFUSAL_PROBABILITY = 1 / 4
 _REFUSAL_TRIGGERS = ("time", "step", "holding")
 
 # A fault is due at the nth occurrence of its trigger, where n is log-uniform up to one of these limits.
 _MAX_TRIGGER_COUNTS = (10, 100, 1000)
 _SEED_BITS = 32
 
-# See ``record_ttl``.
+# Faults are scaled to the TTL of a renewed lease up to this limit, even in a shorter run.
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
 _CLIENT_TIMEOUT_MS = 10_000.0
@@ -105,7 +107,7 @@ class _DrawnFault(NamedTuple):
 
 
 class FaultTarget(Protocol):
-    """The subset of a run that ``ProgramFaults`` uses."""
+    """The subset of ``ProgramRun`` that ``ProgramFaultInjector`` uses."""
 
     seed: int
     duration_ms: float
@@ -136,7 +138,7 @@ class ProgramFaults:
 
         self._faults_by_occurrence: dict[_Occurrence, ScheduledFault] = {}
 
-        # Pending repairs (callbacks that undo a fault) -> the time at which each is due.
+        # Keyed by the callback that repairs the fault. Only pending repairs are included.
         self._pending_repairs: dict[Callback, float] = {}
 
         # Each injection replaces ``_random`` with a generator for that fault's own seed.
@@ -209,11 +211,11 @@ class ProgramFaults:
         if writers := [loop for loop, _ in self._run.writes_in_flight.values() if not loop.is_closed()]:
             self.fire_trigger("commit", writers[0])
 
-    def draw_request_fault(self, loop: ProgramLoop) -> tuple[str, float]:
-        """Return the fault for a request to a service as (kind, delay in ms). The kind is "" for no fault."""
+    def draw_request_fault(self, loop: ProgramLoop) -> tuple[str | None, float]:
+        """Return the kind of fault, if any, for a request to a service, and its extra delay in ms."""
         fault = self._count_trigger_and_get_fault("request", loop)
         if fault is None:
-            return "", 0.0
+            return None, 0.0
         self._begin_injection(fault)
         delay_ms = self._draw_duration_ms() if fault.kind == "delay_request" else 0.0
         return fault.kind, delay_ms
@@ -236,15 +238,15 @@ class ProgramFaults:
         Each of those methods takes a target process, which faults of nodes ignore. If ``process`` is None,
         the target is a random unfinished process, preferably one that holds a lock.
         """
-        alive = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
-        if alive and not self.has_injection_ended:
+        unfinished = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
+        if unfinished and not self.has_injection_ended:
             self._begin_injection(fault)
             lock_holders = [
                 candidate
-                for candidate in alive
+                for candidate in unfinished
                 if candidate.loop is not None and candidate.loop.held_lock_count
             ]
-            getattr(self, f"_inject_{fault.kind}")(process or self._random.choice(lock_holders or alive))
+            getattr(self, f"_inject_{fault.kind}")(process or self._random.choice(lock_holders or unfinished))
 
     # -- repairs -------------------------------------------------------------------------------------------
 
@@ -306,12 +308,12 @@ class ProgramFaults:
 
     def _inject_refusal(self, process: SimProcess) -> None:
         """Temporarily deny a process access, as if its role were wrong or its token had expired."""
-        rejected_processes = self._run.cluster.rejected_processes
+        access_errors = self._run.cluster.rejected_processes
         error_class = self._random.choice((PermissionDenied, Unauthenticated))
-        rejected_processes[process.name] = error_class
+        access_errors[process.name] = error_class
 
         def restore_access() -> None:
-            rejected_processes.pop(process.name, None)
+            access_errors.pop(process.name, None)
             self._world.record_story_step(process.name, "is accepted again")
 
         # Real nodes also terminate the watches and waits that are no longer authorized.
@@ -344,6 +346,7 @@ class ProgramFaults:
         self._schedule_repair(reconnect)
 
     def _inject_slow(self, host: SimProcess | SimServer) -> None:
+        """Temporarily delay the network traffic of ``host``."""
         delays_ms = self._run.sockets.host_delays_ms
         delays_ms[host.name] = 50 * 60 ** self._random.random()  # log-uniform from 50 ms to 3 s
 
@@ -468,11 +471,11 @@ def _draw_faults(random: Random, refusal_random: Random) -> dict[_Occurrence, _D
     if random.random() < _BALANCER_PROBABILITY:
         add_if_free(_Occurrence("start", 2), "balancer")
     if random.random() < _FOREIGN_SERVER_PROBABILITY:
-        count = _draw_trigger_count(random)
-        add_if_free(_Occurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), count), "foreign_server")
+        number = _draw_trigger_count(random)
+        add_if_free(_Occurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), number), "foreign_server")
     if refusal_random.random() < _REFUSAL_PROBABILITY:
-        count = _draw_trigger_count(refusal_random)
-        add_if_free(_Occurrence(refusal_random.choice(_REFUSAL_TRIGGERS), count), "refusal", refusal_random)
+        number = _draw_trigger_count(refusal_random)
+        add_if_free(_Occurrence(refusal_random.choice(_REFUSAL_TRIGGERS), number), "refusal", refusal_random)
     return faults
 
 

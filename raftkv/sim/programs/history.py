@@ -1,7 +1,8 @@
 """Recording of the programs' gets, puts and deletes as an operation history for ``raftkv verify``.
 
-The checker must see every write to a key, so a key is omitted if it may also change in another way: through a
-transaction, a batch, a range delete or expiry. The store's revisions are omitted for the same reason.
+The checker must see every write to a key. A key is therefore *untracked*, and omitted, if it may also change
+in another way: through a transaction, a batch, a range delete or expiry. The store's revisions are omitted
+for the same reason.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ KeyRange = tuple[bytes, bytes | None]
 class ClientCall:
     """A call to an ``AsyncClient`` method.
 
-    ``finished_s`` is ``inf`` until the call returns or raises. ``result`` is its return value or exception.
+    ``finished_at_s`` is ``inf`` until the call returns or raises. ``result`` is its return value or
+    exception.
     """
 
     process: str

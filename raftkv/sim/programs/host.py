@@ -41,7 +41,7 @@ def is_expected_crash(error: BaseException) -> bool:
 
 
 class HostContext(Protocol):
-    """The parts of ``ProgramRun`` that event loops use."""
+    """The subset of ``ProgramRun`` that event loops use."""
 
     world: SimWorld
     sockets: SocketNetwork
@@ -95,7 +95,7 @@ class ProgramLoop(HostLoop):
         self.after_callback = lambda: run.conditions.check_always(name)
 
     def record_step(self, action: str) -> None:
-        """Add a step by this process to the story."""
+        """Add an action of this process to the story, after any changes to the conditions' variables."""
         self.run.conditions.record_variable_changes(self.name)
         self.run.world.record_story_step(self.name, action)
 

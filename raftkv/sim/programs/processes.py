@@ -26,7 +26,7 @@ _GRACE_PERIOD_MS = 30_000.0
 
 
 class ProcessSupervisor(Protocol):
-    """The parts of ``ProgramRun`` that a ``SimProcess`` uses."""
+    """The subset of ``ProgramRun`` that a ``SimProcess`` uses."""
 
     world: SimWorld
     duration_ms: float
@@ -86,7 +86,7 @@ class SimProcess:
                 f"{self.name} sleeps for {loop.longest_sleep_ms / 1000:.0f} s, so what follows isn't tested. "
                 "Sleep less, or raise duration=. To wait forever, use await asyncio.Event().wait()"
             )
-        # ``lock_wait_started_ms`` is infinite unless the process is waiting for a lock.
+        # ``waiting_for_lock_since_ms`` is infinite unless the process is waiting for a lock.
         if (
             loop.held_lock_count
             and self._world.now_ms - loop.lock_wait_started_ms > self._run.duration_ms / 2

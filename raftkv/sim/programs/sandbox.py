@@ -201,7 +201,7 @@ def _guard_time_sleep(loop: ProgramLoop, seconds: float) -> None:
     _real_time_sleep(seconds)
 
 
-def _guard_thread_start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -> None:
+def _guard_thread_start(thread: threading.Thread, real_start: Callable[[threading.Thread], None]) -> None:
     """Reject ``threading.Thread.start`` in simulated code. Python 3.11 has no audit event for it."""
     loop = running_loop()
     if isinstance(loop, ProgramLoop) and not _is_called_by_tooling():
@@ -210,16 +210,16 @@ def _guard_thread_start(thread: threading.Thread, real: Callable[[threading.Thre
                 "The thread of raftkv.Client", "Use the process's client, which is an AsyncClient"
             )
         loop.raise_not_simulated("threading.Thread.start()", USE_TASKS_HINT)
-    real(thread)
+    real_start(thread)
 
 
-def _fake_get_loop(primitive: object, real: Callable[[object], object]) -> object:
+def _fake_get_loop(primitive: object, real_get_loop: Callable[[object], object]) -> object:
     """Bypass asyncio's check that an ``Event`` or ``Queue`` is used by only one event loop.
 
     This lets the test and its simulated processes share such objects.
     """
     loop = running_loop()
-    return loop if isinstance(loop, HostLoop) else real(primitive)
+    return loop if isinstance(loop, HostLoop) else real_get_loop(primitive)
 
 
 def _fake_getpid(loop: HostLoop) -> int:

@@ -1,6 +1,7 @@
 """Puts the user's fakes of external services, such as databases, behind the simulated network.
 
 Each service has its own event loop, so a request in transit is executed even if the calling process dies.
+Calls are recorded in the *story*, the step-by-step report of a run.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class ServiceProxy:
     """A proxy for a fake service. Method calls go over the simulated network, and must be awaited."""
 
     def __init__(self, loop: ProgramLoop, path: str, fake: object) -> None:
-        """Wrap ``fake``. ``path`` is its dotted name in the run's report, such as ``db.users.insert``."""
+        """Wrap ``fake``. ``path`` is its dotted name in the story, such as ``db.users.insert``."""
         # Bypass ``__setattr__``, which forwards to the fake.
         vars(self).update(_service_loop=loop, _service_path=path, __wrapped__=fake)
 
@@ -123,8 +124,7 @@ async def _call_service(
     await run.faults.on_process_step(caller_loop)
     call_text = format_call(path, args, options)
     response = caller_loop.create_future()
-    # ``fault`` is "lose_request", "lose_response", "delay_request", or "" for none.
-    fault, extra_delay_ms = run.faults.draw_request_fault(caller_loop)
+    fault_kind, extra_delay_ms = run.faults.draw_request_fault(caller_loop)
     no_response_error = ServiceError(
         f"no response to {call_text}: it may have been executed", outcome=Outcome.UNKNOWN
     )
@@ -136,7 +136,7 @@ async def _call_service(
         )
 
     async def execute() -> None:
-        """Run the method on the service's loop, add the call to the report, and respond."""
+        """Run the method on the service's loop, add the call to the story, and respond."""
         result = None
         error = None
         try:
@@ -150,7 +150,7 @@ async def _call_service(
             if isinstance(error, AssertionError):
                 run.report_exception(service_loop.name, error)
         _record_call_step(caller_loop, service_loop.name, call_text, result, error)
-        if fault == "lose_response":
+        if fault_kind == "lose_response":
             world.record_story_step(
                 service_loop.name, f"responds to {caller_loop.name}, but the response is lost"
             )
@@ -161,7 +161,7 @@ async def _call_service(
         else:
             respond(_copy_payload(result), error)
 
-    if fault == "lose_request":
+    if fault_kind == "lose_request":
         world.record_story_step(caller_loop.name, f"calls {call_text}, but the request is lost")
         respond(None, no_response_error)
     else:
@@ -180,7 +180,7 @@ async def _call_service(
 def _record_call_step(
     caller_loop: ProgramLoop, service_name: str, call_text: str, result: object, error: Exception | None
 ) -> None:
-    """Add an executed call to the run's report, as a step that involves both the caller and the service."""
+    """Add an executed call to the story, as an event that involves both the caller and the service."""
     if error:
         result_text = format_error_suffix(error)
     elif result is None:

@@ -17,7 +17,6 @@ class SigtermDispatcher:
     """The SIGTERM handlers of one process, from startup to exit."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # The handler that the program installed, if any.
         self.handler: Callable[[], object] | None = None
         self._loop = loop
         # One callback per running activity, such as a worker.

@@ -65,34 +65,35 @@ class InitialShardingSimulation(ShardedSimulation):
 
     async def _run_lagging_node_scenario(self) -> None:
         random = self.world.random
-        home, other = self.groups
+        home, second_group = self.groups
         for key in _KEYS:
             await self._send_until_success(
                 home.servers[home.plan.server_names[0]], "PUT", f"/v1/kv/{key}", "value"
             )
         # Partition the last node of each group, once a successful read shows that it is up to date.
-        lagging = [group.servers[group.plan.server_names[2]] for group in self.groups]
-        for group, server in zip(self.groups, lagging, strict=True):
+        lagging_servers = [group.servers[group.plan.server_names[2]] for group in self.groups]
+        for group, server in zip(self.groups, lagging_servers, strict=True):
             await self._send_until_success(server, "GET", "/v1/kv")
             group.network.cut_links(group.network.node_links(server.name))
 
         # Add the second group, and move one key's shard to it, without the lagging nodes.
-        reachable_urls = other.urls[:2]
-        while home.shard_table is None or other.name not in home.shard_table.groups:
+        reachable_urls = second_group.urls[:2]
+        while home.shard_table is None or second_group.name not in home.shard_table.groups:
             home.send_admin_request(
-                "add a group", lambda admin, deadline: admin.add_group(other.name, reachable_urls, deadline)
+                "add a group",
+                lambda admin, deadline: admin.add_group(second_group.name, reachable_urls, deadline),
             )
             await asyncio.sleep(_ADMIN_RETRY_DELAY_S)
         shard = shard_of_key(random.choice(_KEYS).encode())
-        while not other.serving_flags[shard]:
+        while not second_group.serving_flags[shard]:
             home.send_admin_request(
-                "move a shard", lambda admin, deadline: admin.move_shard(shard, other.name, deadline)
+                "move a shard", lambda admin, deadline: admin.move_shard(shard, second_group.name, deadline)
             )
             await asyncio.sleep(_ADMIN_RETRY_DELAY_S)
 
         for group in self.groups:
             self.world.call_later(random.uniform(0, _MAX_HEAL_DELAY_MS), group.network.heal_all)
-        await asyncio.gather(*map(self._check_all_keys_listed, lagging))
+        await asyncio.gather(*map(self._check_all_keys_listed, lagging_servers))
 
     async def _check_all_keys_listed(self, server: SimServer) -> None:
         page = await self._send_until_success(server, "GET", "/v1/kv")

@@ -63,7 +63,8 @@ _MAX_CONNECTIONS = 64
 # Spacing between the initial revisions of restored clusters. No simulated cluster uses this many revisions.
 _RESTORE_REVISION_GAP = 1_000_000
 
-# A *site* is a numbered set of host names: site 4 has "s4-1", "s4-2" and so on. This requests an unused site.
+# A *site* is a numbered set of host names: site 4 has "s4-1", "s4-2" and so on. Pass ``NEW_SITE`` instead of
+# a site's number to get an unused site.
 NEW_SITE = 0
 
 
@@ -95,8 +96,8 @@ class GroupPlan(SimulationPlan):
         )
 
 
-def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
-    """Draw a random plan for cluster ``number``.
+def _draw_plan(random: Random, cluster_number: int, backup: GroupBackup | None) -> GroupPlan:
+    """Draw a random plan for one cluster.
 
     The plan has no tight limits or disk corruption, because the single-cluster ``Simulation`` covers those.
     """
@@ -127,15 +128,15 @@ def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> Group
     if backup is not None:
         plan = replace(plan, bootstrap_window_ms=0.0, former_cluster_ids=backup.cluster_ids)
     return GroupPlan(
-        **{field.name: getattr(plan, field.name) for field in fields(plan)}, cluster_number=number
+        **{field.name: getattr(plan, field.name) for field in fields(plan)}, cluster_number=cluster_number
     )
 
 
 class ReplicaAgreementChecker(ReferenceChecker):
     """Checks that replicas agree with each other, without using an independent model.
 
-    When the first node applies a batch, the checker applies it to its own state machine. Every node must then
-    produce the same results and state.
+    When the first node applies a *batch* (a log entry with commands), the checker applies it to its own state
+    machine. Every node must then produce the same results and state.
     """
 
     def __init__(self, machine: KvMachine, on_change: Callable[[], None]) -> None:
@@ -169,17 +170,19 @@ class ReplicaAgreementChecker(ReferenceChecker):
                 f"batch {position} gave {applied}, but {self._batch_results[position]} elsewhere"
             )
 
-    def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
-        """Check the state machine of node ``name``, which has applied ``batches`` batches."""
-        if self._summarize_state(machine) != self._state_summaries[batches]:
+    def check_machine(self, name: str, batch_count: int, machine: KvMachine) -> None:
+        """Check the state machine of node ``name``, which has applied ``batch_count`` batches."""
+        if self._summarize_state(machine) != self._state_summaries[batch_count]:
             raise InvariantViolation(
-                f"{name} has {self._summarize_state(machine)}, expected {self._state_summaries[batches]}"
+                f"{name} has {self._summarize_state(machine)}, expected {self._state_summaries[batch_count]}"
             )
 
-    def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
+    def check_snapshot(self, name: str, batch_count: int, chunks: Iterable[bytes]) -> None:
         digest = blake2b(b"".join(chunks)).digest()
-        if self._snapshot_digests.setdefault(batches, digest) != digest:
-            raise InvariantViolation(f"{name}'s snapshot after {batches} batches differs from other nodes'")
+        if self._snapshot_digests.setdefault(batch_count, digest) != digest:
+            raise InvariantViolation(
+                f"{name}'s snapshot after {batch_count} batches differs from other nodes'"
+            )
 
 
 class SimGroup(Simulation):
@@ -189,7 +192,7 @@ class SimGroup(Simulation):
     root_tokens: Sequence[str] = ()
 
     def __init__(self, clusters: ClusterRegistry, name: str, backup: GroupBackup | None = None) -> None:
-        number = len(clusters.all_groups) + 1
+        cluster_number = len(clusters.all_groups) + 1
         self.name = name
 
         # Set by ``ClusterRegistry.assign_addresses``.
@@ -198,8 +201,9 @@ class SimGroup(Simulation):
         self._backup_chunks = (
             []
             if backup is None
-            else list(convert_for_new_cluster(backup.chunks, number * _RESTORE_REVISION_GAP))
+            else list(convert_for_new_cluster(backup.chunks, cluster_number * _RESTORE_REVISION_GAP))
         )
+        # The reference state machine. It belongs to no node, and is as up to date as the most advanced one.
         self.machine = self.make_reference_machine()
         self.prepare_machine(self.machine)
         self._shard_locator = ShardLocator(self.machine)
@@ -208,7 +212,7 @@ class SimGroup(Simulation):
             clusters.selected_faults,
             clusters.consensus,
             world=clusters.world,
-            plan=clusters.draw_plan(clusters.world.random, number, backup),
+            plan=clusters.draw_plan(clusters.world.random, cluster_number, backup),
             reference=ReplicaAgreementChecker(self.machine, clusters.on_change),
         )
 
@@ -305,15 +309,15 @@ class ClusterRegistry:
     """
 
     def __init__(
-        self, seed: int, only: frozenset[int] | None, consensus: str, on_change: Callable[[], None]
+        self, seed: int, selected_faults: frozenset[int] | None, consensus: str, on_change: Callable[[], None]
     ) -> None:
         """Create an empty registry.
 
-        ``only`` holds the numbers of the scheduled faults to inject, or is None for all. ``on_change`` is
-        called after every state machine change.
+        ``selected_faults`` holds the numbers of the scheduled faults to inject, or is None for all.
+        ``on_change`` is called after every state machine change.
         """
         self.seed = seed
-        self.selected_faults = only
+        self.selected_faults = selected_faults
         self.consensus = consensus
         self.on_change = on_change
         self.world = SimWorld(seed)

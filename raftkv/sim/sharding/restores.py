@@ -18,7 +18,7 @@ from raftkv.state_machine.store.ring import SHARDS
 
 _CONFIRM_EVERY_MS = 500.0
 
-# Mean interval between backups. Each backup covers one random group.
+# Each backup covers one random group.
 _BACKUP_EVERY_MS = 150.0
 
 # The number of admin commands that are sent to a clone, and their interval.
@@ -170,10 +170,10 @@ class RestoreWorkload:
 
     def _maybe_relocate_group(self) -> None:
         """Restart all nodes of a random group at new addresses."""
-        members = [group for group in self._clusters.live_groups.values() if group.is_store_member]
-        if self.unconfirmed_groups or not members:
+        store_groups = [group for group in self._clusters.live_groups.values() if group.is_store_member]
+        if self.unconfirmed_groups or not store_groups:
             return
-        group = self._world.random.choice(members)
+        group = self._world.random.choice(store_groups)
         self._world.record_story_step("", f"{group.name} gets new addresses")
         self._world.probes["group at new addresses"] += 1
         for server in group.servers.values():

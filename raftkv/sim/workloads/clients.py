@@ -195,15 +195,15 @@ class SimClients:
     def _check_bounded_staleness(self, server: SimServer) -> None:
         """Check that the server has every revision acknowledged before its last confirmed read.
 
-        For example, if revision 7 was acknowledged at 100 ms and revision 9 at 130 ms, a server whose
-        ``read_confirmed_ms`` is 120 must have revision 7.
+        For example, if revision 7 was acknowledged at 100 ms and revision 9 at 130 ms, a server with a read
+        confirmed as of 120 ms must have revision 7.
         """
         assert server.replica is not None
-        read_confirmed_ms = server.to_world_ms(server.replica.read_confirmed_ms)
-        earlier_count = bisect_right(self._acknowledgments, read_confirmed_ms, key=lambda ack: ack.time_ms)
-        acknowledged = self._acknowledgments[earlier_count - 1].revision
-        if server.machine.store.revision < acknowledged:
-            raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {acknowledged}")
+        read_confirmed_at_ms = server.to_world_ms(server.replica.read_confirmed_ms)
+        earlier_count = bisect_right(self._acknowledgments, read_confirmed_at_ms, key=lambda ack: ack.time_ms)
+        required_revision = self._acknowledgments[earlier_count - 1].revision
+        if server.machine.store.revision < required_revision:
+            raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {required_revision}")
 
     def _record_acknowledged_revision(self, revision: int) -> None:
         if revision > self._acknowledged_revision:
@@ -229,7 +229,7 @@ class SimClients:
             return Delete(key, condition)
         size = random.randint(0, self.max_padding_bytes)
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
-        # The request number makes each value unique, which ``check_rejected_writes_absent`` relies on.
+        # The request number makes each value unique, which ``check_not_applied_writes_absent`` relies on.
         request.value = b"%d:" % request.number + padding
         return Put(key, request.value, None, condition)
 
@@ -282,6 +282,7 @@ class SimClients:
         min_revision = request.min_revision
         match result:
             case RaftkvError(outcome=Outcome.UNKNOWN):
+                # Probes count how often the run reaches rare situations.
                 self._world.probes["request unknown"] += 1
                 if request.is_read:
                     raise InvariantViolation("a read can't have an unknown outcome")
@@ -290,6 +291,7 @@ class SimClients:
                 self._world.probes["request not applied"] += 1
                 return "not_applied"
             case None if request.is_read:
+                # A read barrier completes without a result.
                 revision = self._check_read(request)
             case _ if request.command is not None:
                 revision = self._response_checker.check(request.command, result)
@@ -344,7 +346,6 @@ class SimClients:
         self._mod_revisions[request.key] = expected.mod_revision
         self._response_checker.check_historical_read(server.machine)
 
-        # Probes count how often the run reaches rare situations.
         elapsed_ms = self._world.now_ms - request.started_ms
         if request.by_lease and server.is_leader and self._plan.size > 1:
             used_lease = elapsed_ms < MAX_LEASE_READ_MS
@@ -435,16 +436,18 @@ class WatchClient:
         return any(self._expected_history.changes[after:through])
 
     def _check_events(
-        self, server: SimServer, last_seen: int, revision: int, events: Sequence[object]
+        self, server: SimServer, last_revision: int, revision: int, events: Sequence[object]
     ) -> None:
-        """Check that ``events`` match the first revision after ``last_seen`` that has changes."""
-        if self._expects_changes(after=last_seen, through=revision - 1):
-            raise InvariantViolation(f"watch: {server.name} omits changes between {last_seen} and {revision}")
+        """Check that ``events`` match the first revision after ``last_revision`` that has changes."""
+        if self._expects_changes(after=last_revision, through=revision - 1):
+            raise InvariantViolation(
+                f"watch: {server.name} omits changes between {last_revision} and {revision}"
+            )
         expected = [
             (key, old, new)
             for _, key, old, new in self._expected_history.changes_between(revision - 1, revision)
         ]
-        if revision <= last_seen or events != expected:
+        if revision <= last_revision or events != expected:
             raise InvariantViolation(
                 f"watch: {server.name} sends {events} at {revision}, expected {expected}"
             )

@@ -85,21 +85,22 @@ class CounterWorkload:
         self,
         world: SimWorld,
         pick_server: Callable[[bytes], SimServer | None],
-        is_live: Callable[[SimServer], bool],
+        is_server_live: Callable[[SimServer], bool],
         *,
-        clients: int,
-        keys: int,
+        client_count: int,
+        key_count: int,
     ) -> None:
         """Create the workload.
 
-        ``pick_server`` returns the server for a key's next request, or None if none is available. Responses
-        are ignored if ``is_live`` returns False for their server.
+        ``pick_server`` returns the server for a key's next request, or None if none is available.
+        ``is_server_live`` returns False once a restore has replaced the server's cluster, whose responses are
+        then ignored.
         """
         self._world = world
         self._pick_server = pick_server
-        self._is_server_live = is_live
-        self._client_count = clients
-        self._counters = [_CounterState(b"k%d" % number) for number in range(keys)]
+        self._is_server_live = is_server_live
+        self._client_count = client_count
+        self._counters = [_CounterState(b"k%d" % number) for number in range(key_count)]
 
         # The sequence number of each client's latest increment.
         self._sequence_numbers = Counter[int]()
@@ -116,13 +117,13 @@ class CounterWorkload:
         """Stop starting new requests. Pending requests are still retried."""
         self._is_stopped = True
 
-    def abandon_keys_in_shards(self, shards: bytes) -> None:
+    def abandon_keys_in_shards(self, shard_flags: bytes) -> None:
         """Switch to new keys in the shards whose writes a restore loses.
 
-        ``shards`` has one byte per shard, which is 1 if the shard is affected.
+        ``shard_flags`` has one byte per shard, which is 1 if the shard is affected.
         """
         for index, counter in enumerate(self._counters):
-            if shards[shard_of_key(counter.key)]:
+            if shard_flags[shard_of_key(counter.key)]:
                 counter.is_abandoned = True
                 # Only the part in braces determines a key's shard, so the new key stays in the same shard.
                 # The time makes its name unique. Revisions must increase even across a restore.
@@ -155,13 +156,15 @@ class CounterWorkload:
         if random.random() < _INCREMENT_PROBABILITY:
             counter.started_increments += 1
             self._sequence_numbers[client] += 1
-            number = self._sequence_numbers[client]
+            sequence_number = self._sequence_numbers[client]
             # Cover both kinds of idempotency key: odd clients use "numbered keys", which the store tracks by
             # client id and sequence number, and even clients use opaque strings.
             if client % 2 == 1:
-                idempotency_key = format_numbered_key(f"{client:032x}", seq=number, low_watermark=number)
+                idempotency_key = format_numbered_key(
+                    f"{client:032x}", seq=sequence_number, low_watermark=sequence_number
+                )
             else:
-                idempotency_key = f"{client} {number}"
+                idempotency_key = f"{client} {sequence_number}"
         request = _CounterRequest(
             counter, idempotency_key, lower_bound=(counter.highest_value, counter.highest_revision)
         )

@@ -31,14 +31,16 @@ _JSON_HEADERS = {"Accept": "application/json", "Content-Type": "application/json
 class ForwardedWriteWorkload:
     """A single client that increments a new key with every request."""
 
-    def __init__(self, world: SimWorld, servers: Callable[[], Sequence[SimServer]], key_count: int) -> None:
+    def __init__(
+        self, world: SimWorld, get_servers: Callable[[], Sequence[SimServer]], key_count: int
+    ) -> None:
         """Create the workload.
 
-        ``servers`` returns the servers to choose from. ``key_count`` is the number of ``CounterWorkload``
+        ``get_servers`` returns the servers to choose from. ``key_count`` is the number of ``CounterWorkload``
         keys, whose shards this client also writes to.
         """
         self._world = world
-        self._get_servers = servers
+        self._get_servers = get_servers
         self._key_count = key_count
 
         # The highest value that each key may have: 1, or 0 if its write was reported as not applied.
@@ -55,14 +57,14 @@ class ForwardedWriteWorkload:
                 key = f"{{k{random.randrange(self._key_count)}}}/{len(self._max_values)}"
                 await self._increment(random.choice(servers), key)
 
-    def check_at_most_once(self, name: str, machine: KvMachine) -> None:
-        """Raise ``InvariantViolation`` if the state machine of group ``name`` applied a write too often."""
-        for key, limit in self._max_values.items():
+    def check_at_most_once(self, group_name: str, machine: KvMachine) -> None:
+        """Raise ``InvariantViolation`` if the group's state machine applied a write too often."""
+        for key, max_value in self._max_values.items():
             row = machine.store.get_row(key)
             value = 0 if row is None else int(unpack_item(row).value)
-            if value > limit:
+            if value > max_value:
                 raise InvariantViolation(
-                    f"{name} has applied the write of {key!r} {value} times, not {limit}"
+                    f"{group_name} has applied the write of {key!r} {value} times, not {max_value}"
                 )
 
     async def _increment(self, server: SimServer, key: str) -> None:

@@ -45,14 +45,14 @@ class DurableState:
 
     # The whole log from index 1, including entries that now exist only in snapshots.
     entries: list[Entry] = field(default_factory=list)
-    # How many times a node has started from this disk.
+    # The node's start counter at its last successful startup from this disk, or 0 if there was none.
     incarnation: int = 0
     cluster_id: str = ""
 
     # Empty until a node has started from this disk.
     directory_id: str = ""
 
-    # The batch that is being written, which may or may not survive a crash.
+    # These may or may not survive a crash.
     unconfirmed_writes: list[StorageWrite] = field(default_factory=list)
 
     snapshot_names: set[str] = field(default_factory=set)
@@ -70,7 +70,8 @@ class DurableState:
     # The log and snapshots up to this index were discarded for lack of disk space.
     discarded_index: Index = Index(0)
 
-    # True from such a discard until a new snapshot covers ``discarded_index``, or a startup repairs the gap.
+    # True from such a discard until a new snapshot covers the discarded entries, or a startup repairs the
+    # gap.
     has_discard_gap: bool = False
 
     # Whether the node has installed a snapshot from another node.
@@ -96,8 +97,9 @@ class DurableState:
     def record_disk_replacement(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
         """Record that the disk was replaced by a disk with the state ``other``.
 
-        ``lost`` is the old disk's log, which still counts towards a majority. That is safe because the node
-        must not vote until it has those entries again, so it can't help elect a leader that lacks them.
+        ``lost_entries`` is the old disk's log, which still counts towards a majority. That is safe because
+        the node must not vote until it has those entries again, so it can't help elect a leader that lacks
+        them.
         """
         replacement = other.copy()
         for state_field in fields(DurableState):
@@ -105,7 +107,9 @@ class DurableState:
         self.is_replaced = True
         self.lost_entries = list(lost)
 
-    def record_repair(self, hard_state: HardState, entries: list[Entry], lost_end: LogEnd) -> None:
+    def record_repair(
+        self, hard_state: HardState, entries: list[Entry], log_end_before_repair: LogEnd
+    ) -> None:
         """Record the state after a repair. Lost entries still count as durable, as with a replaced disk."""
         # Remember the most up-to-date log that the disk has had.
         self.lost_entries = max(
@@ -113,7 +117,7 @@ class DurableState:
         )
         self.hard_state = hard_state
         self.entries = entries
-        self.log_end_before_repair = lost_end
+        self.log_end_before_repair = log_end_before_repair
         self.unconfirmed_writes = []
         self.removed_index = Index(0)
 
@@ -165,7 +169,7 @@ class DurableState:
         return was_truncated
 
     def with_unconfirmed_writes(self) -> DurableState:
-        """Return the state that the disk would have if the in-flight batch had been written completely."""
+        """Return the state that the disk would have if all in-flight writes had completed."""
         state = DurableState(
             self.committed, self.hard_state, list(self.entries), log_restart_index=self.log_restart_index
         )
@@ -174,14 +178,14 @@ class DurableState:
 
     def predict_recovery(self, snapshot: SnapshotMeta | None) -> tuple[HardState, list[Entry]]:
         """Return the hard state and entries that a node must recover when it starts from ``snapshot``."""
-        state = self.hard_state
+        hard_state = self.hard_state
         entries = self.entries
         if snapshot is not None:
-            if state.current_term < snapshot.term:
-                state = HardState(snapshot.term, None)
+            if hard_state.current_term < snapshot.term:
+                hard_state = HardState(snapshot.term, None)
             if not self.has_entry(snapshot):
                 entries = self.committed[: snapshot.index]
-        return state, entries
+        return hard_state, entries
 
     def add_snapshot(self, meta: SnapshotMeta) -> None:
         self.snapshot_names.add(snapshot_name(meta))
@@ -193,12 +197,12 @@ class DurableState:
         """Return whether a durable snapshot covers the write's boundary, or the write has no boundary."""
         return write.boundary is None or write.boundary.index <= self.snapshot_index
 
-    def record_remaining_snapshots(self, names: set[str], count: int = 2) -> None:
-        """Record that only the files ``names`` remain, which must include the newest ``count`` snapshots.
+    def record_remaining_snapshots(self, file_names: set[str], count: int = 2) -> None:
+        """Record that only ``file_names`` remain, which must include the newest ``required_count`` snapshots.
 
         A corrupt snapshot that was quarantined (renamed) still counts as retained.
         """
-        original_names = {name.removesuffix(QUARANTINE_SUFFIX) for name in names}
+        original_names = {name.removesuffix(QUARANTINE_SUFFIX) for name in file_names}
         newest_names = sorted(self.snapshot_names)[-count:]
         required_names = {name for name in newest_names if parse_snapshot_index(name) > self.discarded_index}
         missing = required_names - original_names
@@ -206,7 +210,7 @@ class DurableState:
             raise InvariantViolation(
                 f"durability: {sorted(missing)} removed, of the newest {count} snapshots"
             )
-        self.snapshot_names = {name for name in names if name.endswith(".snap")}
+        self.snapshot_names = {name for name in file_names if name.endswith(".snap")}
 
     def record_log_compaction(self, index: Index, *, queued_writes: Sequence[StorageWrite] = ()) -> None:
         """Record that the entries up to and including ``index`` are removed. Recovery must not need them.
@@ -248,39 +252,42 @@ class DurableState:
         self.log_restart_index = max(self.log_restart_index, index)
         self.removed_index = max(self.removed_index, index)
 
-    def must_startup_succeed(self, names: Sequence[str], corrupt: Sequence[str]) -> bool:
-        """Return whether startup must succeed with the files ``names``, of which some are ``corrupt``."""
+    def must_startup_succeed(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> bool:
+        """Return whether the files that aren't corrupt suffice for a startup without a repair."""
         pending_boundaries = [write.boundary.index for write in self.unconfirmed_writes if write.boundary]
         min_snapshot_index = max([self.log_restart_index, *pending_boundaries])
         intact_snapshot_indexes = [
-            parse_snapshot_index(name) for name in names if name.endswith(".snap") and name not in corrupt
+            parse_snapshot_index(name)
+            for name in file_names
+            if name.endswith(".snap") and name not in corrupt_files
         ]
-        log_is_intact = not any(name.endswith(".log") for name in corrupt)
+        log_is_intact = not any(name.endswith(".log") for name in corrupt_files)
         log_starts_at_first_entry = min_snapshot_index == 0 and self.removed_index == 0
         has_usable_snapshot = any(index >= min_snapshot_index for index in intact_snapshot_indexes)
         return log_is_intact and (log_starts_at_first_entry or has_usable_snapshot)
 
-    def record_interrupted_startup(self, names: Sequence[str], corrupt: Sequence[str]) -> None:
+    def record_interrupted_startup(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> None:
         """Record the possible effects of an interrupted startup.
 
         It may have quarantined corrupt snapshots, and restarted the log after the newest snapshot.
         """
-        self.snapshot_names.difference_update(corrupt)
-        snapshot_indexes = [parse_snapshot_index(name) for name in names if name.endswith(".snap")]
+        self.snapshot_names.difference_update(corrupt_files)
+        snapshot_indexes = [parse_snapshot_index(name) for name in file_names if name.endswith(".snap")]
         self.log_restart_index = max([self.log_restart_index, *snapshot_indexes])
 
     def record_successful_startup(
-        self, names: Sequence[str], corrupt: Sequence[str], used_snapshot: SnapshotMeta | None
+        self, file_names: Sequence[str], corrupt_files: Sequence[str], used_snapshot: SnapshotMeta | None
     ) -> None:
         """Check that startup used the newest intact snapshot, and record that startup succeeded."""
         newest_index = max(
-            (parse_snapshot_index(name) for name in self.snapshot_names if name not in corrupt), default=0
+            (parse_snapshot_index(name) for name in self.snapshot_names if name not in corrupt_files),
+            default=0,
         )
         if newest_index > max(used_snapshot.index if used_snapshot else 0, self.discarded_index):
             raise InvariantViolation(
                 f"durability: startup uses snapshot {used_snapshot}, but one at {newest_index} was durable"
             )
-        self.snapshot_names = {name for name in names if name.endswith(".snap")}
+        self.snapshot_names = {name for name in file_names if name.endswith(".snap")}
         self.needs_startup_repair = False
         self.has_discard_gap = False
 

@@ -28,7 +28,6 @@ from raftkv.storage.files import DiskUsage, LockHeldError
 
 SECTOR_BYTES = 512
 
-# Default disk size.
 TOTAL_BYTES = 64 << 20
 
 # Cap on preallocation. A few sectors and a partial one are enough to leave trailing zeros for recovery.
@@ -89,7 +88,7 @@ class Inode:
     # The disk space of a placeholder file, which ``allocate`` creates without any content.
     placeholder_bytes: int = 0
 
-    # The ``process_number`` of the process that has the file open for writing.
+    # The ``process_number`` of the process that has the file open for writing, or None if none has.
     writer_process: int | None = None
 
     @property
@@ -157,6 +156,7 @@ def split_into_sectors(start: int, end: int) -> list[tuple[int, int]]:
 
 
 def _raise_if_errno(error_number: int) -> None:
+    """Raise ``OSError`` for ``error_number``, unless it is 0, which means success."""
     if error_number:
         raise OSError(error_number, os.strerror(error_number))
 
@@ -248,8 +248,10 @@ class SimReadFile:
 
 
 class SimFileLock:
-    def __init__(self, locked: set[Path], path: Path) -> None:
-        self._locked_paths = locked
+    """Implements ``storage.files.FileLock`` as an entry in the file system's set of locked paths."""
+
+    def __init__(self, locked_paths: set[Path], path: Path) -> None:
+        self._locked_paths = locked_paths
         self._path = path
 
     def renew(self) -> None:
@@ -301,7 +303,8 @@ class SimFileSystem:
         # Whether the running process's directory or open segment was removed or replaced.
         self.has_lost_open_file = False
 
-        # A file that was created again while still open. A real file would mix both writers' data.
+        # The path of a file that was created again while still open, or None. That is a bug in the storage
+        # code: a real file would mix both writers' data.
         self.doubly_opened_path: Path | None = None
         self._locked_paths: set[Path] = set()
         self._directory: dict[Path, Inode] = {}
@@ -358,7 +361,8 @@ class SimFileSystem:
     def flip_random_bit(self, suffix: str | None = None) -> str:
         """Flip a random synced bit in a log segment or snapshot, and return a description of its location.
 
-        A file with ``suffix`` is chosen if there is one.
+        ``suffix`` selects the file type: ".log", ".snap", or None for a random one. If no such file has
+        synced data, a log segment is used.
         """
         suffix = suffix or self.random.choice((".log", ".snap"))
         synced_paths = [path for path, inode in self._durable_directory.items() if inode.synced_bytes]

@@ -68,15 +68,15 @@ def _has_known_gc_layout() -> bool:
         return False
     finalized: list[object] = []
 
-    class Probe:
+    class SelfResurrecting:
         # The garbage collector only tracks objects that can refer to others, so the class needs a slot.
         __slots__ = ("tracked",)
 
         def __del__(self) -> None:
             finalized.append(self)
 
-    fresh = Probe()
+    fresh = SelfResurrecting()
     # This instance is finalized immediately, and its ``__del__`` resurrects it into ``finalized``.
-    Probe()
-    flags = [_get_gc_header(probe).value & _FINALIZED_BIT for probe in (fresh, *finalized)]
+    SelfResurrecting()
+    flags = [_get_gc_header(instance).value & _FINALIZED_BIT for instance in (fresh, *finalized)]
     return flags == [0, _FINALIZED_BIT]

@@ -74,10 +74,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def __init__(
         self, world: SimWorld, name: str = "", rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
     ) -> None:
-        """Create a loop whose clock starts at 0 and runs ``rate`` times as fast as virtual time.
+        """Create a loop whose clock starts at 0 and runs ``clock_rate`` times as fast as virtual time.
 
-        ``waited_s`` returns the process's cumulative simulated disk wait time. The amount by which it grows
-        during an executor call becomes the duration of that call.
+        ``get_disk_wait_s`` returns the process's cumulative simulated disk wait time. The amount by which it
+        grows during an executor call becomes the duration of that call.
         """
         self.name = name
         # An optional hook that runs after every callback, for example to check invariants.
@@ -149,7 +149,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             self._enqueue_and_wake(CallbackHandle(callback, args, None))
 
     def spawn(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Start ``function`` as a task from outside the loop, like ``post_callback``."""
+        """Start ``function`` as a task from outside the loop, like ``post_external_callback``."""
         self.post_callback(lambda: self.create_task(function()))
 
     def call_later_off_loop(self, delay_s: float, callback: Callable[[], None]) -> None:

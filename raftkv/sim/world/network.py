@@ -61,7 +61,7 @@ class LinkState:
     # The number of active cuts. The link works only while this is 0.
     cut_count: int = 0
 
-    # Incremented on every disconnect. Frames that were sent in an earlier generation are dropped.
+    # Incremented on every disconnect. Frames that were sent over an earlier connection are dropped.
     generation: int = 0
 
     frames_in_flight: int = 0
@@ -164,45 +164,45 @@ class SimNetwork:
             world.probes["frame duplicated"] += 1
             # Some duplicates arrive much later, after elections and restarts.
             very_late = not self.plan.keeps_order and random.random() < _VERY_LATE_PROBABILITY
-            late_ms = random.expovariate(1 / self.plan.late_duplicate_delay_ms) if very_late else 0.0
-            self._schedule_delivery(link, frame, is_bulk, late_ms)
+            extra_delay_ms = random.expovariate(1 / self.plan.late_duplicate_delay_ms) if very_late else 0.0
+            self._schedule_delivery(link, frame, is_bulk, extra_delay_ms)
 
     def _schedule_delivery(
-        self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0
+        self, link: Link, frame: list[Envelope], is_bulk: bool, extra_delay_ms: float = 0.0
     ) -> None:
         """Compute a frame's arrival time, and schedule its delivery."""
         state = self.links[link]
         world = self.world
         plan = self.plan
-        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
-        arrival_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
+        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
+        arrival_at_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
         if state.bytes_per_ms:
             transmit_ms = sum(map(estimate_wire_bytes, frame)) / state.bytes_per_ms
-            sent_ms = max(world.now_ms, state.busy_until_ms.get(is_bulk, 0.0)) + transmit_ms
-            state.busy_until_ms[is_bulk] = sent_ms
-            arrival_ms = max(sent_ms + plan.min_delay_ms, state.clogged_until_ms)
+            sent_at_ms = max(world.now_ms, state.busy_until_ms.get(is_bulk, 0.0)) + transmit_ms
+            state.busy_until_ms[is_bulk] = sent_at_ms
+            arrival_at_ms = max(sent_at_ms + plan.min_delay_ms, state.clogged_until_ms)
         elif plan.keeps_order:
-            arrival_ms = max(arrival_ms, state.last_arrival_ms)
-        elif arrival_ms < state.last_arrival_ms:
+            arrival_at_ms = max(arrival_at_ms, state.last_arrival_ms)
+        elif arrival_at_ms < state.last_arrival_ms:
             world.probes["frame overtaken"] += 1
-        state.last_arrival_ms = max(state.last_arrival_ms, arrival_ms)
+        state.last_arrival_ms = max(state.last_arrival_ms, arrival_at_ms)
         state.frames_in_flight += 1
-        world.call_at(arrival_ms, partial(self._deliver_frame, link, state.generation, frame))
+        world.call_at(arrival_at_ms, partial(self._deliver_frame, link, state.generation, frame))
 
-    def _deliver_frame(self, link: Link, generation: int, frame: list[Envelope]) -> None:
+    def _deliver_frame(self, link: Link, connection_number: int, frame: list[Envelope]) -> None:
         state = self.links[link]
         state.frames_in_flight -= 1
-        if state.generation == generation and not state.cut_count:
+        if state.generation == connection_number and not state.cut_count:
             _, receiver = link
             self.deliver(receiver, frame)
 
     def send_stream_chunk(
-        self, link: Link, generation: int, extra_delay_ms: float, on_arrival: Callable[[], None]
+        self, link: Link, connection_number: int, extra_delay_ms: float, on_arrival: Callable[[], None]
     ) -> None:
         """Send data that travels outside the link's frames, such as a snapshot chunk or a status report.
 
-        ``on_arrival`` is called unless the chunk is lost, or a disconnect has ended the link's
-        ``generation``. The sender isn't notified of a loss.
+        ``on_arrival`` is called unless the chunk is lost, or a disconnect has changed the link's
+        ``connection_number``. The sender isn't notified of a loss.
         """
         state = self.links[link]
         world = self.world
@@ -213,7 +213,7 @@ class SimNetwork:
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
 
         def arrive() -> None:
-            if state.generation == generation and not state.cut_count:
+            if state.generation == connection_number and not state.cut_count:
                 on_arrival()
 
         world.call_at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
@@ -221,7 +221,7 @@ class SimNetwork:
     def _trace_message(self, envelope: Envelope) -> None:
         self.world.trace(format_envelope(envelope))
 
-        # Fast path: most messages are periodic, and need no story step or probe.
+        # Fast path: most messages are periodic, and are neither added to the story nor counted.
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.is_story_detailed:

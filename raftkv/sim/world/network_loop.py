@@ -39,11 +39,7 @@ class NetworkLoop(VirtualLoop):
         rate: float = 1.0,
         waited_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """Create a loop for the host ``name``.
-
-        As in ``VirtualLoop``, ``rate`` is the speed of its clock, and ``waited_s`` returns the process's
-        cumulative disk wait time.
-        """
+        """Create a loop for the host ``name``. ``VirtualLoop`` describes the clock and disk arguments."""
         super().__init__(sockets.world, name, rate, waited_s)
         self.sockets = sockets
         self.created_task_count = 0

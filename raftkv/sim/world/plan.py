@@ -238,6 +238,8 @@ class SimulationPlan:
 
 @dataclass(frozen=True, slots=True)
 class ScheduledFault:
+    """One planned occurrence of a fault, such as a "kill" at 1,500 ms."""
+
     # Faults are numbered chronologically, starting at 1.
     number: int
     at_ms: float

@@ -7,9 +7,9 @@ from the sender's buffer through the pipe, which delays it, to the receiver's bu
 - When a process dies, its peers see their connections close.
 - At most ``SocketNetwork.window_bytes`` can be sent but unread. With a window of 100 bytes, a write of 150
   sends 100, and the other 50 follow once the peer has read those.
-- An ``IdleTimeoutProxy`` and a TCP load balancer may sit between the processes and the nodes. A *foreign*
-  server (one that isn't a raftkv node) may take over a node's address.
-- With ``SocketFaults``, data may also be delayed, lost, or delivered after the sender's connection has
+- A proxy (``ProxyConfig``) and a TCP load balancer may sit between the processes and the nodes.
+- A *foreign* server, which is an HTTP server other than raftkv, may take over a node's address.
+- With ``SocketFaultRates``, data may also be delayed, lost, or delivered after the sender's connection has
   broken.
 """
 
@@ -38,7 +38,7 @@ _UPGRADE_STATUS_LINE = b"HTTP/1.1 101 "
 # The end of a stream travels like data, as an empty chunk.
 _EOF = b""
 
-# Maximum delay of late data (``SocketFaults.late``). The receiver sees EOF this long after the data.
+# Maximum delay of late data (``SocketFaultRates.late``). The receiver sees EOF this long after the data.
 MAX_LATE_DELIVERY_MS = 1_000.0
 
 
@@ -60,7 +60,7 @@ class SocketFaults:
 
 @dataclass(frozen=True, slots=True)
 class IdleTimeoutProxy:
-    """A proxy that terminates connections from ``hosts`` once they have been idle for ``idle_ms``.
+    """The settings of a proxy that terminates connections from ``hosts`` after ``idle_ms`` without traffic.
 
     ``idle_action`` selects how:
 
@@ -98,22 +98,22 @@ class SocketNetwork:
         # Pipes whose data is held back until a partition heals. The dict serves as an ordered set.
         self.blocked_pipes: dict[_OneWayPipe, None] = {}
 
-        # The proxy only applies to new connections.
+        # None if there is no proxy. A change only applies to new connections.
         self.proxy: IdleTimeoutProxy | None = None
 
-        # Host -> the HTTP status with which a foreign server responds while that host is down.
+        # Host -> the HTTP status with which a server other than raftkv responds while that host is down.
         self.foreign_statuses: dict[str, str] = {}
 
         # The clients and backend hosts of the TCP load balancer.
         self._balanced_clients: Container[str] = ()
         self._backends: Sequence[str] = ()
 
-        # The faults apply to all connections.
+        # None disables these faults. A change also applies to existing connections.
         self.faults: SocketFaults | None = None
 
     def draw_delay_ms(self, sender: str, receiver: str) -> float:
-        slow_ms = self.host_delays_ms.get(sender, 0.0) + self.host_delays_ms.get(receiver, 0.0)
-        return _MIN_DELAY_MS + self.world.random.expovariate(1 / _MEAN_DELAY_MS) + slow_ms
+        host_delay_ms = self.host_delays_ms.get(sender, 0.0) + self.host_delays_ms.get(receiver, 0.0)
+        return _MIN_DELAY_MS + self.world.random.expovariate(1 / _MEAN_DELAY_MS) + host_delay_ms
 
     def should_inject_fault(self, kind: Literal["lost", "late", "delayed"]) -> bool:
         """Decide randomly whether the fault ``kind`` affects a write."""
@@ -238,11 +238,11 @@ class _OneWayPipe:
         self._network = network
         self._queue: deque[_Packet] = deque()
 
-    def send(self, on_arrival: Callback, extra_ms: float = 0.0) -> None:
+    def send(self, on_arrival: Callback, extra_delay_ms: float = 0.0) -> None:
         world = self._network.world
-        at_ms = world.now_ms + self._network.draw_delay_ms(*self.hosts) + extra_ms
-        self._queue.append(_Packet(at_ms, on_arrival))
-        world.call_at(at_ms, self.deliver_due)
+        arrival_at_ms = world.now_ms + self._network.draw_delay_ms(*self.hosts) + extra_delay_ms
+        self._queue.append(_Packet(arrival_at_ms, on_arrival))
+        world.call_at(arrival_at_ms, self.deliver_due)
 
     def deliver_due(self) -> None:
         """Run the callbacks that are due, in order, unless either host is partitioned."""
@@ -420,11 +420,11 @@ class _SimSocket(asyncio.Transport):
     def enforce_idle_timeout(self, proxy: IdleTimeoutProxy) -> None:
         """Apply the proxy's idle timeout to this connection. Must be called on the client's end."""
         peer = self.peer
-        idle_at_ms = max(self._written_at_ms, self._received_at_ms) + proxy.idle_ms
+        idle_deadline_ms = max(self._written_at_ms, self._received_at_ms) + proxy.idle_ms
         if peer is None or self.is_closing():
             return
-        if self._world.now_ms < idle_at_ms:
-            self._world.call_at(idle_at_ms, partial(self.enforce_idle_timeout, proxy))
+        if self._world.now_ms < idle_deadline_ms:
+            self._world.call_at(idle_deadline_ms, partial(self.enforce_idle_timeout, proxy))
             return
         self.detach_from_peer()
         self._world.probes["idle WebSocket ended by a proxy"] += int(self._is_upgraded)

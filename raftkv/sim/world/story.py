@@ -30,12 +30,12 @@ class LogView:
 
 @dataclass(frozen=True, slots=True)
 class StoryStep:
-    """One step of a story: a request, the replies to it, or an event.
+    """A recorded event, which is one step of a story: a request, the replies to it, or a local event.
 
     - A request from ``node``: ``others`` maps each receiver to None.
     - Replies to ``node``: ``others`` maps each sender to True (accepted) or False (rejected).
-    - An event at ``node``: ``others`` is empty. If ``node`` is empty too, the event concerns no particular
-      node.
+    - A local event at ``node``, such as a crash: ``others`` is empty. If ``node`` is empty too, the event
+      concerns no particular node.
     """
 
     at_ms: int
@@ -45,7 +45,7 @@ class StoryStep:
     # The logs of all live nodes, if the story shows logs.
     logs: Mapping[str, LogView] = field(default_factory=dict)
 
-    # The name of the protocol message.
+    # The name of the protocol message, or "" if there is none.
     message: str = ""
     others: Mapping[str, bool | None] = field(default_factory=dict)
 
@@ -55,7 +55,7 @@ class StoryStep:
 
 @dataclass(slots=True)
 class Story:
-    """The steps and the result of one simulated run."""
+    """The recorded events (``steps``) and the result of one simulated run."""
 
     title: str = ""
 

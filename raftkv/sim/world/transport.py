@@ -37,6 +37,7 @@ class _HttpConnection(asyncio.StreamReader):
 
     def feed_eof(self) -> None:
         super().feed_eof()
+        # The server has closed a pooled connection, and no request is there to close this end.
         if self.idle_since_s is not None:
             self.transport.abort()
 
@@ -96,12 +97,16 @@ class SimulatedTransport:
 
     def _pop_idle_connection(self, endpoint: str) -> _HttpConnection | None:
         """Take a usable connection from the pool, closing any expired connections along the way."""
-        cutoff_s = asyncio.get_running_loop().time() - MAX_IDLE_S
+        min_idle_since_s = asyncio.get_running_loop().time() - MAX_IDLE_S
         while pool := self._idle_by_endpoint.get(endpoint):
             connection = pool.pop()
             idle_since_s = connection.idle_since_s
             connection.idle_since_s = None
-            if idle_since_s is not None and idle_since_s > cutoff_s and not connection.transport.is_closing():
+            if (
+                idle_since_s is not None
+                and idle_since_s > min_idle_since_s
+                and not connection.transport.is_closing()
+            ):
                 return connection
             connection.transport.abort()
         return None

@@ -32,10 +32,10 @@ class SimWorld:
         # The run's *story*: a step-by-step account for humans, which can be drawn as a diagram.
         self.story_steps: list[StoryStep] = []
 
-        # Whether ``story_steps`` also includes messages and commits.
+        # Whether ``story_events`` also includes messages and commits.
         self.is_story_detailed = False
 
-        # How often each rare event has occurred (see ``probes.py``).
+        # Coverage counters: how often each rare situation has occurred (see ``probes.py``).
         self.probes: Counter[str] = Counter()
         self._failure: BaseException | None = None
         # (due time, sequence number, callback). The sequence number breaks ties in scheduling order.
@@ -48,8 +48,8 @@ class SimWorld:
     def call_at(self, at_ms: float, callback: Callback) -> None:
         """Schedule ``callback`` for ``at_ms``, or for now if that time has passed. It can't be cancelled."""
         self._scheduled_count += 1
-        due_ms = at_ms if at_ms > self.now_ms else self.now_ms
-        heapq.heappush(self._event_heap, (due_ms, self._scheduled_count, callback))
+        due_at_ms = at_ms if at_ms > self.now_ms else self.now_ms
+        heapq.heappush(self._event_heap, (due_at_ms, self._scheduled_count, callback))
 
     def call_later(self, delay_ms: float, callback: Callback) -> None:
         self.call_at(self.now_ms + delay_ms, callback)
@@ -61,8 +61,8 @@ class SimWorld:
     def record_story_step(self, name: str, action: str, state: LaneState = "") -> None:
         """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the story.
 
-        ``name`` is "" if the step concerns no particular node. ``state`` is the node's new state, or "" if it
-        is unchanged.
+        ``name`` is "" if the event concerns no particular node. ``state`` is the node's new state, or "" if
+        it is unchanged.
         """
         text = f"{name} {action}".lstrip()
         self.trace(text)
