@@ -77,7 +77,7 @@ class RaftkvError(Exception):
         self.retry_after_ms = retry_after_ms
         self.extra = extra or {}
         self.headers = headers or {}
-        # The state machine's result, if the state machine rejected the command.
+        # The state machine's result if it rejected the command, and None for all other errors.
         self.result: object = None
 
     def __str__(self) -> str:

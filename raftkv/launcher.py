@@ -3,8 +3,8 @@
 ``raftkv local``, the fixtures, the benchmarks and raftkv's own tests all launch their nodes with this module.
 It imports only the standard library, because ``raftkv local`` must start fast.
 
-Each node runs in its own session, so that Ctrl-C reaches only the parent program, which then shuts its nodes
-down gracefully.
+Each node is detached from the terminal (``setsid``), so that Ctrl-C reaches only the parent program, which
+then shuts its nodes down gracefully.
 """
 
 from __future__ import annotations
@@ -264,11 +264,11 @@ def kill_all(nodes: Sequence[NodeProcess]) -> None:
 
 def is_port_free(port: int) -> bool:
     """Return whether a server could bind to this local port."""
-    with socket.socket() as probe:
+    with socket.socket() as sock:
         # Servers set this option, too, so lingering connections of an earlier process don't count.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((HOST, port))
+            sock.bind((HOST, port))
         except OSError:
             return False
     return True
@@ -293,15 +293,15 @@ def reserve_ports(count: int) -> list[int]:
         other_reservations = [
             (pid, port) for pid, port in reservations if pid != our_pid and _is_process_alive(pid)
         ]
-        reserved = {port for _, port in (*our_reservations, *other_reservations)}
-        ports = _choose_free_ports(count, reserved)
+        reserved_ports = {port for _, port in (*our_reservations, *other_reservations)}
+        ports = _choose_free_ports(count, reserved_ports)
         file.truncate(0)
         our_reservations += [(our_pid, port) for port in ports]
         file.writelines(f"{pid} {port}\n" for pid, port in (*other_reservations, *our_reservations))
     return ports
 
 
-def _choose_free_ports(count: int, reserved: set[int]) -> list[int]:
+def _choose_free_ports(count: int, reserved_ports: set[int]) -> list[int]:
     # Don't use the global generator, because tests seed it.
     rng = random.SystemRandom()
     for _ in range(10_000):
@@ -309,7 +309,7 @@ def _choose_free_ports(count: int, reserved: set[int]) -> list[int]:
         block_start = rng.randrange(_PORT_RANGE.start, _PORT_RANGE.stop, 2 * PEER_PORT_OFFSET)
         first_port = block_start + rng.randrange(PEER_PORT_OFFSET - count)
         ports = list(range(first_port, first_port + count))
-        if reserved.isdisjoint(ports) and all(
+        if reserved_ports.isdisjoint(ports) and all(
             is_port_free(port) and is_port_free(port + PEER_PORT_OFFSET) for port in ports
         ):
             return ports
