@@ -19,7 +19,7 @@ RELEASED = {
     "state": "",
     "table": "",
     "is_empty": "",
-    "steps": "home encoded",
+    "steps": "home encoded_steps",
     "pinned": "shards",
     "rows": "shards after",
     "changes": "shards since",

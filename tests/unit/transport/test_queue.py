@@ -169,7 +169,7 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
     one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
     async with running(one):
         await until(lambda: ("n2", "out", True) in one.changes)
-        queue = one.network._outgoing_links[N2].main.queue
+        queue = one.network._outgoing_links[N2].main_sender.queue
         written = 0
         while not one.network.count_dropped_messages()[N2]:
             one.network.send([blob(50_000)])
