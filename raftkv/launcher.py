@@ -28,11 +28,11 @@ HOST = "127.0.0.1"
 PROGRAM = (sys.executable, "-P", "-m", "raftkv")
 # A node's peer port is this much higher than its client port.
 PEER_PORT_OFFSET = 1_000
-STOP_DEADLINE_S = 15.0
+STOP_TIMEOUT_S = 15.0
 # Below the ephemeral port range, so that an outgoing connection can't occupy the port of a node that is down.
 _PORT_RANGE = range(20_000, 32_000)
 # How many earlier reservations a process retains when it reserves more ports. The oldest are released first.
-_MAX_RESERVED_PORTS = 100
+_MAX_RETAINED_RESERVATIONS = 100
 _LOG_TAIL_BYTES = 16_384
 _POLL_INTERVAL_S = 0.02
 
@@ -203,7 +203,7 @@ class NodeProcess:
         """Resume a paused node."""
         self.signal(signal.SIGCONT)
 
-    def wait(self, timeout_s: float = STOP_DEADLINE_S) -> None:
+    def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Wait for the node's process to exit.
 
         Args:
@@ -233,7 +233,7 @@ class NodeProcess:
 
 
 def stop_all(
-    nodes: Iterable[NodeProcess], timeout_s: float = STOP_DEADLINE_S, kill_now: threading.Event | None = None
+    nodes: Iterable[NodeProcess], timeout_s: float = STOP_TIMEOUT_S, kill_now: threading.Event | None = None
 ) -> list[NodeProcess]:
     """Send SIGTERM to all nodes, then SIGKILL after ``timeout_s`` or as soon as ``kill_now`` is set.
 
@@ -289,7 +289,7 @@ def reserve_ports(count: int) -> list[int]:
         reservations = [(int(pid), int(port)) for pid, port in map(str.split, file)]
         our_pid = os.getpid()
         our_reservations = [(pid, port) for pid, port in reservations if pid == our_pid]
-        our_reservations = our_reservations[-_MAX_RESERVED_PORTS:]
+        our_reservations = our_reservations[-_MAX_RETAINED_RESERVATIONS:]
         other_reservations = [
             (pid, port) for pid, port in reservations if pid != our_pid and _is_process_alive(pid)
         ]

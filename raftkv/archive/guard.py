@@ -44,7 +44,7 @@ class FlushBatch(NamedTuple):
     # The net memory cost of buffering the events: their size, minus what the store has freed meanwhile.
     memory_growth_bytes: int
     # The event loop time at which the first event was passed to the thread.
-    started_at_s: float
+    submitted_at_s: float
 
     def merge(self, later: FlushBatch) -> FlushBatch:
         return FlushBatch(
@@ -52,7 +52,7 @@ class FlushBatch(NamedTuple):
             later.revision,
             self.size_bytes + later.size_bytes,
             self.memory_growth_bytes + later.memory_growth_bytes,
-            self.started_at_s,
+            self.submitted_at_s,
         )
 
 
@@ -105,7 +105,7 @@ class ArchiveErrorGuard:
 
         # The events weren't written. Decide whether to keep buffering the changes among them.
         lacks_space = self.blocked_reason == sqlite.NO_SPACE
-        waited_s = batch.started_at_s - merged.started_at_s
+        waited_s = batch.submitted_at_s - merged.submitted_at_s
         waited_too_long_for_space = (
             lacks_space and waited_s > _MAX_WAIT_FOR_SPACE_S and merged.size_bytes > available_bytes
         )
@@ -121,7 +121,7 @@ class ArchiveErrorGuard:
                 merged.revision,
                 size_bytes=0,
                 memory_growth_bytes=0,
-                started_at_s=batch.started_at_s,
+                submitted_at_s=batch.submitted_at_s,
             )
 
     def check_unblocked(self) -> None:

@@ -96,7 +96,7 @@ class RevisionSpan(NamedTuple):
         )
 
 
-class HistoricalRange(NamedTuple):
+class HistoricalRangePage(NamedTuple):
     """One page of a key range's state at a past revision.
 
     ``ArchiveFile.read_deletions`` also returns this type, with each deleted key's deletion in ``records``.

@@ -27,7 +27,7 @@ HANG_TIMEOUT_S = 30.0
 HUNG_REASON = "its disk doesn't respond"
 
 
-class ThreadExecutor(Protocol):
+class ThreadExecutorProtocol(Protocol):
     """Runs calls in the archive thread. ``run`` awaits the result, and ``submit`` doesn't."""
 
     async def run(self, call: Callable[[], T]) -> T: ...
@@ -35,18 +35,18 @@ class ThreadExecutor(Protocol):
     def submit(self, call: Callable[[], object]) -> None: ...
 
 
-class ThreadWatchdog:
+class ArchiveThreadWatchdog:
     """Runs file operations in the archive thread, and monitors their progress. Use it on the event loop."""
 
-    def __init__(self, file: ArchiveFile, thread: ThreadExecutor) -> None:
+    def __init__(self, file: ArchiveFile, thread: ThreadExecutorProtocol) -> None:
         self._file = file
         self._thread = thread
         self._submitted_calls = 0
         # Incremented by the archive thread, because a call keeps running even if its caller is cancelled.
         self._finished_calls = 0
         self._last_progress_count = 0
-        self._stalled_s = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self._stall_duration_s = 0.0
+        self._check_timer: asyncio.TimerHandle | None = None
         # The active ``timeout_on_stall`` blocks, each with the stall duration at which it expires.
         self._stall_limits_s: dict[asyncio.Timeout, float] = {}
 
@@ -60,7 +60,7 @@ class ThreadWatchdog:
                 self._finished_calls += 1
 
         self._submitted_calls += 1
-        if self._timer is None:
+        if self._check_timer is None:
             self._schedule_check()
         return await self._thread.run(run_and_count)
 
@@ -69,10 +69,10 @@ class ThreadWatchdog:
         self._thread.submit(call)
 
     def is_stalled_for(self, duration_s: float) -> bool:
-        return self._stalled_s >= duration_s and self._progress_count == self._last_progress_count
+        return self._stall_duration_s >= duration_s and self._progress_count == self._last_progress_count
 
     @asynccontextmanager
-    async def stall_timeout(self, duration_s: float) -> AsyncIterator[None]:
+    async def timeout_on_stall(self, duration_s: float) -> AsyncIterator[None]:
         """Cancel the block and raise ``TimeoutError`` once the thread has stalled for ``duration_s``.
 
         If the thread has already been stalled for that long, the block doesn't run.
@@ -89,8 +89,8 @@ class ThreadWatchdog:
 
     def stop(self) -> None:
         """Stop monitoring, even if the thread still has work."""
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
 
     @property
     def _progress_count(self) -> int:
@@ -101,16 +101,16 @@ class ThreadWatchdog:
         """Reset the stall time if the thread has made progress, and schedule the next check."""
         if (progress := self._progress_count) != self._last_progress_count:
             self._last_progress_count = progress
-            self._stalled_s = 0.0
-        self._timer = asyncio.get_running_loop().call_later(_CHECK_INTERVAL_S, self._check_progress)
+            self._stall_duration_s = 0.0
+        self._check_timer = asyncio.get_running_loop().call_later(_CHECK_INTERVAL_S, self._check_progress)
 
     def _check_progress(self) -> None:
         """Add to the stall time, and trigger the timeouts that it reaches. Stop checking once idle."""
-        self._timer = None
+        self._check_timer = None
         if self._finished_calls == self._submitted_calls:
             return
         was_hung = self.is_stalled_for(HANG_TIMEOUT_S)
-        self._stalled_s += _CHECK_INTERVAL_S
+        self._stall_duration_s += _CHECK_INTERVAL_S
         if self.is_stalled_for(HANG_TIMEOUT_S) and not was_hung:
             logger.warning("The archive is blocked, waiting", file=str(self._file.path), reason=HUNG_REASON)
         for timeout, duration_s in self._stall_limits_s.items():

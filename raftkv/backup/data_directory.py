@@ -72,14 +72,14 @@ def restore(
         if config.data_dir.is_dir():
             check_directory_empty(OsFileSystem(), config.data_dir)
     with open_backup(source, moment, progress) as backup:
-        part = find_backup_part(backup.path, backup.file, group)
+        part = find_backup_part(backup.display_path, backup.file, group)
         verified = verify_part(part, progress)
         if group not in (None, verified.group):
             reason = (
                 f"contains only group {verified.group}" if verified.group else "is from an unsharded store"
             )
             raise BackupError(f"{source} has no group {group}: it {reason}")
-        first_revision = choose_first_revision(verified.inventory.revision, bump_revision)
+        first_revision = choose_first_revision(verified.inspector.revision, bump_revision)
         checksum = None
         if not dry_run:
             checksum = populate_data_dir(
@@ -169,7 +169,7 @@ def populate_data_dir(
     ):
 
         def read_chunks() -> Iterator[bytes]:
-            for chunk in read_backup_chunks(part.path, part.open(), summary.digest):
+            for chunk in read_backup_chunks(part.display_path, part.open(), summary.digest):
                 yield chunk
                 advance(len(chunk))
 

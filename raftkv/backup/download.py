@@ -27,8 +27,8 @@ from raftkv.backup.locations import parse_location
 from raftkv.backup.parts import (
     BackupPart,
     IncompleteBackupError,
+    compute_file_sha256,
     describe_sharded_backup,
-    file_digest,
     verify_part,
     verify_snapshot,
     write_tar,
@@ -100,9 +100,9 @@ class _BackupSink:
     If ``temp_directory`` is None, temporary files are created in the system's default location.
     """
 
-    def __init__(self, file: IO[bytes], directory: Path | None) -> None:
+    def __init__(self, file: IO[bytes], temp_directory: Path | None) -> None:
         self._file = file
-        self._temp_directory = directory
+        self._temp_directory = temp_directory
         self.hasher = hashlib.sha256()
         self.size_bytes = 0
 
@@ -122,7 +122,7 @@ class _BackupSink:
 def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
     """Yield a sink for a path, a URL or an open file. A new file appears only if the block succeeds."""
     if not isinstance(target, str | Path):
-        yield _BackupSink(target, directory=None)
+        yield _BackupSink(target, temp_directory=None)
         with translate_os_errors("writing the backup failed"):
             target.flush()
     elif isinstance(location := parse_location(target), Path):
@@ -131,7 +131,7 @@ def open_destination(target: str | Path | IO[bytes]) -> Iterator[_BackupSink]:
     else:
         # Buffer the backup on disk before uploading it, because nodes disconnect slow readers.
         with translate_os_errors("the backup can't be written to TMPDIR"), tempfile.TemporaryFile() as file:
-            yield _BackupSink(file, directory=None)
+            yield _BackupSink(file, temp_directory=None)
             location.upload(file)
 
 
@@ -147,7 +147,7 @@ def _write_file_atomically(path: Path) -> Iterator[_BackupSink]:
                 file.flush()
                 os.fsync(file.fileno())
             with temp_path.open("rb") as written_file:
-                if file_digest(temp_path, written_file) != sink.hasher.hexdigest():
+                if compute_file_sha256(temp_path, written_file) != sink.hasher.hexdigest():
                     raise BackupError(
                         f"{temp_path} can't be read back: the data on disk differs from what was written"
                     )
@@ -196,9 +196,9 @@ class _ShardedStoreDownloader:
     first request for a snapshot.
     """
 
-    def __init__(self, client: Client, endpoint: str, initial_cluster_id: str) -> None:
+    def __init__(self, client: Client, initial_endpoint: str, initial_cluster_id: str) -> None:
         self._client = client
-        self._initial_endpoint = endpoint
+        self._initial_endpoint = initial_endpoint
         self._initial_cluster_id = initial_cluster_id
 
         # Readers are reused across attempts, because they remember which node is reachable.

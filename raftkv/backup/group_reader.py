@@ -27,7 +27,7 @@ class GroupReader:
         """Try ``urls`` first, and then ``client``'s endpoints, in case advertised URLs are unreachable."""
         self._client = client.with_endpoints(EndpointPool(client.endpoints).copy_with_members_first(urls).all)
         self._cluster_id = cluster_id
-        self._foreign_endpoints: list[str] = []
+        self._wrong_cluster_endpoints: list[str] = []
 
     def fetch_shard_table(self) -> ShardTable:
         return self._request_from_pinned_cluster(lambda client: client.shards.table())
@@ -37,13 +37,15 @@ class GroupReader:
             lambda client: client.snapshots.download(consistency=consistency)
         )
 
-    def read_log(self, after: int) -> bytes:
+    def read_log(self, after_index: int) -> bytes:
         """Return the encoded log entries that follow ``after_index``.
 
         Raises ``RevisionCompacted`` only if none of the cluster's reachable nodes has the entries.
         """
         try:
-            return self._request_from_pinned_cluster(lambda client: client.snapshots.read_log(after)).data
+            return self._request_from_pinned_cluster(
+                lambda client: client.snapshots.read_log(after_index)
+            ).data
         except RevisionCompacted:
             # Errors carry no cluster id, so this one may come from the wrong cluster. Ignore it, and query
             # each node directly, checking its cluster id first.
@@ -52,7 +54,7 @@ class GroupReader:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node_client:
                 try:
                     if node_client.shards.table().cluster_id == self._cluster_id:
-                        return node_client.snapshots.read_log(after).data
+                        return node_client.snapshots.read_log(after_index).data
                 except RevisionCompacted as compacted:
                     error_to_raise = compacted
         raise error_to_raise
@@ -66,20 +68,20 @@ class GroupReader:
             try:
                 response = send_request(self._client)
             except Unreachable as error:
-                if self._foreign_endpoints:
-                    error.detail += f". {self._describe_foreign_nodes()}"
+                if self._wrong_cluster_endpoints:
+                    error.detail += f". {self._describe_wrong_cluster_endpoints()}"
                 raise
             if response.cluster_id == self._cluster_id:
                 return response
             if isinstance(response, SnapshotDownload):
                 response.close()
-            self._foreign_endpoints.append(response.endpoint)
+            self._wrong_cluster_endpoints.append(response.endpoint)
             remaining = [endpoint for endpoint in self._client.endpoints if endpoint != response.endpoint]
             if not remaining:
-                raise Unreachable(self._describe_foreign_nodes())
+                raise Unreachable(self._describe_wrong_cluster_endpoints())
             # Replace the client, and close the old one.
             with self._client as old_client:
                 self._client = old_client.with_endpoints(remaining)
 
-    def _describe_foreign_nodes(self) -> str:
-        return f"{', '.join(self._foreign_endpoints)}: not a node of cluster {self._cluster_id}"
+    def _describe_wrong_cluster_endpoints(self) -> str:
+        return f"{', '.join(self._wrong_cluster_endpoints)}: not a node of cluster {self._cluster_id}"

@@ -53,11 +53,11 @@ _CLIENT_ENV_VARS = (
 )
 
 
-def connect(url: str) -> S3Store:
+def create_s3_store(url: str) -> S3Store:
     """Return the store for ``s3://BUCKET/PATH``, configured from the environment. Raises ``BackupError``."""
     if not urlsplit(url).netloc:
         raise BackupError(f"{url} names no bucket. Use s3://BUCKET/PATH")
-    _check_endpoint_variable(url)
+    _check_endpoint_env_var(url)
     return S3Store.from_url(
         url,
         client_options=_build_client_options(STALL_TIMEOUT_S),
@@ -122,7 +122,7 @@ def _build_client_options(read_timeout_s: float) -> Any:
     return options
 
 
-def _check_endpoint_variable(url: str) -> None:
+def _check_endpoint_env_var(url: str) -> None:
     """Validate the first S3 endpoint variable that is set. ``url`` is only used in error messages."""
     for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"):
         if (endpoint := os.environ.get(name)) is None:

@@ -33,7 +33,7 @@ class S3Path:
         """Create a path from a URL of the form ``s3://BUCKET/PATH``."""
         bucket, _, key = url.removeprefix("s3://").partition("/")
         with translate_store_errors(url):
-            return S3Path(bucket, key.strip("/"), s3.connect(f"s3://{bucket}"))
+            return S3Path(bucket, key.strip("/"), s3.create_s3_store(f"s3://{bucket}"))
 
     def __str__(self) -> str:
         return f"s3://{self.bucket}/{self.key}".removesuffix("/")

@@ -28,10 +28,10 @@ class S3Reader(io.RawIOBase):
     are downloaded and discarded.
     """
 
-    def __init__(self, url: str, store: ObjectStore, name: str) -> None:
+    def __init__(self, url: str, store: ObjectStore, object_name: str) -> None:
         self._url = url
         self._store = store
-        self._object_name = name
+        self._object_name = object_name
         self._supports_ranges = True
         # The caller's read position in the object.
         self._read_offset = 0
@@ -44,7 +44,7 @@ class S3Reader(io.RawIOBase):
         self._chunk_offset = 0
 
         with translate_store_errors(url):
-            response = store.get(name)
+            response = store.get(object_name)
             self._size_bytes = response.meta["size"]
             self._e_tag = response.meta["e_tag"]
             self._open_stream(response)
@@ -64,7 +64,7 @@ class S3Reader(io.RawIOBase):
         if self._read_offset >= self._size_bytes:
             return 0
         with translate_store_errors(self._url):
-            self._load_chunk_at_offset()
+            self._load_chunk_at_read_offset()
         start = self._read_offset - self._chunk_offset
         data = self._chunk[start : start + len(buffer)]
         buffer[: len(data)] = data
@@ -80,7 +80,7 @@ class S3Reader(io.RawIOBase):
     def _chunk_end_offset(self) -> int:
         return self._chunk_offset + len(self._chunk)
 
-    def _load_chunk_at_offset(self) -> None:
+    def _load_chunk_at_read_offset(self) -> None:
         """Receive chunks until ``_chunk`` contains the byte at ``_read_offset``."""
         failure_count = 0
         while not self._chunk_offset <= self._read_offset < self._chunk_end_offset:

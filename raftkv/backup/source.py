@@ -47,10 +47,10 @@ def extract(
     with open_backup(source, moment, progress) as backup, open_destination(file) as sink:
         backup.file.seek(0)
         shutil.copyfileobj(backup.file, sink)
-    return {"file": str(file), "moment": backup.point_in_time, "bytes": sink.size_bytes}
+    return {"file": str(file), "moment": backup.formatted_moment, "bytes": sink.size_bytes}
 
 
-class BackupFile(NamedTuple):
+class OpenedBackup(NamedTuple):
     """A backup file that is open for reading.
 
     Attributes:
@@ -61,54 +61,54 @@ class BackupFile(NamedTuple):
 
     source: str
     file: IO[bytes]
-    point_in_time: str | None
+    formatted_moment: str | None
 
     @property
-    def path(self) -> Path:
+    def display_path(self) -> Path:
         """The path to show in messages, without any URL scheme."""
         return Path(self.source.rpartition("://")[2])
 
     def describe(self) -> dict[str, Any]:
         """Return the source and any point in time as JSON."""
-        return {"file": self.source} | ({} if self.point_in_time is None else {"moment": self.point_in_time})
+        return {"file": self.source} | (
+            {} if self.formatted_moment is None else {"moment": self.formatted_moment}
+        )
 
 
-def may_be_continuous(source: str | Path) -> bool:
+def may_be_continuous_backup(source: str | Path) -> bool:
     """Return whether ``source`` may be a continuous backup: a URL or a directory."""
     return "://" in str(source) or Path(source).is_dir()
 
 
 @contextmanager
 def open_backup(
-    source: str | Path, point_in_time: datetime | None, progress: Progress | None
-) -> Iterator[BackupFile]:
+    source: str | Path, moment: datetime | None, progress: Progress | None
+) -> Iterator[OpenedBackup]:
     """Open a backup file, or a continuous backup at ``moment`` (None for the latest).
 
     Raises ``BackupError``. A ``FatalNodeError`` in the caller's block is also translated to ``BackupError``.
     """
     source = os.fspath(source)
-    if point_in_time is not None and point_in_time.utcoffset() is None:
-        raise BackupError(
-            f"the moment {point_in_time} has no time zone: give one, such as tzinfo=datetime.UTC"
-        )
+    if moment is not None and moment.utcoffset() is None:
+        raise BackupError(f"the moment {moment} has no time zone: give one, such as tzinfo=datetime.UTC")
     with translate_node_errors():
         location = parse_location(source)
-        if may_be_continuous(source) and not location.is_file():
+        if may_be_continuous_backup(source) and not location.is_file():
             from raftkv.backup.continuous.bucket import BackupBucket  # noqa: PLC0415 - needs an extra
             from raftkv.backup.continuous.replay import open_backup_at  # noqa: PLC0415
 
-            with open_backup_at(BackupBucket.from_url(source), point_in_time, progress) as (file, timestamp):
-                yield BackupFile(source, file, timestamp)
-        elif point_in_time is not None:
+            with open_backup_at(BackupBucket.from_url(source), moment, progress) as (file, timestamp):
+                yield OpenedBackup(source, file, timestamp)
+        elif moment is not None:
             raise BackupError(
                 f"{source} is a file, with a single moment: only a continuous backup has others"
             )
         elif isinstance(location, Path):
             with open_seekable(location) as file:
-                yield BackupFile(source, file, point_in_time=None)
+                yield OpenedBackup(source, file, formatted_moment=None)
         else:
             with _download_to_temp_file(location, progress) as file:
-                yield BackupFile(source, file, point_in_time=None)
+                yield OpenedBackup(source, file, formatted_moment=None)
 
 
 @contextmanager

@@ -10,8 +10,8 @@ from raftkv.storage.files import ReadableFile
 class TeeReader:
     """A ``ReadableFile`` that also passes all data that is read to ``write``."""
 
-    def __init__(self, download: ReadableFile, write: Callable[[bytes], object]) -> None:
-        self._source = download
+    def __init__(self, source: ReadableFile, write: Callable[[bytes], object]) -> None:
+        self._source = source
         self._write = write
 
     def read(self, size_bytes: int) -> bytes:

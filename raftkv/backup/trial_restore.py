@@ -34,7 +34,7 @@ from raftkv.storage.files import ReadableFile
 
 NODE_COUNT = 3
 
-_TIMEOUT_S = 300.0
+_BOOTSTRAP_TIMEOUT_S = 300.0
 
 
 class ContentDigest(NamedTuple):
@@ -68,7 +68,7 @@ def run_trial_restore(part: BackupPart, summary: BackupSummary, progress: Progre
     ``summary`` is the result of verifying ``part``. Raises ``BackupError``, ``FatalNodeError`` and
     ``RaftkvError``.
     """
-    expected = _hash_snapshot(part.path, part.open())
+    expected = _hash_snapshot(part.display_path, part.open())
     revision = choose_first_revision(data_revision=0, bump_revision=None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
@@ -78,7 +78,7 @@ def run_trial_restore(part: BackupPart, summary: BackupSummary, progress: Progre
                 for config in configs
             }
             if len(checksums) > 1:
-                raise BackupError(f"{part.path}: the members would start with different data")
+                raise BackupError(f"{part.display_path}: the members would start with different data")
             digests_by_node = _run_on_new_loop(
                 _run_nodes_and_hash_content(
                     configs, has_custom_state=expected.custom_state_digest is not None
@@ -89,10 +89,12 @@ def run_trial_restore(part: BackupPart, summary: BackupSummary, progress: Progre
     for node_id, actual in digests_by_node.items():
         if actual.custom_state_digest != expected.custom_state_digest:
             raise BackupError(
-                f"{part.path}: the custom state of the restored {node_id} differs from the backup"
+                f"{part.display_path}: the custom state of the restored {node_id} differs from the backup"
             )
         if actual != expected:
-            raise BackupError(f"{part.path}: the keys of the restored {node_id} differ from the backup")
+            raise BackupError(
+                f"{part.display_path}: the keys of the restored {node_id} differ from the backup"
+            )
     return {
         "nodes": len(digests_by_node),
         "compared_keys": expected.key_count,
@@ -133,7 +135,7 @@ async def _run_nodes_and_hash_content(
         for node in nodes:
             await stack.enter_async_context(node)
         for node in nodes:
-            await node.barrier(timeout=_TIMEOUT_S)
+            await node.barrier(timeout=_BOOTSTRAP_TIMEOUT_S)
         return {
             node.id: await _hash_node_content(node, config)
             for node, config in zip(nodes, configs, strict=True)

@@ -10,8 +10,8 @@ from typing import Any
 from raftkv.backup.errors import BackupError
 from raftkv.backup.parts import (
     IncompleteBackupError,
+    compute_file_sha256,
     describe_sharded_backup,
-    file_digest,
     iter_backup_parts,
     verify_part,
 )
@@ -44,7 +44,7 @@ def verify(
     """
     with open_backup(source, moment, progress) as backup:
         # A part is one cluster's snapshot. A sharded store has one for each of its clusters (groups).
-        parts = list(iter_backup_parts(backup.path, backup.file))
+        parts = list(iter_backup_parts(backup.display_path, backup.file))
         verified_parts = [verify_part(part, progress) for part in parts]
         report = backup.describe()
         is_sharded = bool(parts[0].group)
@@ -54,7 +54,7 @@ def verify(
             except IncompleteBackupError as error:
                 raise BackupError(f"{source} is incomplete: {error}. Take another backup") from error
             report["bytes"] = backup.file.seek(0, os.SEEK_END)
-            report["sha256"] = file_digest(backup.path, backup.file)
+            report["sha256"] = compute_file_sha256(backup.display_path, backup.file)
         else:
             report |= verified_parts[0].describe()
         if trial_restore:

@@ -17,14 +17,14 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 # Number of warnings that are logged per variant and interval.
-_MAX_SIMILAR_WARNINGS = 3
+_MAX_WARNINGS_PER_VARIANT = 3
 
 # Maximum number of variants per message and interval. Further variants are merged into one, because fields
 # such as a client address have unbounded cardinality.
 _MAX_VARIANTS = 20
 
 
-class LogMessage(NamedTuple):
+class LogMessageKey(NamedTuple):
     """What identifies a log message, regardless of its fields."""
 
     logger_name: str
@@ -36,7 +36,7 @@ class LogMessage(NamedTuple):
 class SuppressionSummary:
     """The number of suppressed warnings of one variant, with the ``fields`` of the most recent."""
 
-    message: LogMessage
+    message: LogMessageKey
     fields: Mapping[str, Any]
     count: int
 
@@ -55,10 +55,10 @@ class LogDeduplicator:
         # Reentrant, because a finalizer may log while its thread holds the lock.
         self._lock = threading.RLock()
         # Keyed by (message, values of the non-numeric fields).
-        self._state_by_variant: dict[tuple[LogMessage, tuple[str, ...]], _SuppressionState] = {}
-        self._variant_counts = Counter[LogMessage]()
+        self._state_by_variant: dict[tuple[LogMessageKey, tuple[str, ...]], _SuppressionState] = {}
+        self._variant_counts = Counter[LogMessageKey]()
 
-    def should_log(self, message: LogMessage, fields: Mapping[str, Any]) -> bool:
+    def should_log(self, message: LogMessageKey, fields: Mapping[str, Any]) -> bool:
         """Return whether to log this warning. If not, count it for the summary."""
         non_numeric_values = tuple(
             str(value) for value in fields.values() if not isinstance(value, int | float)
@@ -69,7 +69,7 @@ class LogDeduplicator:
                 # Merge all further variants into one that has no field values.
                 variant = message, ()
             if variant not in self._state_by_variant:
-                self._state_by_variant[variant] = _SuppressionState(_MAX_SIMILAR_WARNINGS)
+                self._state_by_variant[variant] = _SuppressionState(_MAX_WARNINGS_PER_VARIANT)
                 self._variant_counts[message] += 1
             state = self._state_by_variant[variant]
             if state.remaining_quota:

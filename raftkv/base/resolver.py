@@ -62,7 +62,7 @@ def start_lookup(host: str, port: int, *, family: int = 0, flags: int = 0) -> as
     return lookup
 
 
-class _CacheEntry:
+class _CachingHostResolver:
     """Resolves one host and port. It shares the lookup in flight, and caches the previous result."""
 
     def __init__(self, host: str, port: int, family: int) -> None:
@@ -123,22 +123,22 @@ class _CacheEntry:
 
 
 # One event loop's host resolvers, keyed by (host, port, address family).
-_Cache = dict[tuple[str, int, int], _CacheEntry]
+_Cache = dict[tuple[str, int, int], _CachingHostResolver]
 _caches = WeakKeyDictionary[asyncio.AbstractEventLoop, _Cache]()
 
 
-def _get_or_create_cache_entry(host: str, port: int, family: int) -> _CacheEntry:
+def _get_or_create_host_resolver(host: str, port: int, family: int) -> _CachingHostResolver:
     loop = asyncio.get_running_loop()
     cache = _caches.setdefault(loop, {})
     key = (host, port, family)
     if key not in cache:
-        _evict_expired_entries(cache, loop)
+        _evict_expired_resolvers(cache, loop)
         _drop_closed_loop_caches()
-        cache[key] = _CacheEntry(host, port, family)
+        cache[key] = _CachingHostResolver(host, port, family)
     return cache[key]
 
 
-def _evict_expired_entries(cache: _Cache, loop: asyncio.AbstractEventLoop) -> None:
+def _evict_expired_resolvers(cache: _Cache, loop: asyncio.AbstractEventLoop) -> None:
     expired_keys = [key for key, resolver in cache.items() if resolver.is_evictable(loop.time())]
     for key in expired_keys:
         del cache[key]
@@ -164,7 +164,7 @@ class SharedResolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        addresses = await _get_or_create_cache_entry(host, port, family).resolve(self._timeout_s)
+        addresses = await _get_or_create_host_resolver(host, port, family).resolve(self._timeout_s)
         return [
             ResolveResult(
                 hostname=host,

@@ -12,16 +12,16 @@ from contextlib import suppress
 from datetime import date, datetime, time
 from typing import Any, NamedTuple
 
-LITERAL_TYPE = "text/x-sync-literal"
+LITERAL_CONTENT_TYPE = "text/x-sync-literal"
 """JSON, a decimal number in any notation, a date or a time."""
 
-TEXT_TYPE = "text/x-sync-text"
+TEXT_CONTENT_TYPE = "text/x-sync-text"
 """Text that could be mistaken for a JSON list or mapping."""
 
-BYTES_TYPE = "application/x-sync-bytes"
+BYTES_CONTENT_TYPE = "application/x-sync-bytes"
 """Bytes that could be mistaken for text."""
 
-SETTING_TYPES = (LITERAL_TYPE, TEXT_TYPE, BYTES_TYPE)
+SETTING_CONTENT_TYPES = (LITERAL_CONTENT_TYPE, TEXT_CONTENT_TYPE, BYTES_CONTENT_TYPE)
 
 
 class StoredSetting(NamedTuple):
@@ -32,11 +32,11 @@ class StoredSetting(NamedTuple):
 
     def parse_value(self) -> Any:
         """Parse the value by its content type. Raises ``ValueError`` if it is untyped or malformed."""
-        if self.content_type == BYTES_TYPE:
+        if self.content_type == BYTES_CONTENT_TYPE:
             return self.value
-        if self.content_type == TEXT_TYPE:
+        if self.content_type == TEXT_CONTENT_TYPE:
             return self.value.decode()
-        if self.content_type == LITERAL_TYPE:
+        if self.content_type == LITERAL_CONTENT_TYPE:
             for parse in (
                 json.loads,
                 int,

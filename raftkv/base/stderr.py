@@ -64,7 +64,7 @@ class BackgroundLineWriter(io.RawIOBase):
         self._buffered_bytes = 0
 
         # Lines dropped from the front of the buffer since the thread last took this count to report it.
-        self._dropped_lines = 0
+        self._dropped_line_count = 0
         self._is_writing = False
         # Whether ``flush_at_exit`` has run, after which writes bypass the thread.
         self._is_exiting = False
@@ -131,7 +131,7 @@ class BackgroundLineWriter(io.RawIOBase):
         return lines
 
     def _drop_oldest(self) -> None:
-        self._dropped_lines += self._pop_oldest().count(b"\n")
+        self._dropped_line_count += self._pop_oldest().count(b"\n")
 
     def _write_loop(self) -> None:
         unreported_drops = 0
@@ -142,8 +142,8 @@ class BackgroundLineWriter(io.RawIOBase):
                 self._condition.wait_for(lambda: self._buffer)
                 self._is_writing = True
                 lines = self._pop_oldest()
-                unreported_drops += self._dropped_lines
-                self._dropped_lines = 0
+                unreported_drops += self._dropped_line_count
+                self._dropped_line_count = 0
             try:
                 if unreported_drops:
                     self._write_all(f"{self._describe_dropped(unreported_drops)}\n".encode())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 
 # NB: the order matters, because the UTF-32-LE BOM starts with the UTF-16-LE BOM.
-_ENCODINGS = {
+_ENCODINGS_BY_BOM = {
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",
     codecs.BOM_UTF32_BE: "utf-32-be",
@@ -16,7 +16,7 @@ _ENCODINGS = {
 
 def decode_text(data: bytes) -> str:
     """Decode ``data`` according to its BOM, or as UTF-8 if it has none. Raises ``UnicodeDecodeError``."""
-    for bom, encoding in _ENCODINGS.items():
+    for bom, encoding in _ENCODINGS_BY_BOM.items():
         if data.startswith(bom):
             return data[len(bom) :].decode(encoding)
     return data.decode("utf-8")

@@ -13,7 +13,7 @@ from raftkv.base.durations import DURATION_PATTERN, to_seconds
 
 # The prefix of a *pinned* point in time: an opaque string that a node returns, so that later requests can
 # refer to exactly the same point. See ``database/history/point_in_time.py``.
-PINNED_PREFIX = "m-"
+PINNED_TIME_PREFIX = "m-"
 _AGE = re.compile(DURATION_PATTERN)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _TIME_OF_DAY = re.compile(r"[0-9]{1,2}:[0-9]{2}")

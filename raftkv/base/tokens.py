@@ -24,11 +24,11 @@ def read_tokens(path: str | Path) -> tuple[str, ...]:
     tokens = tuple(filter(None, map(str.strip, text.splitlines())))
     # An empty file is checked as one empty token, so that it is rejected.
     for token in tokens or ("",):
-        check_token(token, f"the token in {path}")
+        validate_token_syntax(token, f"the token in {path}")
     return tokens
 
 
-def check_token(text: str, label: str = "the token") -> None:
+def validate_token_syntax(text: str, label: str = "the token") -> None:
     """Raise ``ValueError`` unless ``text`` is a well-formed token. The message never includes the token."""
     if not MIN_TOKEN_CHARS <= len(text) <= MAX_TOKEN_CHARS or _TOKEN.fullmatch(text) is None:
         raise ValueError(

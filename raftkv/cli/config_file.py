@@ -77,11 +77,11 @@ def make_config_option(*, from_environment: bool) -> click.Option:
         help="Read options from this TOML file.",
         expose_value=False,
         is_eager=True,
-        callback=_load_defaults,
+        callback=_load_config_into_context,
     )
 
 
-def _load_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | None) -> None:
+def _load_config_into_context(ctx: click.Context, parameter: click.Parameter, path: Path | None) -> None:
     if path is None:
         return
     ctx.meta[CONFIG_PATH_META_KEY] = path
@@ -119,7 +119,7 @@ class _ConfigFileReader:
         self._top_level_values = {
             _normalize_key(key): value for key, value in document.items() if key not in tables
         }
-        defaults = self._build_command_defaults(self._root_ctx.command, name="", table=tables)
+        defaults = self._build_command_defaults(self._root_ctx.command, dotted_name="", table=tables)
         if unknown_keys := self._top_level_values.keys() - self._known_keys:
             raise self._make_usage_error(f"no command has the option {min(unknown_keys)!r}")
         # Keys that aren't ambient only cause a warning: 0.3.0 accepted them, so they must not prevent a node
@@ -130,16 +130,18 @@ class _ConfigFileReader:
                 click.echo(f"Warning: {self._path}: {key!r} is ignored at the top level. {advice}", err=True)
         return defaults
 
-    def _build_command_defaults(self, command: click.Command | None, name: str, table: Any) -> dict[str, Any]:
+    def _build_command_defaults(
+        self, command: click.Command | None, dotted_name: str, table: Any
+    ) -> dict[str, Any]:
         """Return the defaults of a command, or nested defaults for a command group.
 
         ``dotted_name`` is a name such as ``wal.dump``, or "" for the root. ``table`` is its TOML table.
         """
         if not isinstance(table, dict):
-            raise self._make_usage_error(f"{name} must be a table")
+            raise self._make_usage_error(f"{dotted_name} must be a table")
         if isinstance(command, click.Group):
-            return self._build_subcommand_defaults(command, name, table)
-        return self._build_option_defaults(command, name, table)
+            return self._build_subcommand_defaults(command, dotted_name, table)
+        return self._build_option_defaults(command, dotted_name, table)
 
     def _build_subcommand_defaults(
         self, group: click.Group, dotted_name: str, table: dict[str, Any]
@@ -202,9 +204,9 @@ class _ConfigFileReader:
         def raise_wrong_type() -> NoReturn:
             raise click.BadParameter(f"{value} in {self._path} has the wrong type", param=option)
 
-        return value if self._is_supported_type(option, value) else raise_wrong_type
+        return value if self._can_click_convert(option, value) else raise_wrong_type
 
-    def _is_supported_type(self, option: click.Option, value: Any) -> bool:
+    def _can_click_convert(self, option: click.Option, value: Any) -> bool:
         """Return whether click can handle a non-string value. Its converters crash on some TOML types."""
         # Click would interpret a number as a file descriptor.
         if isinstance(option.type, click.Path) and not option.multiple:

@@ -61,14 +61,14 @@ def _parse_timeout(ctx: click.Context, parameter: click.Parameter, value: str) -
     return timeout_s
 
 
-def parse_wait_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
+def parse_duration_or_infinity(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
     """Parse a non-negative duration, and return seconds, or infinity if the option is omitted."""
     return inf if value is None else parse_duration(value)
 
 
 def parse_time_limit(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
     """Parse a positive duration, and return seconds, or infinity if the option is omitted."""
-    limit_s = parse_wait_time(ctx, parameter, value)
+    limit_s = parse_duration_or_infinity(ctx, parameter, value)
     if not limit_s:
         raise click.BadParameter(f"{value!r} must be more than 0")
     return limit_s
@@ -104,7 +104,7 @@ def parse_key(ctx: click.Context, parameter: click.Parameter, value: str) -> byt
     return os.fsencode(value)
 
 
-def parse_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+def parse_resource_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     """Parse the name of a lock, an election or a service. Bytes that aren't UTF-8 are preserved."""
     return decode_key(parse_key(ctx, parameter, value))
 
@@ -135,7 +135,7 @@ def _export_to_environment(ctx: click.Context, parameter: click.Parameter, value
     ctx.call_on_close(restore_environment)
 
 
-def _make_file_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
+def _make_exported_path_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
     """Return an option whose path goes into ``RAFTKV_<OPTION>``, instead of to the command's function."""
     path_type = click.Path(exists=True, dir_okay=False, path_type=Path)
     return click.option(
@@ -164,10 +164,12 @@ endpoints_option = combine_options(
         metavar="URL,URL,...",
         help="URLs of the nodes, tried in this order.",
     ),
-    _make_file_option("--ca", "For https: the CA that signs the nodes' certificates, in PEM format."),
-    _make_file_option("--cert", "For https: your certificate, in PEM format."),
-    _make_file_option("--cert-key", "The private key of --cert."),
-    _make_file_option("--token-file", "Your access token, for a cluster that requires credentials."),
+    _make_exported_path_option(
+        "--ca", "For https: the CA that signs the nodes' certificates, in PEM format."
+    ),
+    _make_exported_path_option("--cert", "For https: your certificate, in PEM format."),
+    _make_exported_path_option("--cert-key", "The private key of --cert."),
+    _make_exported_path_option("--token-file", "Your access token, for a cluster that requires credentials."),
 )
 
 replicated_option = click.option(
@@ -275,7 +277,7 @@ read_options = pass_client("5s", "Give up after this time.", writes=False)
 write_options = pass_client("5s", "Give up after this time.", writes=True)
 
 
-class SubprocessCommand(click.Command):
+class ProgramRunnerCommand(click.Command):
     """A click command that runs another program, as in ``raftkv lock NAME -- make test``.
 
     Its last click argument must be named ``command``, and receives the program's argv. If there is a ``--``,

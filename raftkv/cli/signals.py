@@ -18,7 +18,7 @@ from raftkv.base.gc_threshold import restore_gc_threshold
 
 
 @dataclass(slots=True)
-class SigtermHandler:
+class RecordingSigtermHandler:
     """A signal handler that calls ``callback``, and records the signal so that later work can check it."""
 
     callback: Callable[[], object]
@@ -31,14 +31,14 @@ class SigtermHandler:
 
 def has_seen_sigterm(handler: object) -> bool:
     """Return whether ``handler`` (from ``getsignal``) is a ``RecordingSigtermHandler`` that has run."""
-    return isinstance(handler, SigtermHandler) and handler.has_run
+    return isinstance(handler, RecordingSigtermHandler) and handler.has_run
 
 
 def exit_on_sigterm() -> None:
     """Make SIGTERM unwind the stack like Ctrl-C, so that the command releases everything it holds."""
     restore_gc_threshold()
     # By shell convention, the exit code after a signal is 128 plus its number.
-    signal.signal(signal.SIGTERM, SigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
+    signal.signal(signal.SIGTERM, RecordingSigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
 
 
 def ignore_sighup() -> None:

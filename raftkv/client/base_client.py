@@ -37,7 +37,7 @@ class BaseClient:
 
     # The next four members are package-internal. Leases, locks and similar objects call them on their client.
     @property
-    def _known_cluster(self) -> ClusterIdTracker:
+    def _cluster_tracker(self) -> ClusterIdTracker:
         """The tracker of the cluster id, which changes after a restore or a recovery."""
         return self._executor.cluster_tracker
 
@@ -53,9 +53,9 @@ class BaseClient:
         lease_request = Request("GET", f"/v1/leases/{lease}")
         return self._executor.discovery.endpoints_for(lease_request).all[0]
 
-    def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
+    def _timeout_on_shutdown(self) -> AbstractAsyncContextManager[None]:
         """Return a context manager that keeps a lease or lock release from delaying a shutdown for long."""
-        return self._lifecycle.release_timeout.timeout_on_shutdown()
+        return self._lifecycle.release_timeout_policy.timeout_on_shutdown()
 
     @property
     def stopping(self) -> bool:

@@ -14,7 +14,7 @@ from raftkv.client.runtime.interface import Task, wait_for_task
 
 # If the user leaves an ``async for`` with ``break``, its activity keeps running until the event loop has
 # finalized the abandoned generator. Closing allows this many event loop iterations for that.
-_FINALIZER_PASSES = 3
+_FINALIZER_LOOP_ITERATIONS = 3
 
 
 class ClientCloser:
@@ -72,7 +72,7 @@ class ClientCloser:
         self._lifecycle.stop()
 
         if self._lifecycle.has_running_activities:
-            for _ in range(_FINALIZER_PASSES):
+            for _ in range(_FINALIZER_LOOP_ITERATIONS):
                 await self._executor.runtime.sleep(0)
 
     async def _drain_and_disconnect(self, calling_task: object) -> None:

@@ -19,7 +19,7 @@ from raftkv.client.native import get_unpatched
 
 # A fork is delayed for at most this long, because a callback may block, or wait for the forking thread.
 _MAX_FORK_DELAY_S = 1.0
-_POLL_S = 0.001
+_POLL_INTERVAL_S = 0.001
 
 
 class ForkGate:
@@ -87,4 +87,4 @@ class ForkGate:
 
 def _sleep_briefly() -> None:
     """Sleep for one poll interval, without switching to another greenlet."""
-    get_unpatched("time", "sleep")(_POLL_S)
+    get_unpatched("time", "sleep")(_POLL_INTERVAL_S)

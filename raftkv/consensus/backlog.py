@@ -16,7 +16,7 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, NodeId
 
 
-class ProposalBacklog:
+class ProposalBacklogHandler:
     """Queues batches in ``Leader.backlog``, and appends them to the log as capacity becomes available."""
 
     def __init__(self, state: RaftState, replication: LogReplicator) -> None:

@@ -49,37 +49,39 @@ class LeaderClock:
     base_time_ms: float
 
     # The most that the clock advances between two calls to ``record_able_to_commit`` (rule 1).
-    max_progress_gap_ms: float
+    max_unconfirmed_advance_ms: float
 
     # Initially infinite, so that the clock doesn't advance until the first call to ``record_able_to_commit``.
-    last_progress_at_ms: float = float("inf")
+    last_able_to_commit_at_ms: float = float("inf")
 
     # The cluster time at which the clock stops, if any. Set while the leader is behind in applying entries.
-    stop_time_ms: int | None = None
+    limit_ms: int | None = None
 
     # The total time that the clock has spent stopped at earlier limits.
     stopped_duration_ms: int = 0
 
-    def time_at(self, now_ms: float) -> int:
+    def cluster_time_at(self, now_ms: float) -> int:
         """Return the cluster time at ``now_ms``. It never decreases or outpaces the node's clock."""
-        elapsed_ms = min(max(0.0, now_ms - self.last_progress_at_ms), self.max_progress_gap_ms)
+        elapsed_ms = min(max(0.0, now_ms - self.last_able_to_commit_at_ms), self.max_unconfirmed_advance_ms)
         unlimited_ms = int(self.base_time_ms + elapsed_ms) - self.stopped_duration_ms
-        return unlimited_ms if self.stop_time_ms is None else min(unlimited_ms, self.stop_time_ms)
+        return unlimited_ms if self.limit_ms is None else min(unlimited_ms, self.limit_ms)
 
-    def set_stop_time(self, now_ms: float, limit_ms: int | None) -> None:
+    def set_limit(self, now_ms: float, limit_ms: int | None) -> None:
         """Stop the clock at cluster time ``limit_ms``, or immediately if that time has passed.
 
         None lets the clock run again, without jumping ahead. For example, if it stopped at 1,000 and would
         have reached 1,300 by now, it resumes at 1,000, and ``stopped_duration_ms`` grows by 300.
         """
-        reached_ms = self.time_at(now_ms)
+        reached_ms = self.cluster_time_at(now_ms)
         # Clear the old limit to measure how long it has held the clock back, and discount that time.
-        self.stop_time_ms = None
-        unlimited_ms = self.time_at(now_ms)
+        self.limit_ms = None
+        unlimited_ms = self.cluster_time_at(now_ms)
         self.stopped_duration_ms += unlimited_ms - reached_ms
-        self.stop_time_ms = None if limit_ms is None else max(limit_ms, reached_ms)
+        self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 
-    def record_progress(self, now_ms: float) -> None:
+    def record_able_to_commit(self, now_ms: float) -> None:
         """Record that the leader committed a write at ``now_ms``, or was idle and confirmed by a quorum."""
-        self.base_time_ms += min(max(0.0, now_ms - self.last_progress_at_ms), self.max_progress_gap_ms)
-        self.last_progress_at_ms = now_ms
+        self.base_time_ms += min(
+            max(0.0, now_ms - self.last_able_to_commit_at_ms), self.max_unconfirmed_advance_ms
+        )
+        self.last_able_to_commit_at_ms = now_ms

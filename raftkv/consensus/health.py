@@ -32,7 +32,7 @@ class HealthTracker:
         self._disk_timeout_ms = timing.disk_timeout_ms
 
         # The caller's reasons, such as a nearly full disk. A *source* names the reporting component.
-        self._unhealthy_reasons: dict[str, str] = {}
+        self._reasons_by_source: dict[str, str] = {}
 
         # The start time of each write that isn't durable yet, oldest first. The consensus node updates this.
         self.write_start_times: deque[float] = deque()
@@ -42,9 +42,9 @@ class HealthTracker:
     def set_unhealthy_reason(self, source: str, reason: str | None) -> None:
         """Record the reason that ``source`` gives why this node should not lead. None clears it."""
         if reason is None:
-            self._unhealthy_reasons.pop(source, None)
+            self._reasons_by_source.pop(source, None)
         else:
-            self._unhealthy_reasons[source] = reason
+            self._reasons_by_source[source] = reason
 
     def record_slow_write(self, now_ms: float) -> None:
         """Record that a write took longer than the disk timeout."""
@@ -63,11 +63,11 @@ class HealthTracker:
         """
         if self.is_disk_stalled(now_ms):
             return "its disk hangs"
-        if not self._unhealthy_reasons:
+        if not self._reasons_by_source:
             return ""
         # Any reason will do, so choose deterministically.
-        first_source = min(self._unhealthy_reasons)
-        return self._unhealthy_reasons[first_source]
+        first_source = min(self._reasons_by_source)
+        return self._reasons_by_source[first_source]
 
     def is_healthy(self, now_ms: float) -> bool:
-        return not self._unhealthy_reasons and not self.is_disk_slow(now_ms)
+        return not self._reasons_by_source and not self.is_disk_slow(now_ms)

@@ -56,7 +56,7 @@ def grant_vote_lease(state: RaftState, leader: NodeId, round_number: int) -> Non
     """On a follower, grant ``leader`` a lease for a heartbeat round, if leases are enabled."""
     lease_ms = state.timing.lease_ms
     if lease_ms:
-        state.vote_lease_expires_ms = max(state.vote_lease_expires_ms, state.now_ms + lease_ms)
+        state.vote_lease_expires_at_ms = max(state.vote_lease_expires_at_ms, state.now_ms + lease_ms)
         state.send(leader, LeaseGrant(round_number, int(lease_ms)))
 
 
@@ -68,12 +68,12 @@ def on_lease_grant(state: RaftState, leader: Leader, progress: Progress, grant: 
     """
     for round_number, round_started_at_ms in leader.unconfirmed_rounds:
         if round_number == grant.round:
-            started_at_ms = lease_start_ms(round_started_at_ms, state.now_ms)
+            started_at_ms = choose_lease_start_time(round_started_at_ms, state.now_ms)
             expires_at_ms = started_at_ms + drift_adjusted_lease_ms(grant.lease_ms, state.timing)
-            progress.vote_lease_expires_ms = max(progress.vote_lease_expires_ms, expires_at_ms)
+            progress.vote_lease_expires_at_ms = max(progress.vote_lease_expires_at_ms, expires_at_ms)
 
 
-def lease_start_ms(round_started_at_ms: float, received_at_ms: float) -> float:
+def choose_lease_start_time(round_started_at_ms: float, received_at_ms: float) -> float:
     """Return the start of a grant on the leader's clock, which is the start of its heartbeat round.
 
     Using ``received_at_ms`` would be unsafe, because a grant may arrive long after the follower issued it. A

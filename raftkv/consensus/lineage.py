@@ -33,15 +33,17 @@ def replaced_cluster_ids(lineage: Sequence[str]) -> tuple[str, ...]:
     )
 
 
-def new_lineage(cluster_id: str, source: Sequence[str], replaces: Sequence[str]) -> tuple[str, ...]:
+def build_lineage(
+    cluster_id: str, source_lineage: Sequence[str], replaced_ids: Sequence[str]
+) -> tuple[str, ...]:
     """Return the lineage of a new cluster, dropping the oldest ids if there are too many.
 
     ``source_lineage`` is that of the cluster's initial data, or empty if it starts without data.
     ``replaced_ids`` lists the clusters that previously ran on its nodes, newest first.
     """
     # The source cluster itself is the newest ancestor.
-    ancestors = (*source[:1], *ancestor_cluster_ids(source))
-    unique_replaced_ids = dict.fromkeys((*replaces, *replaced_cluster_ids(source)))
+    ancestors = (*source_lineage[:1], *ancestor_cluster_ids(source_lineage))
+    unique_replaced_ids = dict.fromkeys((*replaced_ids, *replaced_cluster_ids(source_lineage)))
     prefixed_ids = [_REPLACED_PREFIX + old_id for old_id in unique_replaced_ids if old_id not in ancestors]
     prefixed_ids = prefixed_ids[:MAX_REPLACED_IDS]
     # One slot is for ``cluster_id``.

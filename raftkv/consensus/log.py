@@ -24,15 +24,15 @@ from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantViolation
 class Log:
     """The log entries that follow ``boundary``, addressed by their Raft index."""
 
-    __slots__ = ("_entries", "boundary", "first_unwritten_index", "last_index", "truncations")
+    __slots__ = ("_entries", "boundary", "first_unwritten_index", "last_index", "truncation_count")
 
     def __init__(self, entries: Iterable[Entry] = (), boundary: SnapshotMeta = NO_SNAPSHOT) -> None:
         self.boundary = boundary
         self.last_index = boundary.index
 
         # How many times the log's tail has been truncated. Used to detect that entries were replaced while
-        # they were being written to disk (``WriteMark``).
-        self.truncations = 0
+        # they were being written to disk (``StorageWriteId``).
+        self.truncation_count = 0
 
         # The index of the first entry that hasn't been passed to storage yet, if any. The caller resets it.
         self.first_unwritten_index: Index | None = None
@@ -137,7 +137,7 @@ class Log:
                     )
                 del self._entries[entry.index - self.boundary.index - 1 :]
                 self.last_index = Index(entry.index - 1)
-                self.truncations += 1
+                self.truncation_count += 1
             new_entries = entries[offset:]
             for new_entry in new_entries:
                 self.append(new_entry)
@@ -155,7 +155,7 @@ class Log:
         self.boundary = boundary
         self._entries = []
         self.last_index = boundary.index
-        self.truncations += 1
+        self.truncation_count += 1
         self.first_unwritten_index = None
 
     def find_last_possible_match(self, index: Index, term: Term) -> Index:

@@ -57,7 +57,7 @@ MAX_MEMBERS = 64
 # The longest address is a DNS name of 255 characters, a colon and a port.
 MAX_ADDRESS_CHARS = 262
 
-MAX_NAME_CHARS = 64
+MAX_ID_CHARS = 64
 
 # The maximum number of ids in the ``cluster`` line. Only the newest are retained.
 MAX_CLUSTER_IDS = 32
@@ -65,15 +65,15 @@ MAX_CLUSTER_IDS = 32
 # Enough for any signed 64-bit integer.
 _MAX_NUMBER_DIGITS = 19
 
-_FIRST_LINE = "membership 1"
-_NAME_CHARS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-")
+_FORMAT_HEADER = "membership 1"
+_ID_CHARS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-")
 
 
 # -- encoding ----------------------------------------------------------------------------------------------
 
 
 def encode_membership(membership: Membership) -> bytes:
-    lines = [_FIRST_LINE, " ".join(("voters", *membership.voters))]
+    lines = [_FORMAT_HEADER, " ".join(("voters", *membership.voters))]
     if membership.outgoing:
         lines.append(" ".join(("outgoing", *membership.outgoing)))
     for learner in membership.learners:
@@ -103,8 +103,8 @@ def decode_membership(data: bytes) -> Membership:
     addresses.
     """
     header, *lines = data.decode().split("\n")
-    if header != _FIRST_LINE:
-        raise ValueError(f"a membership must begin with {_FIRST_LINE!r}, not {header[:40]!r}")
+    if header != _FORMAT_HEADER:
+        raise ValueError(f"a membership must begin with {_FORMAT_HEADER!r}, not {header[:40]!r}")
     voters: tuple[NodeId, ...] = ()
     outgoing: tuple[NodeId, ...] = ()
     learners: list[Learner] = []
@@ -130,7 +130,9 @@ def decode_membership(data: bytes) -> Membership:
                 )
             case ["address", name, address]:
                 addresses.append((check_id(name), check_address(address)))
-            case ["run", name, directory_id, number, raw_id, *memory] if _are_numbers(number, *memory):
+            case ["run", name, directory_id, number, raw_id, *memory] if _are_bounded_integers(
+                number, *memory
+            ):
                 incarnation_id = "" if raw_id == "-" else check_id(raw_id)
                 memory_bytes = int(memory[0]) if memory else 0
                 incarnation = Incarnation(check_id(directory_id), int(number), incarnation_id, memory_bytes)
@@ -149,7 +151,7 @@ def decode_membership(data: bytes) -> Membership:
     return membership
 
 
-def _are_numbers(*words: str) -> bool:
+def _are_bounded_integers(*words: str) -> bool:
     return all(word.isdecimal() and len(word) <= _MAX_NUMBER_DIGITS for word in words)
 
 
@@ -159,8 +161,8 @@ def _check_ids(words: Iterable[str]) -> tuple[NodeId, ...]:
 
 def check_id(name: str) -> NodeId:
     """Return ``name`` if it is a valid node id, or raise ValueError. Other ids have the same syntax."""
-    if not 0 < len(name) <= MAX_NAME_CHARS or not _NAME_CHARS.issuperset(name):
-        raise ValueError(f"invalid id {name[:80]!r}: use 1-{MAX_NAME_CHARS} of A-Z a-z 0-9 . _ -")
+    if not 0 < len(name) <= MAX_ID_CHARS or not _ID_CHARS.issuperset(name):
+        raise ValueError(f"invalid id {name[:80]!r}: use 1-{MAX_ID_CHARS} of A-Z a-z 0-9 . _ -")
     return NodeId(name)
 
 
@@ -273,7 +275,7 @@ class MembershipHistory:
 # -- the effect of changes ---------------------------------------------------------------------------------
 
 
-class ChangeRejected(Exception):
+class ChangeRejectedError(Exception):
     """A membership change is not allowed. The message gives the reason."""
 
 
@@ -291,13 +293,13 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
             if learner is not None:
                 return promote_learner(current, learner)
             if node not in current.voters:
-                raise ChangeRejected(f"{node} is not a member; add it first")
+                raise ChangeRejectedError(f"{node} is not a member; add it first")
             return current
         case RemoveMember(node):
             return _remove_member(current, node)
         case UpdateAddress(node, address):
             if node not in current.members:
-                raise ChangeRejected(f"{node} is not a member, so its address can't be changed")
+                raise ChangeRejectedError(f"{node} is not a member, so its address can't be changed")
             return _copy_with_changes(current, addresses=dict(current.addresses) | {node: address})
         case RegisterIncarnation():
             return _register_incarnation(current, change)
@@ -329,18 +331,18 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
     replaces = change.replaces
     current_address = current.get_address(node)
     if node in current.members and current_address != change.address:
-        raise ChangeRejected(
+        raise ChangeRejectedError(
             f"{node} is already a member, with the address {current_address or 'that it was started with'}"
         )
     if node in current.voters and replaces not in current.voters:
         # The change is already complete: the node is a voter, and any voter that it replaces is gone.
         return current
     if replaces is not None and (node in current.voters or replaces == node):
-        raise ChangeRejected(f"{node} can't replace {replaces}: only a new member can replace another")
+        raise ChangeRejectedError(f"{node} can't replace {replaces}: only a new member can replace another")
     if replaces is not None and replaces not in current.voters:
-        raise ChangeRejected(f"{replaces} can't be replaced: it is not a voter")
+        raise ChangeRejectedError(f"{replaces} can't be replaced: it is not a voter")
     if node not in current.members and len(current.members) >= MAX_MEMBERS:
-        raise ChangeRejected(f"a cluster has at most {MAX_MEMBERS} members")
+        raise ChangeRejectedError(f"a cluster has at most {MAX_MEMBERS} members")
     learners = [learner for learner in current.learners if learner.node != node]
     learners.append(Learner(node, change.promote, replaces, is_forced=force and change.promote))
     return _copy_with_changes(
@@ -352,10 +354,10 @@ def _register_incarnation(current: Membership, change: RegisterIncarnation) -> M
     node = change.node
     incarnation = change.incarnation
     if node not in current.members:
-        raise ChangeRejected(f"{node} is not a member")
+        raise ChangeRejectedError(f"{node} is not a member")
     registered = current.get_incarnation(node)
     if registered is not None and (reason := find_incarnation_conflict(registered, incarnation)):
-        raise ChangeRejected(f"{node} can't be registered: {reason}")
+        raise ChangeRejectedError(f"{node} can't be registered: {reason}")
     addresses = dict(current.addresses) | {node: change.address}
     return _copy_with_changes(
         current, addresses=addresses, incarnations=dict(current.incarnations) | {node: incarnation}
@@ -366,7 +368,7 @@ def _remove_member(current: Membership, node: NodeId) -> Membership:
     if node not in current.members:
         return current
     if current.voters == (node,):
-        raise ChangeRejected(f"{node} is the last voter and can't be removed")
+        raise ChangeRejectedError(f"{node} is the last voter and can't be removed")
     return _copy_with_changes(
         current,
         voters={*current.voters} - {node},

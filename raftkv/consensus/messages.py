@@ -20,11 +20,11 @@ from typing import Annotated
 from msgspec import Meta
 
 from raftkv.consensus.types import (
-    ChangeStatus,
     Entry,
     Index,
     Membership,
     MembershipChange,
+    MembershipChangeStatus,
     NodeId,
     NonNegativeInt,
     SnapshotMeta,
@@ -276,7 +276,7 @@ class ChangeMembersReply(WireStruct, frozen=True, tag=16):
     """
 
     context: NonNegativeInt
-    status: ChangeStatus
+    status: MembershipChangeStatus
     index: Index
     reason: BoundedText
 

@@ -51,7 +51,7 @@ followers would truncate chosen entries after the first rewritten entry, and a s
 have different terms on different nodes.
 
 Unlike any Raft node, a Paxos candidate truncates its log during its own term. Disk writes that are still in
-progress may therefore contain entries that the log no longer has; see ``WriteMark.truncations``.
+progress may therefore contain entries that the log no longer has; see ``StorageWriteId.truncation_count``.
 """
 
 from __future__ import annotations

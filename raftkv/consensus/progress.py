@@ -84,7 +84,7 @@ class Progress:
 
     # When the follower's last message in this term arrived. A leader without recent contact with a majority
     # steps down (CheckQuorum).
-    last_contact_ms: float
+    last_contact_at_ms: float
 
     # Whether any message in this term has arrived since the connection last broke.
     has_responded: bool = False
@@ -99,7 +99,7 @@ class Progress:
     is_disk_slow: bool = False
 
     # The end of the backoff after a failed leadership transfer to this follower.
-    no_transfer_before_ms: float = float("-inf")
+    transfer_backoff_until_ms: float = float("-inf")
 
     # The index up to which the follower's log is known to be durable and to match the leader's.
     match_index: Index = Index(0)
@@ -146,7 +146,7 @@ class Progress:
     round_at_disconnect: int = 0
 
     # When the follower's guarantee not to vote for another leader expires, by the leader's clock (lease.py).
-    vote_lease_expires_ms: float = float("-inf")
+    vote_lease_expires_at_ms: float = float("-inf")
 
     # The last commit index sent to the follower on the urgent connection.
     sent_commit_index: Index = Index(0)
@@ -161,7 +161,7 @@ class Progress:
     match_index_at_last_heartbeat: Index = Index(0)
 
     def record_contact(self, now_ms: float) -> None:
-        self.last_contact_ms = now_ms
+        self.last_contact_at_ms = now_ms
         self.has_responded = True
         self.is_link_lost = False
 
@@ -187,15 +187,15 @@ class Progress:
 
     def is_reachable(self, now_ms: float, timing: RaftTiming) -> bool:
         """Return whether the follower sent a message within an election timeout and is still connected."""
-        return not self.is_link_lost and now_ms - self.last_contact_ms <= timing.election_timeout_min_ms
+        return not self.is_link_lost and now_ms - self.last_contact_at_ms <= timing.election_timeout_min_ms
 
-    def become_probe(self, next_index: Index) -> None:
+    def enter_probe_mode(self, next_index: Index) -> None:
         self.mode = ReplicationMode.PROBE
         self.is_probe_inflight = False
         self.next_index = max(next_index, Index(self.match_index + 1))
         self._reset_inflight()
 
-    def become_snapshot(self) -> None:
+    def enter_snapshot_mode(self) -> None:
         self.mode = ReplicationMode.SNAPSHOT
         self.is_sending_snapshot = True
         self.is_probe_inflight = False

@@ -18,8 +18,8 @@ from raftkv.consensus.types import (
     NodeId,
     SnapshotMeta,
     StorageWrite,
+    StorageWriteId,
     Term,
-    WriteMark,
 )
 
 
@@ -31,7 +31,7 @@ class ReadGrant(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class MembershipChangeReply:
+class ChangeReplyWithTerm:
     """The reply to ``ConsensusNode.change_members``, from a leader of ``term``."""
 
     term: Term
@@ -39,7 +39,7 @@ class MembershipChangeReply:
 
 
 # The placeholder for ``Ready.write_mark`` if there is no write.
-_NO_MARK = WriteMark(Term(0), Index(0), 0)
+_NO_MARK = StorageWriteId(Term(0), Index(0), 0)
 
 
 # A ``Struct`` is several times as fast to create as a dataclass.
@@ -73,16 +73,16 @@ class Ready(Struct):
     promises: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, including how far the log is durable once it completes.
-    mark: WriteMark = _NO_MARK
+    write_mark: StorageWriteId = _NO_MARK
 
     committed: tuple[Entry, ...] = ()
-    reads: tuple[ReadGrant, ...] = ()
+    read_grants: tuple[ReadGrant, ...] = ()
     installed_snapshot: SnapshotMeta | None = None
     snapshot_targets: tuple[NodeId, ...] = ()
     membership: Membership | None = None
 
     # The leader's replies to ``ConsensusNode.change_members`` requests.
-    change_replies: tuple[MembershipChangeReply, ...] = ()
+    change_replies: tuple[ChangeReplyWithTerm, ...] = ()
 
     # The leader's rejections of ``ConsensusNode.transfer_leadership`` requests.
     transfer_rejections: tuple[TransferRejected, ...] = ()

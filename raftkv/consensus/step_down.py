@@ -47,7 +47,7 @@ class StepDownPolicy:
             return False
         leader.unhealthy_since_ms = min(leader.unhealthy_since_ms, now_ms)
         grace_ends_at_ms = leader.unhealthy_since_ms + timing.election_timeout_min_ms
-        is_due = now_ms >= max(grace_ends_at_ms, leader.transfer_retry_due_ms)
+        is_due = now_ms >= max(grace_ends_at_ms, leader.transfer_retry_due_at_ms)
         if leader.transfer is not None or not is_due or not self._has_healthy_quorum(leader):
             return False
         is_stalled = state.health.is_disk_stalled(now_ms)
@@ -58,8 +58,10 @@ class StepDownPolicy:
         leader.has_tried_transfer = True
         # With a stalled disk there is no backoff, so the leader steps down as soon as this attempt fails.
         if not is_stalled:
-            leader.transfer_retry_due_ms = now_ms + _RETRY_BACKOFF_TIMEOUTS * timing.election_timeout_max_ms
-        has_started_transfer = self._transfers.transfer_to_healthier(leader)
+            leader.transfer_retry_due_at_ms = (
+                now_ms + _RETRY_BACKOFF_TIMEOUTS * timing.election_timeout_max_ms
+            )
+        has_started_transfer = self._transfers.try_transfer_to_healthier_voter(leader)
         return is_stalled and not has_started_transfer
 
     def _has_healthy_quorum(self, leader: Leader) -> bool:

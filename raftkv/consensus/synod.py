@@ -83,7 +83,7 @@ class PaxosLearner(Generic[Value]):
     def record_acceptance(self, acceptor: str, accepted: AcceptedProposal[Value]) -> None:
         self._acceptors_by_proposal.setdefault(accepted, set()).add(acceptor)
 
-    def chosen_value(self, voter_sets: Collection[Collection[str]]) -> Value | None:
+    def find_chosen_value(self, voter_sets: Collection[Collection[str]]) -> Value | None:
         """Return the value that a majority of every voter set has accepted in one ballot, if any.
 
         There are two voter sets during a membership change, and otherwise one.

@@ -23,7 +23,7 @@ from raftkv.consensus.roles import Leader, LeaderTransfer
 from raftkv.consensus.types import Index, NodeId
 
 # The backoff before retrying a failed transfer to the same member, in minimum election timeouts.
-_RETRY_BACKOFF_TIMEOUTS = 10
+_RETRY_BACKOFF_ELECTION_TIMEOUTS = 10
 
 
 class LeaderTransferHandler:
@@ -52,12 +52,12 @@ class LeaderTransferHandler:
             target = self._choose_target(leader)
             if target is None:
                 return "no other member is reachable and up to date"
-        elif reason := self._rejection_reason(leader, target):
+        elif reason := self._find_rejection_reason(leader, target):
             return reason
         self._start_unchecked_transfer(leader, target)
         return ""
 
-    def transfer_to_healthier(self, leader: Leader) -> bool:
+    def try_transfer_to_healthier_voter(self, leader: Leader) -> bool:
         """Start a transfer to a member that is healthier than this node. Return False if there is none."""
         target = self._choose_target(leader, must_be_healthier=True)
         if target is not None:
@@ -68,7 +68,7 @@ class LeaderTransferHandler:
         state = self._state
         leader.transfer = LeaderTransfer(target, state.now_ms + state.timing.election_timeout_min_ms)
 
-    def _rejection_reason(self, leader: Leader, target: NodeId) -> str:
+    def _find_rejection_reason(self, leader: Leader, target: NodeId) -> str:
         """Return why a transfer to ``target`` would fail, or "" if it may succeed."""
         state = self._state
         if target not in state.membership.voters:
@@ -80,13 +80,13 @@ class LeaderTransferHandler:
             return f"{target} is not reachable"
         if progress.unhealthy_reason:
             return f"{target} should not lead, as {progress.unhealthy_reason}"
-        if not self._can_catch_up(progress):
+        if not self._can_catch_up_quickly(progress):
             return f"{target} is too far behind"
-        if state.now_ms < progress.no_transfer_before_ms:
+        if state.now_ms < progress.transfer_backoff_until_ms:
             return f"{target} has just failed to take over"
         return ""
 
-    def _can_catch_up(self, progress: Progress) -> bool:
+    def _can_catch_up_quickly(self, progress: Progress) -> bool:
         """Return whether the entries that the follower lacks fit in one window of in-flight messages."""
         log = self._state.log
         match_index = progress.match_index
@@ -120,11 +120,11 @@ class LeaderTransferHandler:
             """Return a sort key with the most important criterion first. Greater is better."""
             progress = leader.progress[peer]
             return (
-                not self._rejection_reason(leader, peer),
+                not self._find_rejection_reason(leader, peer),
                 not progress.is_disk_slow,
                 progress.mode is ReplicationMode.REPLICATE,
                 progress.match_index,
-                progress.last_contact_ms,
+                progress.last_contact_at_ms,
             )
 
         def is_eligible(peer: NodeId) -> bool:
@@ -132,7 +132,7 @@ class LeaderTransferHandler:
             return (
                 peer in state.membership.voters
                 and progress.is_reachable(state.now_ms, state.timing)
-                and state.now_ms >= progress.no_transfer_before_ms
+                and state.now_ms >= progress.transfer_backoff_until_ms
                 and (allow_other_problems or not progress.unhealthy_reason)
                 and (allow_slow_disk or not progress.is_disk_slow)
             )
@@ -146,14 +146,14 @@ class LeaderTransferHandler:
         if transfer is not None and state.now_ms >= transfer.deadline_ms:
             leader.transfer = None
             if transfer.target in leader.progress:
-                backoff_ms = _RETRY_BACKOFF_TIMEOUTS * state.timing.election_timeout_min_ms
-                leader.progress[transfer.target].no_transfer_before_ms = state.now_ms + backoff_ms
+                backoff_ms = _RETRY_BACKOFF_ELECTION_TIMEOUTS * state.timing.election_timeout_min_ms
+                leader.progress[transfer.target].transfer_backoff_until_ms = state.now_ms + backoff_ms
 
     def on_peer_lost(self, leader: Leader, peer: NodeId) -> None:
         if leader.transfer is not None and leader.transfer.target == peer:
             leader.transfer = None
 
-    def end_turn(self, leader: Leader) -> None:
+    def maybe_send_timeout_now(self, leader: Leader) -> None:
         """Send ``TimeoutNow`` if a transfer is in progress and its target has the whole log.
 
         Called whenever the node has handled a set of inputs. The message is resent every heartbeat interval,
@@ -161,7 +161,7 @@ class LeaderTransferHandler:
         """
         state = self._state
         transfer = leader.transfer
-        if transfer is None or state.now_ms < transfer.timeout_now_due_ms:
+        if transfer is None or state.now_ms < transfer.timeout_now_due_at_ms:
             return
         is_leader_removed = leader.removal_deadline_ms is not None
         if is_leader_removed and state.commit_index < state.log.last_index:
@@ -169,6 +169,6 @@ class LeaderTransferHandler:
             # their commit first.
             return
         if leader.progress[transfer.target].match_index == state.log.last_index:
-            transfer.timeout_now_due_ms = state.now_ms + state.timing.heartbeat_ms
+            transfer.timeout_now_due_at_ms = state.now_ms + state.timing.heartbeat_ms
             leader.has_sent_timeout_now = True
             state.send(transfer.target, TimeoutNow())

@@ -12,7 +12,7 @@ from raftkv.consensus.messages import PaxosPreVote, Prepare, PreVote, RequestVot
 from raftkv.consensus.types import Entry, Index, RaftLimits
 
 
-def entries_for_vote(
+def select_entries_to_send_with_vote(
     log: Log, request: PreVote | RequestVote, limits: RaftLimits
 ) -> tuple[Entry, ...] | None:
     """Return the entries of ``log`` to send with a vote, or None if the vote must be denied.

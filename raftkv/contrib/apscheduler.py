@@ -38,14 +38,14 @@ logger = logging.getLogger(__name__)
 
 JobState = dict[str, Any]
 # Identifies one version of an index entry.
-_KeyVersion = tuple[str, int]
+_KeyAndModRevision = tuple[str, int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The due stamp of a paused job. It sorts after all other stamps.
-_NEVER = "never"
+_NEVER_STAMP = "never"
 # The planned wakeup until the index is first read. It sorts before all stamps, so no new index entry wakes
 # the scheduler.
-_NOT_PLANNED = ""
+_NOT_PLANNED_STAMP = ""
 # Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
 # Appended to a claimed job, to reserve space for its next run time. Without it, a full cluster could accept
@@ -53,7 +53,7 @@ _MAX_BATCH_JOBS = 20
 _CLAIM_PADDING = b" " * 200
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
 # A run that is delayed by more than this counts as overdue.
-_MAX_LATENESS = timedelta(seconds=1)
+_OVERDUE_THRESHOLD = timedelta(seconds=1)
 _RETRY_DELAY = timedelta(seconds=1)
 # Time limits for claiming a batch, as fractions of the takeover delay: when to stop adding jobs, and when to
 # abandon the whole batch.
@@ -88,23 +88,23 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         # The jobs claimed by the scheduler's main loop, and the time of the claim. Each pass of that loop
         # calls ``get_due_jobs``, then ``update_job`` or ``remove_job`` for each job, then
         # ``get_next_run_time``. It holds the scheduler's lock while it has claims.
-        self._claimed_jobs: dict[str, _StoredJob] = {}
+        self._claimed_jobs: dict[str, _LoadedJob] = {}
         self._claimed_at = _EPOCH
         # The job that ``add_job`` last rejected as a duplicate. With ``replace_existing``, the scheduler
         # passes it to ``update_job`` next.
         self._last_duplicate_job: Job | None = None
         # All index entries, as last reported to ``_on_index_change``.
-        self._known_entries: set[_KeyVersion] = set()
+        self._known_index_entries: set[_KeyAndModRevision] = set()
         # The index entries that are stale, or whose jobs this process can't run.
-        self._skipped_entries: set[_KeyVersion] = set()
+        self._ignored_index_entries: set[_KeyAndModRevision] = set()
         # The earliest due stamp when the main loop last read the index, and the earliest one added since
         # then. The loop sleeps until the earlier of the two.
-        self._planned_wakeup_stamp = _NOT_PLANNED
-        self._earliest_added_stamp = _NEVER
+        self._planned_wakeup_stamp = _NOT_PLANNED_STAMP
+        self._earliest_added_stamp = _NEVER_STAMP
 
     def start(self, scheduler: BaseScheduler, alias: str) -> None:
         super().start(scheduler, alias)
-        self._skipped_entries.clear()
+        self._ignored_index_entries.clear()
         view = self._resources.enter_context(self._client.view(self._index_prefix))
         view.on_change(self._on_index_change)
 
@@ -127,7 +127,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
     def add_job(self, job: Job) -> None:
         state = _get_job_state(job)
         due_stamp = _encode_stamp(job.next_run_time)
-        if not self._compare_and_set_job(job.id, old=None, state=state, due_stamp=due_stamp):
+        if not self._compare_and_set_job(job.id, expected_item=None, new_state=state, due_stamp=due_stamp):
             self._last_duplicate_job = job
             raise ConflictingIdError(job.id)
 
@@ -159,7 +159,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         if job_id in self._claimed_jobs:
             self._complete_claim(job_id, next_run_time=None)
             return
-        while not self._compare_and_set_job(job_id, old=self._get_job_item_or_raise(job_id), state=None):
+        while not self._compare_and_set_job(
+            job_id, expected_item=self._get_job_item_or_raise(job_id), new_state=None
+        ):
             pass
 
     def remove_all_jobs(self) -> None:
@@ -167,20 +169,22 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def get_due_jobs(self, now: datetime) -> list[Job]:
         """Try to claim a batch of due jobs, and return the jobs that were claimed."""
-        self._skipped_entries &= self._known_entries
+        self._ignored_index_entries &= self._known_index_entries
         started_at = datetime.now(UTC)
         stop_claiming_at = started_at + self._takeover_delay * _STOP_CLAIMING_FRACTION
         abandon_claims_at = started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION
-        claimed_jobs: list[_StoredJob] = []
+        claimed_jobs: list[_LoadedJob] = []
         try:
-            for due_stamp, job_id, entry in self._iter_unskipped_entries():
+            for due_stamp, job_id, entry in self._iter_candidate_index_entries():
                 is_batch_complete = (
                     len(claimed_jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
                 )
                 is_due = due_stamp <= _encode_stamp(now)
                 if not is_due or (claimed_jobs and is_batch_complete):
                     break
-                job = self._try_claim_job(job_id, due_stamp, entry, until=started_at + self._takeover_delay)
+                job = self._try_claim_job(
+                    job_id, due_stamp, entry, claim_expires_at=started_at + self._takeover_delay
+                )
                 if job is not None:
                     claimed_jobs.append(job)
         except raftkv.RaftkvError:
@@ -199,10 +203,10 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def get_next_run_time(self) -> datetime | None:
         self._claimed_jobs.clear()
-        self._earliest_added_stamp = _NEVER
+        self._earliest_added_stamp = _NEVER_STAMP
         try:
             self._planned_wakeup_stamp = next(
-                (stamp for stamp, _, _ in self._iter_unskipped_entries()), _NEVER
+                (stamp for stamp, _, _ in self._iter_candidate_index_entries()), _NEVER_STAMP
             )
         except raftkv.RaftkvError as error:
             # NB: Raising would kill the scheduler's thread.
@@ -212,33 +216,33 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return _decode_stamp(wakeup_stamp)
 
     def _try_claim_job(
-        self, job_id: str, due_stamp: str, index_entry: raftkv.Item, until: datetime
-    ) -> _StoredJob | None:
+        self, job_id: str, due_stamp: str, index_entry: raftkv.Item, claim_expires_at: datetime
+    ) -> _LoadedJob | None:
         """Claim and return the job of a due index entry. Return None if this scheduler shouldn't run it."""
         job_item = self._client.get(self._jobs_prefix + job_id)
         # The index entry is stale if the job has since been removed, rescheduled or claimed.
         job = self._try_load_job(job_item) if job_item and _read_due_stamp(job_item) == due_stamp else None
-        if job is None or not self._can_submit(job):
-            self._skipped_entries.add((index_entry.key, index_entry.mod_revision))
+        if job is None or not self._can_submit_to_executor(job):
+            self._ignored_index_entries.add((index_entry.key, index_entry.mod_revision))
             return None
         try:
             if self._skip_runs_before_restore(job, job_item, index_entry):
                 return None
             is_claimed = self._compare_and_set_job(
                 job_id,
-                old=job_item,
-                state=job.original_state,
-                due_stamp=_encode_stamp(until),
+                expected_item=job_item,
+                new_state=job.original_state,
+                due_stamp=_encode_stamp(claim_expires_at),
                 padding=_CLAIM_PADDING,
             )
         except raftkv.TooLarge as error:
             logger.error("Can't run the job %r. Give it smaller arguments: %s", job_id, error)
-            self._skipped_entries.add((index_entry.key, index_entry.mod_revision))
+            self._ignored_index_entries.add((index_entry.key, index_entry.mod_revision))
             return None
         return job if is_claimed else None
 
     def _skip_runs_before_restore(
-        self, job: _StoredJob, job_item: raftkv.Item | None, index_entry: raftkv.Item
+        self, job: _LoadedJob, job_item: raftkv.Item | None, index_entry: raftkv.Item
     ) -> bool:
         """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
 
@@ -261,7 +265,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             next_run_time = job.trigger.get_next_fire_time(next_run_time, restore_info.time)
 
         # The old cluster may have kept running after the restore, and already started this overdue run.
-        if next_run_time is not None and next_run_time < datetime.now(UTC) - _MAX_LATENESS:
+        if next_run_time is not None and next_run_time < datetime.now(UTC) - _OVERDUE_THRESHOLD:
             logger.warning(_MAY_REPEAT_WARNING, job.id)
         if job.next_run_time > restore_info.time:
             return False
@@ -282,7 +286,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         )
         return True
 
-    def _can_submit(self, job: Job) -> bool:
+    def _can_submit_to_executor(self, job: Job) -> bool:
         """Return whether the job's executor would accept it. If not, the scheduler would drop the run."""
         if self._scheduler is None:
             return True
@@ -319,8 +323,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
     def _on_index_change(self, index: dict[str, raftkv.Item]) -> None:
         """Record the index entries, and wake the scheduler if a new one is due before its planned wakeup."""
         entries = {(key, entry.mod_revision) for key, entry in index.items()}
-        added = entries - self._known_entries
-        self._known_entries = entries
+        added = entries - self._known_index_entries
+        self._known_index_entries = entries
         if added:
             first_key, _ = min(added)
             due_stamp = first_key.removeprefix(self._index_prefix).partition("/")[0]
@@ -328,13 +332,15 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             if due_stamp < self._planned_wakeup_stamp and self._scheduler.running:
                 self._scheduler.wakeup()
 
-    def _iter_unskipped_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
+    def _iter_candidate_index_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
         """Yield ``(due_stamp, job_id, entry)`` for each index entry that isn't ignored, earliest first."""
         start_key = self._index_prefix
         while True:
-            page = self._client.page(start=start_key, end=self._index_prefix + _NEVER, limit=_MAX_BATCH_JOBS)
+            page = self._client.page(
+                start=start_key, end=self._index_prefix + _NEVER_STAMP, limit=_MAX_BATCH_JOBS
+            )
             for entry in page.items:
-                if (entry.key, entry.mod_revision) not in self._skipped_entries:
+                if (entry.key, entry.mod_revision) not in self._ignored_index_entries:
                     due_stamp, _, job_id = entry.key.removeprefix(self._index_prefix).partition("/")
                     yield due_stamp, job_id, entry
             if page.cursor is None:
@@ -351,9 +357,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
     def _compare_and_set_job(
         self,
         job_id: str,
-        old: raftkv.Item | None,
-        state: JobState | None,
-        due_stamp: str = _NEVER,
+        expected_item: raftkv.Item | None,
+        new_state: JobState | None,
+        due_stamp: str = _NEVER_STAMP,
         padding: bytes = b"",
     ) -> bool:
         """Update a job and its index entry if the job is still ``expected_item``. Return whether it was.
@@ -362,21 +368,27 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         """
         key = self._jobs_prefix + job_id
         txn = self._client.txn()
-        txn.when(raftkv.absent(key) if old is None else raftkv.ModRevision(key) == old.mod_revision)
-        old_stamp = _NEVER if old is None else _read_due_stamp(old)
-        if old_stamp not in (due_stamp, _NEVER):
+        txn.when(
+            raftkv.absent(key)
+            if expected_item is None
+            else raftkv.ModRevision(key) == expected_item.mod_revision
+        )
+        old_stamp = _NEVER_STAMP if expected_item is None else _read_due_stamp(expected_item)
+        if old_stamp not in (due_stamp, _NEVER_STAMP):
             txn.then(raftkv.Delete(f"{self._index_prefix}{old_stamp}/{job_id}"))
-        if due_stamp != _NEVER:
+        if due_stamp != _NEVER_STAMP:
             txn.then(raftkv.Put(f"{self._index_prefix}{due_stamp}/{job_id}", b""))
-        if state is None:
+        if new_state is None:
             txn.then(raftkv.Delete(key))
         else:
-            txn.then(raftkv.Put(key, f"{due_stamp}\n".encode() + pickle.dumps(state, protocol=5) + padding))
+            txn.then(
+                raftkv.Put(key, f"{due_stamp}\n".encode() + pickle.dumps(new_state, protocol=5) + padding)
+            )
         return txn.commit().succeeded
 
-    def _try_load_job(self, item: raftkv.Item) -> _StoredJob | None:
+    def _try_load_job(self, item: raftkv.Item) -> _LoadedJob | None:
         """Unpickle a stored job. If that fails, log a warning and return None."""
-        job: _StoredJob = _StoredJob.__new__(_StoredJob)
+        job: _LoadedJob = _LoadedJob.__new__(_LoadedJob)
         try:
             job.__setstate__(_unpickle_job_state(item))
             job.original_state = _get_job_state(job)
@@ -389,7 +401,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         return job
 
 
-class _StoredJob(Job):  # type: ignore[misc]
+class _LoadedJob(Job):  # type: ignore[misc]
     """A job that remembers its state as loaded from the store, so that later changes can be detected."""
 
     original_state: JobState
@@ -404,7 +416,7 @@ def _raise_if_interpreter_is_exiting() -> None:
 def _merge_job_state(stored_state: JobState, job: Job) -> JobState:
     """Merge a user's update of ``job`` into ``stored_state``, without dropping or repeating a run."""
     state = _get_job_state(job)
-    if isinstance(job, _StoredJob):
+    if isinstance(job, _LoadedJob):
         # The user modified a loaded job. Apply only the modified fields, to preserve concurrent updates.
         changes = {name: value for name, value in state.items() if value is not job.original_state[name]}
         return state | stored_state | changes
@@ -444,14 +456,14 @@ def _is_first_run_set_by_trigger(job: Job) -> bool:
 
 def _encode_stamp(time: datetime | None) -> str:
     if time is None:
-        return _NEVER
+        return _NEVER_STAMP
     # Use integer division, because a float would lose precision.
     microseconds = (time - _EPOCH) // timedelta(microseconds=1)
     return f"{max(0, microseconds):018d}"
 
 
 def _decode_stamp(stamp: str) -> datetime | None:
-    return None if stamp == _NEVER else _EPOCH + timedelta(microseconds=int(stamp))
+    return None if stamp == _NEVER_STAMP else _EPOCH + timedelta(microseconds=int(stamp))
 
 
 def _read_due_stamp(item: raftkv.Item) -> str:

@@ -31,11 +31,11 @@ logger = logging.getLogger(__name__)
 _RETRY_DELAY_S = 1.0
 _CHECK_IMMEDIATELY_S = 0.0
 # A run that is delayed by more than this counts as overdue.
-_MAX_LATENESS = timedelta(seconds=1)
+_OVERDUE_THRESHOLD = timedelta(seconds=1)
 # Longer entry names are hashed. Celery includes task arguments in the name, so it may not fit in a key.
 _MAX_NAME_BYTES = 200
 _HASHED_NAME_CHARS = 32
-_SKIPPED_AFTER_RESTORE = (
+_SKIPPED_AFTER_RESTORE_WARNING = (
     "Skipping %s, which may have been sent before raftkv was restored or recovered. Repeat lost work by hand"
 )
 
@@ -43,7 +43,7 @@ _SKIPPED_AFTER_RESTORE = (
 class _ScheduleStatus(NamedTuple):
     is_due: bool
     # None if the schedule gives no time, or can't be evaluated.
-    wait_s: float | None
+    next_check_in_s: float | None
 
 
 class RaftkvScheduler(Scheduler):  # type: ignore[misc]
@@ -170,7 +170,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             # Round down to a whole interval, so that later runs aren't postponed. For example, an hourly
             # entry last ran at 9:10, and the restore was at 11:30. Skip until 11:10, to run next at 12:10.
             skipped_until -= (restore_info.time - last_run_at) % entry.schedule.run_every
-        logger.warning(_SKIPPED_AFTER_RESTORE, f"the runs of {entry.name} until {skipped_until}")
+        logger.warning(_SKIPPED_AFTER_RESTORE_WARNING, f"the runs of {entry.name} until {skipped_until}")
         self._warn_if_run_may_repeat(entry, skipped_until, now)
         txn = self._client.txn().when(raftkv.ModRevision(last_run.key) == last_run.mod_revision)
         new_last_run = _encode_last_run(skipped_until, entry.total_run_count + 1)
@@ -179,7 +179,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def _warn_if_run_may_repeat(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> None:
         """Warn if a run is overdue after a restore, because the old cluster may already have sent it."""
-        overdue_cutoff = max(last_run_at, now - _MAX_LATENESS)
+        overdue_cutoff = max(last_run_at, now - _OVERDUE_THRESHOLD)
         if self._evaluate_schedule_at(entry, last_run_at, overdue_cutoff).is_due:
             logger.warning("raftkv was restored or recovered, so %s may repeat an overdue run", entry.name)
 
@@ -204,7 +204,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         except Exception:
             # Like Celery 5.7's scheduler, continue with the other entries.
             logger.exception("Can't calculate the next run of %s. Correct its schedule", entry.name)
-            return _ScheduleStatus(is_due=False, wait_s=None)
+            return _ScheduleStatus(is_due=False, next_check_in_s=None)
         finally:
             schedule.nowfun = original_nowfun
         return _ScheduleStatus(is_due, next_check_in_s)
@@ -221,7 +221,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         self._delete_markers(older_markers)
         task_id = newest_marker.json()["task_id"]
         if self._client.restore_since(newest_marker.key, newest_marker.mod_revision):
-            logger.warning(_SKIPPED_AFTER_RESTORE, f"the task {task_id} of {entry.name}")
+            logger.warning(_SKIPPED_AFTER_RESTORE_WARNING, f"the task {task_id} of {entry.name}")
             self._delete_markers([newest_marker])
             return
         # Claim the run by refreshing its marker's time, so that only one process takes it over.

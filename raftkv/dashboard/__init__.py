@@ -11,12 +11,16 @@ from functools import cache
 from pathlib import Path
 from secrets import token_urlsafe
 
-FileResponse = tuple[dict[str, str], bytes]
+HeadersAndBody = tuple[dict[str, str], bytes]
 """The headers and body of an HTTP response."""
 
 _STATIC_DIR = Path(__file__).with_name("static")
 _CONTENT_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
-_HEADERS = {"Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff", "X-Frame-Options": "DENY"}
+_COMMON_HEADERS = {
+    "Cache-Control": "no-cache",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
 _URL = re.compile(r"(https?)://([a-z0-9._-]+|\[[0-9a-f:]+\])(:[0-9]+)?(?:/.*)?")
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1")
 
@@ -32,7 +36,7 @@ def extract_origins(urls: Iterable[str | None]) -> set[str]:
     return origins
 
 
-def render_page(path: str, origins: Iterable[str], script: str = "dashboard.js") -> FileResponse:
+def render_page(path: str, origins: Iterable[str], script: str = "dashboard.js") -> HeadersAndBody:
     """Render the HTML page for a request to ``path``.
 
     The Content Security Policy allows requests to ``origins`` and to the page's own origin. ``script`` is the
@@ -50,15 +54,15 @@ def render_page(path: str, origins: Iterable[str], script: str = "dashboard.js")
     )
     headers = {"Content-Type": "text/html; charset=utf-8", "Content-Security-Policy": policy}
     html = _load_static_files()["index.html"].decode().format(nonce=nonce, files=static_url, script=script)
-    return _HEADERS | headers, html.encode()
+    return _COMMON_HEADERS | headers, html.encode()
 
 
-def get_static_file(name: str) -> FileResponse | None:
+def get_static_file(name: str) -> HeadersAndBody | None:
     """Return the response for a static asset, or None if there is no asset with this name."""
     content = _load_static_files().get(name)
     content_type = _CONTENT_TYPES.get(Path(name).suffix)
     return (
-        (_HEADERS | {"Content-Type": f"{content_type}; charset=utf-8"}, content)
+        (_COMMON_HEADERS | {"Content-Type": f"{content_type}; charset=utf-8"}, content)
         if content and content_type
         else None
     )

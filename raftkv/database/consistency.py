@@ -18,7 +18,7 @@ ConsistencyLevel = Literal["linearizable", "lease", "stale"]
 CONSISTENCY_LEVELS: tuple[ConsistencyLevel, ...] = get_args(ConsistencyLevel)
 
 # How long a read with ``max_staleness_ms`` may wait for the leader.
-_MAX_REFRESH_S = 1.0
+_MAX_READ_BARRIER_WAIT_S = 1.0
 
 
 class Consistency(NamedTuple):
@@ -46,7 +46,7 @@ class ReadFreshness(NamedTuple):
 
 
 LINEARIZABLE = Consistency()
-CURRENT = ReadFreshness("linearizable", None)
+LINEARIZABLE_FRESHNESS = ReadFreshness("linearizable", None)
 
 
 async def wait_until_fresh(
@@ -86,11 +86,13 @@ async def _enforce_max_staleness(node: UnprivilegedNode, max_staleness_ms: float
 
     Raises ``TooStale`` if the node can't catch up.
     """
-    staleness_ms = node.confirmed_age_ms()
+    staleness_ms = node.staleness_upper_bound_ms()
     if staleness_ms is None or staleness_ms > max_staleness_ms:
         # One read barrier per ``max_staleness_ms`` is enough, because it covers all reads in that period.
         try:
-            await node.read_barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
+            await node.read_barrier(
+                min(deadline, asyncio.get_running_loop().time() + _MAX_READ_BARRIER_WAIT_S)
+            )
         except (NoQuorum, TimedOut) as error:
             reason = "there is no quorum" if isinstance(error, NoQuorum) else "it is behind the others"
             last_confirmation = "hasn't been confirmed yet"
@@ -102,7 +104,7 @@ async def _enforce_max_staleness(node: UnprivilegedNode, max_staleness_ms: float
                 retry_after_ms=1000,
                 extra={} if staleness_ms is None else {"staleness_ms": round(staleness_ms)},
             ) from error
-        staleness_ms = node.confirmed_age_ms()
+        staleness_ms = node.staleness_upper_bound_ms()
     return staleness_ms or 0.0
 
 

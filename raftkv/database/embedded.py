@@ -100,7 +100,7 @@ class EmbeddedDatabase:
 
     async def backup(self) -> StreamingBackup:
         """Return a backup of this node's state as a stream of chunks. Close it after use."""
-        return await self._database.service.backup()
+        return await self._database.node_interface.backup()
 
 
 def _to_stored_key(key: bytes) -> bytes:

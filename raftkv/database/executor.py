@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from raftkv.database.node_interface import NodeInterface
-from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.store.fair_share import NO_USER
 
 
@@ -13,13 +13,13 @@ class CommandExecutor(Protocol):
     """Applies commands without checking permissions. ``NodeDatabase`` implements it."""
 
     @property
-    def service(self) -> NodeInterface:
+    def node_interface(self) -> NodeInterface:
         """The node that the executor runs on."""
         ...
 
     async def execute(
         self,
-        command: UserCommand,
+        command: RequestCommand,
         *,
         deadline: float,
         idempotency_key: str | None = None,

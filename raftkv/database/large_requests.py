@@ -21,7 +21,7 @@ from raftkv.state_machine.commands.results import (
 )
 
 # Requests and responses above this size count as large.
-LARGE_BYTES = 256 << 10
+LARGE_PAYLOAD_BYTES = 256 << 10
 
 # The approximate maximum size of one read from the archive (the history on disk).
 ARCHIVE_READ_BYTES = 2 << 20
@@ -31,7 +31,7 @@ ARCHIVE_READ_BYTES = 2 << 20
 _PAUSE_S_PER_BYTE = 0.004 / (1 << 20)
 # How long a computation may run before it yields to other tasks.
 _SLICE_S = 0.001
-_CALLBACK_BATCH_SIZE = 32
+_CALLS_PER_ITERATION = 32
 # The maximum number of event loop iterations that ``yield_to_event_loop`` waits for.
 _MAX_YIELD_ITERATIONS = 6
 
@@ -82,7 +82,7 @@ def _grant_time_slice(loop: asyncio.AbstractEventLoop) -> None:
         del _slice_waiters[loop]
 
 
-def call_in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
+def spread_calls_over_loop_iterations(action: Callable[[T], object], items: Iterable[T]) -> None:
     """Call ``action`` on all ``items``: on a few now, and on a few more in each event loop iteration.
 
     Use this to wake thousands of tasks without stalling the event loop.
@@ -90,7 +90,7 @@ def call_in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
     remaining = list(items)[::-1]
 
     def run_next_calls() -> None:
-        for _ in range(min(_CALLBACK_BATCH_SIZE, len(remaining))):
+        for _ in range(min(_CALLS_PER_ITERATION, len(remaining))):
             action(remaining.pop())
         if remaining:
             asyncio.get_running_loop().call_soon(run_next_calls)
@@ -102,24 +102,24 @@ class TimeSlicer:
     """Lets other tasks run after each millisecond of a long computation."""
 
     def __init__(self) -> None:
-        self._slice_end_s = perf_counter() + _SLICE_S
+        self._slice_ends_at_s = perf_counter() + _SLICE_S
 
     @property
     def should_yield(self) -> bool:
-        return perf_counter() >= self._slice_end_s
+        return perf_counter() >= self._slice_ends_at_s
 
     async def maybe_yield(self) -> None:
         if self.should_yield:
             await yield_to_event_loop()
             await wait_for_time_slice()
-            self._slice_end_s = perf_counter() + _SLICE_S
+            self._slice_ends_at_s = perf_counter() + _SLICE_S
 
     async def collect(self, items: Iterable[T]) -> list[T]:
         """Return ``list(items)``, yielding to other tasks after each time slice."""
         collected = []
         for item in items:
             collected.append(item)
-            if perf_counter() >= self._slice_end_s:
+            if perf_counter() >= self._slice_ends_at_s:
                 await self.maybe_yield()
         return collected
 
@@ -129,7 +129,7 @@ async def pause_if_large_request(size_bytes: int) -> None:
 
     Otherwise they would have to wait for all of its steps: parsing, writing, applying and responding.
     """
-    if size_bytes > LARGE_BYTES:
+    if size_bytes > LARGE_PAYLOAD_BYTES:
         await asyncio.sleep(size_bytes * _PAUSE_S_PER_BYTE)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftkv.errors import TooManyLeases
-from raftkv.state_machine.commands.commands import Batch, UserCommand
+from raftkv.state_machine.commands.commands import Batch, RequestCommand
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
@@ -22,7 +22,7 @@ from raftkv.state_machine.store.row import FIRST_KEY, unpack_lease_id
 RESERVED_LEASES = 20_000
 
 
-class LeaseReserve:
+class TtlLeaseLimiter:
     """Admission control for the keys with a TTL that are written through this node."""
 
     def __init__(self, machine: KvMachine) -> None:
@@ -31,7 +31,7 @@ class LeaseReserve:
         # The number of leases that in-flight writes will add.
         self._pending_lease_count = 0
 
-    def count_new_ttl_leases(self, command: UserCommand) -> int:
+    def count_new_ttl_leases(self, command: RequestCommand) -> int:
         """Return the maximum number of client keys that gain a TTL, and thus a lease, from ``command``."""
         match command:
             case Put():

@@ -20,7 +20,7 @@ from operator import itemgetter
 from typing import Any, Protocol
 
 from raftkv.archive.archive import Archive, make_versions_removed_error
-from raftkv.archive.records import HistoricalRange
+from raftkv.archive.records import HistoricalRangePage
 from raftkv.database.consistency import make_compacted_error
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, yield_to_event_loop
 from raftkv.errors import RevisionCompacted
@@ -79,7 +79,7 @@ class RangeView:
 
     async def count(self) -> int:
         """Return the number of keys in the range."""
-        if self._hidden_key_filter is None and await self._try_catch_up_reader():
+        if self._hidden_key_filter is None and await self._try_catch_up_memory_reader():
             return self._memory_reader.count()
 
         # Slow path, needed only during a shard move or when reading from the archive.
@@ -137,7 +137,7 @@ class RangeView:
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Return up to ``limit`` (key, row) pairs and the next bound, like ``RangeReader.read_rows``."""
-        if await self._try_catch_up_reader():
+        if await self._try_catch_up_memory_reader():
             return self._memory_reader.read_rows(limit, bound, reverse=reverse)
         start, end = self._remaining_range(bound, reverse=reverse)
         reader, remainder_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
@@ -149,7 +149,7 @@ class RangeView:
             return self._start, self._end
         return (self._start, bound) if reverse else (bound, self._end)
 
-    async def _try_catch_up_reader(self) -> bool:
+    async def _try_catch_up_memory_reader(self) -> bool:
         """Update the in-memory reader with the changes since the last step, and return whether it is usable.
 
         False means that the changes are no longer in memory, so the caller must read from the archive.
@@ -166,7 +166,7 @@ class RangeView:
         self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any
     ) -> ListingPage:
         """Perform one step of ``read_page``, from memory if possible, and otherwise from the archive."""
-        if await self._try_catch_up_reader():
+        if await self._try_catch_up_memory_reader():
             return self._memory_reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining_range(bound, reverse=reverse)
         reader, remainder_bound = await self._open_archive_reader(
@@ -202,7 +202,7 @@ class RangeView:
 
             # Limit this step to ``max_keys`` current keys.
             max_keys = max(limit, _FOLDERS_PER_STEP)
-            next_bound = _find_bound_after_keys(store, start, end, max_keys, reverse=reverse)
+            next_bound = _find_bound_after_first_keys(store, start, end, max_keys, reverse=reverse)
             step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
             archived = await archive.read_range_at(
                 step_start, step_end, self.revision, max_keys, reverse=reverse
@@ -213,7 +213,7 @@ class RangeView:
             # Shorten the step further if the archive's page ends earlier.
             next_bound = archived.next_key or next_bound
             step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
-            _raise_if_gap_affects_range(archived, step_start, step_end, single_key_row)
+            _raise_if_archive_gap_affects_range(archived, step_start, step_end, single_key_row)
             reader = RangeReader(store, current_revision, step_start, step_end, self._hidden_key_filter)
             reader.override_rows(
                 (record.key, record.old) for record in archived.records if not self._is_hidden(record.key)
@@ -230,11 +230,11 @@ class RangeView:
         return self._hidden_key_filter is not None and self._hidden_key_filter(key)
 
 
-def _find_bound_after_keys(
+def _find_bound_after_first_keys(
     store: Store, start: bytes, end: bytes | None, key_count: int, *, reverse: bool
 ) -> bytes | None:
     """Return the bound that follows a range's first ``key_count`` current keys, or None if it has no more."""
-    remaining_rows = islice(store.rows(start, end, reverse=reverse), key_count, None)
+    remaining_rows = islice(store.iter_rows(start, end, reverse=reverse), key_count, None)
     next_key = next((key for key, _ in remaining_rows), None)
     if next_key is None:
         return None
@@ -258,8 +258,8 @@ def _advance_bound_past_folder(bound: bytes, folder: bytes, *, reverse: bool) ->
     return None if folder_end is None else max(bound, folder_end)
 
 
-def _raise_if_gap_affects_range(
-    archived: HistoricalRange, start: bytes, end: bytes | None, single_key_row: bytes | None
+def _raise_if_archive_gap_affects_range(
+    archived: HistoricalRangePage, start: bytes, end: bytes | None, single_key_row: bytes | None
 ) -> None:
     """Raise ``RevisionCompacted`` if a gap (changes evicted from the archive) may affect ``[start, end)``.
 

@@ -104,7 +104,7 @@ class UnprivilegedNode(Protocol):
         """
         ...
 
-    def confirmed_age_ms(self) -> float | None:
+    def staleness_upper_bound_ms(self) -> float | None:
         """Return an age in ms such that this node has applied every write that was acknowledged longer ago.
 
         ``staleness_ms`` is an estimate, whereas the leader has confirmed this bound. Returns None if the node

@@ -32,9 +32,9 @@ from raftkv.state_machine.commands.commands import (
     Grant,
     KeepAlive,
     Purge,
+    RequestCommand,
     Revoke,
     Tick,
-    UserCommand,
 )
 from raftkv.state_machine.commands.etcd import EtcdGrant
 from raftkv.state_machine.commands.operations import (
@@ -49,16 +49,16 @@ from raftkv.state_machine.commands.operations import (
     Put,
     Txn,
 )
-from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED
+from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED_MARKER
 from raftkv.state_machine.store.row import pack_row
 from raftkv.state_machine.store.store import Store
 
 # Exemption limits are computed as if the quota were at least this large.
 _MIN_QUOTA_BYTES = 16 << 20
-_LONGEST_NUMBER = b"%d" % -(1 << 63)
+_LONGEST_INCREMENT_VALUE = b"%d" % -(1 << 63)
 
 
-class ExemptionKind(IntEnum):
+class QuotaExemptionKind(IntEnum):
     """A kind of exempt write. The value is its limit, in percent of the quota."""
 
     LEASES_AND_WAITERS = 2
@@ -72,14 +72,14 @@ class ExemptionKind(IntEnum):
         return self.value
 
 
-class ExemptWrite(NamedTuple):
+class QuotaExemptWrite(NamedTuple):
     """A write that needs an exemption.
 
     ``growth_bytes`` is its estimated net addition to the store, and is never negative. ``credited_keys`` are
     the keys that it deletes or replaces.
     """
 
-    kind: ExemptionKind
+    kind: QuotaExemptionKind
     growth_bytes: int
     credited_keys: frozenset[bytes] = frozenset()
 
@@ -101,7 +101,7 @@ class QuotaExemptionPolicy:
         """The store size that counts towards the quota."""
         return self._store.size_bytes + self._quota.overhead_bytes
 
-    def find_exemption(self, command: UserCommand, adds_bytes: int) -> ExemptWrite | None:
+    def find_exemption(self, command: RequestCommand, adds_bytes: int) -> QuotaExemptWrite | None:
         """Return the exemption that ``command`` needs, or None if the ordinary quota check decides.
 
         The result is None if the command fits, adds nothing, or isn't exempt. ``adds_bytes`` is the size of
@@ -114,15 +114,15 @@ class QuotaExemptionPolicy:
         if adds_bytes:
             txn = _unwrap_single_txn(command, adds_bytes)
             return None if txn is None else self._find_space_freeing_exemption(txn, adds_bytes)
-        # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED``.
-        if isinstance(command, Txn) and ACCOUNTS_CHANGED in command.then:
+        # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED_MARKER``.
+        if isinstance(command, Txn) and ACCOUNTS_CHANGED_MARKER in command.then:
             return self._find_account_exemption(command)
         strictest_kind = min(map(_classify_claim_or_grant, _iter_claims_and_grants(command)), default=None)
         if strictest_kind is None:
             return None
-        return ExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
+        return QuotaExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
 
-    def can_admit(self, write: ExemptWrite) -> bool:
+    def can_admit(self, write: QuotaExemptWrite) -> bool:
         """Record the full store's size, and return whether ``write`` is within the limit of its exemption."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
@@ -131,7 +131,7 @@ class QuotaExemptionPolicy:
         projected_bytes = used_bytes + self._pending_growth_bytes + write.growth_bytes
         return projected_bytes <= baseline_bytes + self._allowed_excess_bytes(write)
 
-    def make_quota_error(self, write: ExemptWrite) -> QuotaExceeded:
+    def make_quota_error(self, write: QuotaExemptWrite) -> QuotaExceeded:
         """Build the error for a write that ``can_admit`` has denied."""
         quota = self._quota
         exemption_name = write.kind.name.lower().replace("_", " ")
@@ -139,12 +139,12 @@ class QuotaExemptionPolicy:
             f"the store holds {format_size(self._used_bytes)}. "
             f"Its quota of {format_size(quota.limit_bytes)} and "
             f"its reserve of {format_size(self._allowed_excess_bytes(write))} for {exemption_name} "
-            f"are used up: delete keys, revoke leases, or {quota.increase_hint}",
+            f"are used up: delete keys, revoke leases, or {quota.limit_increase_advice}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
 
     @contextmanager
-    def track_pending(self, write: ExemptWrite) -> Iterator[None]:
+    def track_pending(self, write: QuotaExemptWrite) -> Iterator[None]:
         """Count the growth and the credited keys of ``write`` as in flight during the ``with`` block."""
         self._pending_growth_bytes += write.growth_bytes
         self._pending_credited_keys |= write.credited_keys
@@ -154,11 +154,11 @@ class QuotaExemptionPolicy:
             self._pending_growth_bytes -= write.growth_bytes
             self._pending_credited_keys -= write.credited_keys
 
-    def _allowed_excess_bytes(self, write: ExemptWrite) -> int:
+    def _allowed_excess_bytes(self, write: QuotaExemptWrite) -> int:
         quota_bytes = int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES))
         return quota_bytes * write.kind.limit_percent // 100
 
-    def _find_space_freeing_exemption(self, txn: Txn, adds_bytes: int) -> ExemptWrite | None:
+    def _find_space_freeing_exemption(self, txn: Txn, adds_bytes: int) -> QuotaExemptWrite | None:
         """Return the exemption that ``txn`` qualifies for by deleting or replacing keys, or None.
 
         Only single-key operations earn credit, and only if they run whenever ``txn`` writes anything.
@@ -179,7 +179,9 @@ class QuotaExemptionPolicy:
         growth_bytes = self._estimate_stored_bytes(txn) - credit_bytes
         unused_quota_bytes = max(0, self._quota.limit_bytes - self._used_bytes - self._pending_growth_bytes)
         if growth_bytes <= unused_quota_bytes:
-            return ExemptWrite(ExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), credited_keys)
+            return QuotaExemptWrite(
+                QuotaExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), credited_keys
+            )
 
         # The credit isn't enough. The transaction is still exempt if it deletes as much as it stores, because
         # moving a value to another key may add a few bytes, for a longer key or for a lease.
@@ -188,10 +190,10 @@ class QuotaExemptionPolicy:
         if adds_bytes > deleted_bytes:
             return None
         other_kinds = map(_classify_claim_or_grant, _iter_claims_and_grants(txn))
-        strictest_kind = min([ExemptionKind.CLAIMS_AND_MOVED_VALUES, *other_kinds])
-        return ExemptWrite(strictest_kind, growth_bytes, credited_keys)
+        strictest_kind = min([QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES, *other_kinds])
+        return QuotaExemptWrite(strictest_kind, growth_bytes, credited_keys)
 
-    def _find_account_exemption(self, txn: Txn) -> ExemptWrite | None:
+    def _find_account_exemption(self, txn: Txn) -> QuotaExemptWrite | None:
         """Return the exemption that an account change needs, or None.
 
         A change that enlarges no user, role or token needs no exemption, so access can always be revoked.
@@ -199,16 +201,16 @@ class QuotaExemptionPolicy:
         puts = [
             operation
             for operation in txn.then
-            if isinstance(operation, Put) and operation != ACCOUNTS_CHANGED
+            if isinstance(operation, Put) and operation != ACCOUNTS_CHANGED_MARKER
         ]
         growth_bytes = sum(
             _estimate_row_bytes(put.key, put.value) - self._existing_row_bytes(put.key)
             for put in puts
             if put.value
         )
-        return ExemptWrite(ExemptionKind.ACCOUNTS, growth_bytes) if growth_bytes > 0 else None
+        return QuotaExemptWrite(QuotaExemptionKind.ACCOUNTS, growth_bytes) if growth_bytes > 0 else None
 
-    def _estimate_stored_bytes(self, command: UserCommand) -> int:
+    def _estimate_stored_bytes(self, command: RequestCommand) -> int:
         """Estimate the bytes that all branches of ``command`` store, ignoring any data that they replace."""
         key_overhead = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES)
         match command:
@@ -217,10 +219,10 @@ class QuotaExemptionPolicy:
                 row_bytes = _estimate_row_bytes(key, value, content_type, is_leased=bool(lease or ttl_ms))
                 return row_bytes + key_overhead + lease_bytes
             case Increment():
-                return _estimate_row_bytes(command.key, _LONGEST_NUMBER) + key_overhead
+                return _estimate_row_bytes(command.key, _LONGEST_INCREMENT_VALUE) + key_overhead
             case Claim():
                 # The claimed key isn't known yet, so estimate with the first key in the range.
-                first_key = next((key for key, _ in self._store.rows(command.start, command.end)), b"")
+                first_key = next((key for key, _ in self._store.iter_rows(command.start, command.end)), b"")
                 claim_key = first_key + CLAIM_SUFFIX
                 waiter_key = command.waiter_prefix + command.waiter
                 claim_bytes = _estimate_row_bytes(max(claim_key, waiter_key, key=len))
@@ -252,7 +254,7 @@ class QuotaExemptionPolicy:
         return 0 if self._quota.limiting_member is None else size_bytes
 
 
-def _unwrap_single_txn(command: UserCommand, adds_bytes: int) -> Txn | None:
+def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
     """Return the transaction if the whole request consists of a single transaction, and otherwise None.
 
     A large batch is split into several commands, and the ``adds_bytes`` of the first covers all of them. An
@@ -284,7 +286,7 @@ def _estimate_row_bytes(
     return len(key) + len(value) + len(metadata)
 
 
-def _iter_claims_and_grants(command: UserCommand) -> Iterator[UserCommand]:
+def _iter_claims_and_grants(command: RequestCommand) -> Iterator[RequestCommand]:
     """Yield the claims and lease grants in ``command``, including nested ones."""
     match command:
         case Claim() | Grant() | Etcd(EtcdGrant()):
@@ -297,6 +299,10 @@ def _iter_claims_and_grants(command: UserCommand) -> Iterator[UserCommand]:
                 yield from _iter_claims_and_grants(subcommand)
 
 
-def _classify_claim_or_grant(command: UserCommand) -> ExemptionKind:
+def _classify_claim_or_grant(command: RequestCommand) -> QuotaExemptionKind:
     is_plain_claim = isinstance(command, Claim) and not command.waiter
-    return ExemptionKind.CLAIMS_AND_MOVED_VALUES if is_plain_claim else ExemptionKind.LEASES_AND_WAITERS
+    return (
+        QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES
+        if is_plain_claim
+        else QuotaExemptionKind.LEASES_AND_WAITERS
+    )

@@ -82,7 +82,7 @@ class _ResultSizeEstimator:
     def _sample_row_sizes(
         self, start: bytes, end: bytes | None, max_samples: int, *, reverse: bool = False
     ) -> list[int]:
-        rows = islice(self._store.rows(start, end, reverse=reverse), max_samples)
+        rows = islice(self._store.iter_rows(start, end, reverse=reverse), max_samples)
         sizes = [len(key) + len(row) + _ROW_OVERHEAD_BYTES for key, row in rows]
         self._remaining_samples -= len(sizes)
         return sizes

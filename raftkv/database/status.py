@@ -73,20 +73,20 @@ class MembershipReport(TypedDict):
     directories: dict[NodeId, str]
 
 
-class AddressReport(TypedDict, total=False):
+class InternalUrlReport(TypedDict, total=False):
     """The node's ``Config.internal_url``, omitted if it isn't set."""
 
     internal_url: str
 
 
-class StatusSummary(
+class StatusReportForPeers(
     DiskSpaceReport,
     ChecksumReport,
     LogStallReport,
     MemoryReport,
     VersionReport,
     MembershipReport,
-    AddressReport,
+    InternalUrlReport,
 ):
     """The part of the status that is sent to the other nodes."""
 
@@ -150,7 +150,7 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
 # -- the whole status ----------------------------------------------------------------------------------------
 
 
-class BriefStatus(StatusSummary, HealthIndicators):
+class BriefStatus(StatusReportForPeers, HealthIndicators):
     """The part of the status that the dashboard shows."""
 
     # "raft" or "paxos".
@@ -178,7 +178,7 @@ class LogStatus(TypedDict):
 
 
 class DiskStatus(TypedDict):
-    """Disk write statistics. See ``storage.disk.DiskStatistics`` for the fields."""
+    """Disk write statistics. See ``storage.disk.WalWriterStatistics`` for the fields."""
 
     writes: int
     waiting: int

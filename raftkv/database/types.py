@@ -40,7 +40,7 @@ class Quota:
         return self.blocking_members_text != ""
 
     @property
-    def increase_hint(self) -> str:
+    def limit_increase_advice(self) -> str:
         """Advice on how to raise the limit, for error messages."""
         if self.limiting_member is None:
             return "restart the nodes with a larger --quota-bytes"

@@ -19,7 +19,7 @@ import aiohttp
 
 from raftkv.launcher import NodeProcess, kill_all
 from raftkv.playground.load import WriteLoadGenerator
-from raftkv.playground.relays import TcpRelay, make_relays
+from raftkv.playground.relays import TcpRelay, route_through_new_relays
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class PlaygroundCluster:
         http: aiohttp.ClientSession,
     ) -> None:
         self.nodes: dict[str, NodeProcess] = {}
-        self.load = WriteLoadGenerator(http, [])
+        self.load_generator = WriteLoadGenerator(http, [])
         # A diagram of clients that the page (stories.js) draws instead of the nodes. Only set by some of the
         # guided tutorials in ``stories.py``.
         self.scene: dict[str, Any] | None = None
@@ -66,7 +66,7 @@ class PlaygroundCluster:
         # The nodes from ``start_second_group``. They aren't in ``nodes``, and their traffic isn't relayed.
         self._second_group: list[NodeProcess] = []
         self._relays: list[TcpRelay] = []
-        self._paused_names: set[str] = set()
+        self._paused_node_names: set[str] = set()
 
     async def start(self, node_count: int, consensus: str = "raft", *options: str) -> str:
         """Replace the cluster with a new one, and return the name of its leader.
@@ -76,7 +76,7 @@ class PlaygroundCluster:
         """
         await self.stop()
         nodes = self._prepare_nodes("g1", node_count, self._first_node_port)
-        self._relays = make_relays(nodes)
+        self._relays = route_through_new_relays(nodes)
         for relay in self._relays:
             await relay.open()
         self.nodes = {node.name: node for node in nodes}
@@ -84,7 +84,7 @@ class PlaygroundCluster:
             algorithm = ("raft", "paxos")[index % 2] if consensus == "mixed" else consensus
             node.options += (f"--consensus={algorithm}", *options)
             node.start()
-        self.load = WriteLoadGenerator(self._http, [node.url for node in nodes])
+        self.load_generator = WriteLoadGenerator(self._http, [node.url for node in nodes])
         leader = await self.wait_for_leader()
         self._run_id = token_hex(4)
         return leader
@@ -114,19 +114,24 @@ class PlaygroundCluster:
         self._run_id = ""
         self.scene = None
         kill_all(nodes)
-        await self.load.stop()
+        await self.load_generator.stop()
         for relay in self._relays:
             await relay.close()
         self.nodes = {}
         self._second_group = []
         self._relays = []
-        self._paused_names = set()
+        self._paused_node_names = set()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def get_state(self) -> dict[str, Any]:
         """Return the JSON state that the page renders. No nodes are listed until the cluster has started."""
         nodes = [
-            {"name": name, "url": node.url, "killed": not node.alive, "paused": name in self._paused_names}
+            {
+                "name": name,
+                "url": node.url,
+                "killed": not node.alive,
+                "paused": name in self._paused_node_names,
+            }
             | {fault: self._fault_marker_path(name, fault).exists() for fault in DISK_FAULTS}
             for name, node in self.nodes.items()
             if self._run_id
@@ -136,7 +141,7 @@ class PlaygroundCluster:
             "run": self._run_id,
             "nodes": nodes,
             "cuts": cuts,
-            "load": self.load.get_state(),
+            "load": self.load_generator.get_state(),
             "scene": self.scene,
         }
 
@@ -144,7 +149,7 @@ class PlaygroundCluster:
 
     def kill(self, name: str) -> None:
         self.nodes[name].kill()
-        self._paused_names.discard(name)
+        self._paused_node_names.discard(name)
 
     def restart(self, name: str) -> None:
         self.kill(name)
@@ -152,11 +157,11 @@ class PlaygroundCluster:
 
     def pause(self, name: str) -> None:
         self.nodes[name].pause()
-        self._paused_names.add(name)
+        self._paused_node_names.add(name)
 
     def resume(self, name: str) -> None:
         self.nodes[name].resume()
-        self._paused_names.discard(name)
+        self._paused_node_names.discard(name)
 
     def set_disk_fault(self, name: str, fault: str, *, is_on: bool) -> None:
         """Turn one of the ``DISK_FAULTS`` on or off, using the marker file that the node checks."""
@@ -181,7 +186,7 @@ class PlaygroundCluster:
             ):
                 relay.block()
 
-    def reconnect(self, name: str) -> None:
+    def restore_links(self, name: str) -> None:
         """Restore a node's links. Data that was sent while they were cut is lost."""
         for relay in self._relays:
             if name in (relay.source.name, relay.target.name) and relay.is_blocked:
@@ -199,7 +204,7 @@ class PlaygroundCluster:
         for name, node in self.nodes.items():
             for fault in DISK_FAULTS:
                 self.set_disk_fault(name, fault, is_on=False)
-            self.reconnect(name)
+            self.restore_links(name)
             if node.alive:
                 self.resume(name)
             else:
@@ -207,7 +212,7 @@ class PlaygroundCluster:
 
     # -- client requests -----------------------------------------------------------------------------------
 
-    def nodes_except(self, *names: str) -> list[str]:
+    def node_names_except(self, *names: str) -> list[str]:
         return [name for name in self.nodes if name not in names]
 
     async def request(self, node: str | NodeProcess, method: str, path: str, **body: Any) -> NodeResponse:

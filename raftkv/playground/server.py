@@ -175,11 +175,11 @@ class _PlaygroundServer:
                     cluster.clear_faults()
                 case "load", {"is_on": is_on}:
                     if is_on:
-                        cluster.load.start()
+                        cluster.load_generator.start()
                     else:
-                        await cluster.load.stop()
+                        await cluster.load_generator.stop()
                 case "check", _:
-                    await cluster.load.verify_writes()
+                    await cluster.load_generator.verify_writes()
                 case "reset", _:
                     self._story_progress = self._remaining_steps = None
                     await cluster.start(self._settings.node_count, self._settings.consensus)

@@ -18,18 +18,18 @@ from dataclasses import dataclass
 from raftkv.consensus.types import MAX_ENTRY_BYTES
 from raftkv.replica.pending import ReplicaLimits, Waiter, make_queue_full_error
 from raftkv.state_machine.commands.commands import KEEP_ALIVE_TAG, peek_command_tag
-from raftkv.state_machine.commands.cost import MAX_WORK, postpone_threshold_steps
+from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT, postpone_threshold_steps
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import PostponedResult
 
 # A maximum-size command gets its own batch, so it is enough to reserve 1 KiB for the batch id.
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)
 
-# The cost at which a batch counts as full. ``MAX_WORK`` is the default step limit of a single command.
-_FULL_BATCH_STEPS = postpone_threshold_steps(MAX_WORK)
+# The cost at which a batch counts as full. ``DEFAULT_WORK_LIMIT`` is the default step limit of a single command.
+_FULL_BATCH_STEPS = postpone_threshold_steps(DEFAULT_WORK_LIMIT)
 
 # Maximum size of the MessagePack header that precedes each command in a batch.
-_HEADER_BYTES = 5
+_MAX_COMMAND_HEADER_BYTES = 5
 
 # Batches above this size, as in a bulk load, take longer to apply than their step count suggests.
 _SMALL_BATCH_BYTES = 16 << 10
@@ -143,7 +143,7 @@ class CommandQueue:
             if count >= max_count:
                 break
             renewal_bytes = len(self._lease_renewals[0].data)
-            if total_bytes + renewal_bytes + count * _HEADER_BYTES > MAX_COMMAND_BYTES:
+            if total_bytes + renewal_bytes + count * _MAX_COMMAND_HEADER_BYTES > MAX_COMMAND_BYTES:
                 break
             total_bytes += renewal_bytes
             renewals.append(self._lease_renewals.popleft())

@@ -38,7 +38,7 @@ class _ConfirmationRequest(NamedTuple):
     deadline_ms: float
 
 
-class PendingConfirmations:
+class PendingReplicationConfirmations:
     """The ``RequestTracker`` for replication confirmations. Also replies to other members' queries.
 
     A request's result is the sorted list of members that haven't confirmed, so an empty list means success.
@@ -47,22 +47,22 @@ class PendingConfirmations:
     entries, and calls ``after_apply``.
     """
 
-    def __init__(self, node: ConsensusNode, context: TrackerContext, *, resend_ms: float) -> None:
+    def __init__(self, node: ConsensusNode, context: TrackerContext, *, resend_interval_ms: float) -> None:
         self._node = node
-        self._shared = context
-        self._resend_interval_ms = resend_ms
+        self._context = context
+        self._resend_interval_ms = resend_interval_ms
         # Sorted by ``required_index``.
         self._requests: deque[_ConfirmationRequest] = deque()
         # The highest index that each member has confirmed.
-        self._confirmed_by_member: dict[NodeId, Index] = {}
-        self._queried_index = Index(0)
+        self._confirmed_index_by_member: dict[NodeId, Index] = {}
+        self._highest_queried_index = Index(0)
         # When to repeat the queries, and when to check for expired requests; inf means never.
-        self._resend_due_ms = inf
-        self._expiry_due_ms = inf
+        self._resend_due_at_ms = inf
+        self._expiry_due_at_ms = inf
         # Each peer's open query, which asks us to report our progress from index ``first`` to ``last``.
         self._peer_queries: dict[NodeId, AppliedIndexRequest] = {}
 
-        self._applied_index_at_end_turn = Index(0)
+        self._processed_applied_index = Index(0)
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -73,60 +73,60 @@ class PendingConfirmations:
         return bool(self._requests or self._peer_queries)
 
     @property
-    def due_ms(self) -> float:
-        return min(self._resend_due_ms, self._expiry_due_ms)
+    def due_at_ms(self) -> float:
+        return min(self._resend_due_at_ms, self._expiry_due_at_ms)
 
     def add(self, index: Index, ticket: Any, deadline_ms: float) -> None:
         """Add a request. ``index`` must be applied locally, and must not decrease between calls."""
         self._requests.append(_ConfirmationRequest(index, ticket, deadline_ms))
-        self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
-        self._shared.active_trackers[self] = None  # Add to the ordered set.
+        self._expiry_due_at_ms = min(self._expiry_due_at_ms, deadline_ms)
+        self._context.active_trackers[self] = None  # Add to the ordered set.
         self._node.wake_followers()
 
     def handle_message(self, sender: NodeId, message: AppliedIndexRequest | AppliedIndexReply) -> None:
         """Handle a query or a reply from a peer."""
         if isinstance(message, AppliedIndexRequest):
             self._peer_queries[sender] = message
-            self._shared.active_trackers[self] = None
+            self._context.active_trackers[self] = None
             self._node.wake_followers()
         elif self._requests:
-            self._confirmed_by_member[sender] = max(
-                message.index, self._confirmed_by_member.get(sender, Index(0))
+            self._confirmed_index_by_member[sender] = max(
+                message.index, self._confirmed_index_by_member.get(sender, Index(0))
             )
 
-    def end_turn(self, applied: Index, now_ms: float) -> None:
+    def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Reply to peers, complete confirmed or expired requests, and query lagging members."""
-        self._applied_index_at_end_turn = applied
-        locally_confirmed_index = min(applied, self._node.durable_index)
+        self._processed_applied_index = last_applied
+        locally_confirmed_index = min(last_applied, self._node.durable_index)
         self._reply_to_peers(locally_confirmed_index)
         if not self._requests:
             return
-        self._confirmed_by_member[self._node.node_id] = locally_confirmed_index
+        self._confirmed_index_by_member[self._node.node_id] = locally_confirmed_index
         confirmed_indexes = self._get_confirmed_indexes()
         confirmed_by_all = min(confirmed_indexes.values())
-        completions = self._shared.completions
+        completions = self._context.completions
         while self._requests and self._requests[0].required_index <= confirmed_by_all:
             completions.append((self._requests.popleft().ticket, []))
-        if now_ms >= self._expiry_due_ms:
+        if now_ms >= self._expiry_due_at_ms:
             completions += self.pop_expired(now_ms)
         if self._requests:
             self._query_lagging_members_if_due(confirmed_indexes, now_ms)
         else:
-            self._confirmed_by_member.clear()
-            self._queried_index = Index(0)
-            self._resend_due_ms = inf
-            self._expiry_due_ms = inf
+            self._confirmed_index_by_member.clear()
+            self._highest_queried_index = Index(0)
+            self._resend_due_at_ms = inf
+            self._expiry_due_at_ms = inf
 
-    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+    def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
         """Return whether another turn is needed, to process the entries applied since ``before_ready``."""
-        return applied != self._applied_index_at_end_turn and self.is_active
+        return last_applied != self._processed_applied_index and self.is_active
 
-    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+    def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         """Complete all requests at shutdown.
 
         They report their unconfirmed members instead of an error, because the writes are already applied.
         """
-        self._shared.completions += self.pop_expired()
+        self._context.completions += self.pop_expired()
 
     def pop_expired(self, until_ms: float = inf) -> list[Completion]:
         """Remove the requests whose deadline is at or before ``until_ms``, by default all of them.
@@ -136,7 +136,7 @@ class PendingConfirmations:
         confirmed_indexes = self._get_confirmed_indexes()
         expired = [request for request in self._requests if request.deadline_ms <= until_ms]
         self._requests = deque(request for request in self._requests if request.deadline_ms > until_ms)
-        self._expiry_due_ms = min((request.deadline_ms for request in self._requests), default=inf)
+        self._expiry_due_at_ms = min((request.deadline_ms for request in self._requests), default=inf)
         return [
             (
                 request.ticket,
@@ -149,7 +149,7 @@ class PendingConfirmations:
         """Return the index that each member has confirmed, sorted by member."""
         members = {member for membership in self._node.possible_memberships for member in membership.members}
         members.add(self._node.node_id)
-        return {member: self._confirmed_by_member.get(member, Index(0)) for member in sorted(members)}
+        return {member: self._confirmed_index_by_member.get(member, Index(0)) for member in sorted(members)}
 
     def _query_lagging_members_if_due(self, confirmed_indexes: dict[NodeId, Index], now_ms: float) -> None:
         """Query the members that haven't confirmed the newest request.
@@ -157,14 +157,14 @@ class PendingConfirmations:
         Queries are sent when the required index grows, and repeated periodically in case a message was lost.
         """
         last_index = self._requests[-1].required_index
-        if last_index <= self._queried_index and now_ms < self._resend_due_ms:
+        if last_index <= self._highest_queried_index and now_ms < self._resend_due_at_ms:
             return
-        self._queried_index = last_index
-        self._resend_due_ms = now_ms + self._resend_interval_ms
+        self._highest_queried_index = last_index
+        self._resend_due_at_ms = now_ms + self._resend_interval_ms
         for member, index in confirmed_indexes.items():
             if index < last_index and member != self._node.node_id:
                 first_index = max(self._requests[0].required_index, Index(index + 1))
-                self._node.send(member, AppliedIndexRequest(first_index, last_index))
+                self._node.send_applied_index_message(member, AppliedIndexRequest(first_index, last_index))
 
     def _reply_to_peers(self, locally_confirmed_index: Index) -> None:
         """Report progress within each queried range. A query stays open until its last index is reached.
@@ -174,7 +174,7 @@ class PendingConfirmations:
         for sender, query in list(self._peer_queries.items()):
             if locally_confirmed_index < query.first:
                 continue
-            self._node.send(sender, AppliedIndexReply(locally_confirmed_index))
+            self._node.send_applied_index_message(sender, AppliedIndexReply(locally_confirmed_index))
             if locally_confirmed_index < query.last:
                 self._peer_queries[sender] = AppliedIndexRequest(
                     Index(locally_confirmed_index + 1), query.last

@@ -19,8 +19,8 @@ from typing import Any
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.messages import ChangeMembersReply
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.ready import MembershipChangeReply, Ready
-from raftkv.consensus.types import ChangeStatus, Entry, Index, MembershipChange, NodeId, Term
+from raftkv.consensus.ready import ChangeReplyWithTerm, Ready
+from raftkv.consensus.types import Entry, Index, MembershipChange, MembershipChangeStatus, NodeId, Term
 from raftkv.errors import ChangeRefused, NoQuorum, Outcome, RaftkvError, TimedOut, TooManyRequests
 from raftkv.replica.tracker import TrackerContext
 
@@ -32,7 +32,7 @@ _NEVER = inf
 
 
 @dataclass(slots=True)
-class _ChangeRequest:
+class _PendingChange:
     """A client's request for a membership change, and its progress."""
 
     # The caller's opaque handle, which is returned with the result.
@@ -43,12 +43,12 @@ class _ChangeRequest:
     deadline_ms: float
 
     # Where the last attempt went. None before the first attempt, and after a leader change.
-    sent_to: tuple[NodeId | None, Term] | None = None
+    last_leader_and_term: tuple[NodeId | None, Term] | None = None
 
-    resend_due_ms: float = _IMMEDIATELY
+    resend_due_at_ms: float = _IMMEDIATELY
 
     # The attempts still awaiting a reply, which may never arrive.
-    inflight_contexts: set[int] = field(default_factory=set)
+    inflight_attempt_ids: set[int] = field(default_factory=set)
 
     # The reason in the leader's latest BUSY reply.
     busy_reason: str | None = None
@@ -73,7 +73,7 @@ class _ChangeRequest:
     @property
     def failure_outcome(self) -> Outcome:
         """The outcome to report if the request fails now."""
-        if self.inflight_contexts or self.was_accepted:
+        if self.inflight_attempt_ids or self.was_accepted:
             return Outcome.UNKNOWN
         return Outcome.NOT_APPLIED
 
@@ -88,13 +88,13 @@ class PendingMembershipChanges:
     """
 
     def __init__(
-        self, node: ConsensusNode, context: TrackerContext, next_attempt_id: int, *, resend_ms: float
+        self, node: ConsensusNode, context: TrackerContext, next_attempt_id: int, *, resend_interval_ms: float
     ) -> None:
         self._node = node
-        self._shared = context
-        self._next_context = next_attempt_id
-        self._resend_interval_ms = resend_ms
-        self._requests: list[_ChangeRequest] = []
+        self._context = context
+        self._next_attempt_id = next_attempt_id
+        self._resend_interval_ms = resend_interval_ms
+        self._requests: list[_PendingChange] = []
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -104,9 +104,9 @@ class PendingMembershipChanges:
         return bool(self._requests)
 
     @property
-    def due_ms(self) -> float:
+    def due_at_ms(self) -> float:
         return min(
-            (min(request.deadline_ms, request.resend_due_ms) for request in self._requests), default=_NEVER
+            (min(request.deadline_ms, request.resend_due_at_ms) for request in self._requests), default=_NEVER
         )
 
     def add(self, change: MembershipChange, force: bool, ticket: Any, deadline_ms: float) -> None:
@@ -116,38 +116,40 @@ class PendingMembershipChanges:
         """
         if len(self._requests) >= MAX_PENDING_CHANGES:
             raise TooManyRequests("Too many pending membership changes", retry_after_ms=1000)
-        self._requests.append(_ChangeRequest(ticket, change, force, deadline_ms))
-        self._shared.active_trackers[self] = None  # Add to the ordered set.
+        self._requests.append(_PendingChange(ticket, change, force, deadline_ms))
+        self._context.active_trackers[self] = None  # Add to the ordered set.
 
-    def end_turn(self, applied: Index, now_ms: float) -> None:
+    def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Fail the expired requests, and send those that are due or whose leader has changed."""
         leader_and_term = (self._node.leader, self._node.current_term)
         for request in list(self._requests):
             if now_ms >= request.deadline_ms:
                 self._complete(request, self._make_timeout_error(request))
                 continue
-            has_leader_changed = request.sent_to is not None and request.sent_to != leader_and_term
+            has_leader_changed = (
+                request.last_leader_and_term is not None and request.last_leader_and_term != leader_and_term
+            )
             if has_leader_changed:
                 # Start over: the new leader knows whether the change survived the election.
                 request.accepted_entry = None
                 request.awaits_joint_exit = False
                 request.done_index = None
-                request.sent_to = None
-                request.resend_due_ms = _IMMEDIATELY
-            if now_ms >= request.resend_due_ms:
+                request.last_leader_and_term = None
+                request.resend_due_at_ms = _IMMEDIATELY
+            if now_ms >= request.resend_due_at_ms:
                 self._send_unless_accepted(request, leader_and_term, now_ms)
 
-    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+    def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         for request in list(self._requests):
-            self._complete(request, error(detail, outcome=request.failure_outcome))
+            self._complete(request, error_type(detail, outcome=request.failure_outcome))
 
-    def handle_replies(self, replies: Iterable[MembershipChangeReply]) -> None:
+    def handle_replies(self, replies: Iterable[ChangeReplyWithTerm]) -> None:
         """Match the leader's replies to pending requests by attempt id."""
         for change_reply in replies:
             attempt_id = change_reply.reply.context
             for request in list(self._requests):
-                if attempt_id in request.inflight_contexts:
-                    request.inflight_contexts.discard(attempt_id)
+                if attempt_id in request.inflight_attempt_ids:
+                    request.inflight_attempt_ids.discard(attempt_id)
                     if not request.is_awaiting_apply:
                         self._handle_reply(request, change_reply.reply, change_reply.term)
 
@@ -163,54 +165,54 @@ class PendingMembershipChanges:
             elif not enters_joint and (request.awaits_joint_exit or is_accepted_entry):
                 self._complete(request, entry.index)
 
-    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+    def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
         """Complete or reschedule the requests whose awaited index is now applied.
 
         Return whether another turn is needed immediately, because a request is due.
         """
         for request in list(self._requests):
-            if request.done_index is not None and request.done_index <= applied:
+            if request.done_index is not None and request.done_index <= last_applied:
                 self._complete(request, request.done_index)
             elif request.accepted_entry is not None and not request.awaits_joint_exit:
                 accepted_index, _ = request.accepted_entry
-                if accepted_index <= applied:
+                if accepted_index <= last_applied:
                     # ``on_config_applied`` missed the entry: it was lost, arrived in a snapshot, or was
                     # applied before the reply came. Resend the request to learn the result from the leader.
                     request.accepted_entry = None
-                    request.resend_due_ms = _IMMEDIATELY
-        return self.due_ms <= now_ms
+                    request.resend_due_at_ms = _IMMEDIATELY
+        return self.due_at_ms <= now_ms
 
     def _send_unless_accepted(
-        self, request: _ChangeRequest, leader_and_term: tuple[NodeId | None, Term], now_ms: float
+        self, request: _PendingChange, leader_and_term: tuple[NodeId | None, Term], now_ms: float
     ) -> None:
         """Send ``request`` to the leader, or just stop its resend timer if it is ACCEPTED or DONE."""
-        request.resend_due_ms = _NEVER
+        request.resend_due_at_ms = _NEVER
         if request.is_awaiting_apply:
             return
-        attempt_id = self._next_context
+        attempt_id = self._next_attempt_id
         if self._node.change_members(attempt_id, request.change, force=request.force):
-            self._next_context += 1
-            request.inflight_contexts.add(attempt_id)
+            self._next_attempt_id += 1
+            request.inflight_attempt_ids.add(attempt_id)
 
         # Record the attempt even if there was no leader to send to: ``before_ready`` then detects the leader
         # change, and resends immediately.
-        request.sent_to = leader_and_term
-        request.resend_due_ms = now_ms + self._resend_interval_ms
+        request.last_leader_and_term = leader_and_term
+        request.resend_due_at_ms = now_ms + self._resend_interval_ms
 
-    def _handle_reply(self, request: _ChangeRequest, reply: ChangeMembersReply, term: Term) -> None:
+    def _handle_reply(self, request: _PendingChange, reply: ChangeMembersReply, term: Term) -> None:
         match reply.status:
-            case ChangeStatus.ACCEPTED:
+            case MembershipChangeStatus.ACCEPTED:
                 request.accepted_entry = (reply.index, term)
                 request.was_accepted = True
-            case ChangeStatus.DONE:
+            case MembershipChangeStatus.DONE:
                 request.done_index = reply.index
                 request.was_accepted = True
-            case ChangeStatus.BUSY:
+            case MembershipChangeStatus.BUSY:
                 request.busy_reason = reply.reason
-            case ChangeStatus.REJECTED:
+            case MembershipChangeStatus.REJECTED:
                 self._complete(request, ChangeRefused(reply.reason, leader=self._node.leader))
 
-    def _make_timeout_error(self, request: _ChangeRequest) -> RaftkvError:
+    def _make_timeout_error(self, request: _PendingChange) -> RaftkvError:
         leader = self._node.leader
         outcome = request.failure_outcome
         if leader is None:
@@ -221,6 +223,6 @@ class PendingMembershipChanges:
         detail = "The membership change was not committed in time. See /v1/cluster for the members, and retry"
         return TimedOut(detail, outcome=outcome, leader=leader)
 
-    def _complete(self, request: _ChangeRequest, result: Index | RaftkvError) -> None:
+    def _complete(self, request: _PendingChange, result: Index | RaftkvError) -> None:
         self._requests.remove(request)
-        self._shared.completions.append((request.ticket, result))
+        self._context.completions.append((request.ticket, result))

@@ -79,17 +79,17 @@ class PendingReads:
         limits: ReplicaLimits,
     ) -> None:
         self._node = node
-        self._shared = context
+        self._context = context
         self._by_lease = by_lease
         self._limits = limits
         self._next_read_id = next_read_id
         self._leader_and_term: LeaderAndTerm = (None, 0)
 
         # Lower bound on the earliest deadline of any read.
-        self._expiry_due_ms = inf
+        self._expiry_due_at_ms = inf
 
         # When to resend the request for ``inflight_group``.
-        self._resend_due_ms = inf
+        self._resend_due_at_ms = inf
 
         # Reads queued for the next group.
         self.queued: list[Waiter] = []
@@ -105,7 +105,7 @@ class PendingReads:
         self._unapplied_grants: deque[tuple[Index, float]] = deque(maxlen=16)
 
         # Every write acknowledged before this time is applied locally.
-        self.read_confirmed_ms = -inf
+        self.proven_up_to_date_at_ms = -inf
 
     def __len__(self) -> int:
         return sum(map(len, self._waiter_lists))
@@ -121,8 +121,8 @@ class PendingReads:
         return bool(self.inflight_group or self.queued or self.granted or self._unapplied_grants)
 
     @property
-    def due_ms(self) -> float:
-        return min(self._expiry_due_ms, self._resend_due_ms)
+    def due_at_ms(self) -> float:
+        return min(self._expiry_due_at_ms, self._resend_due_at_ms)
 
     @property
     def can_request_read_index(self) -> bool:
@@ -138,14 +138,14 @@ class PendingReads:
         if len(self.queued) >= self._limits.max_waiting_requests:
             raise make_queue_full_error()
         self.queued.append(Waiter(ticket, deadline_ms))
-        self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
-        self._shared.active_trackers[self] = None  # Add to the ordered set.
+        self._expiry_due_at_ms = min(self._expiry_due_at_ms, deadline_ms)
+        self._context.active_trackers[self] = None  # Add to the ordered set.
 
-    def end_turn(self, applied: Index, now_ms: float) -> None:
+    def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Fail the expired reads, form the next group if possible, and send or resend its request."""
-        if now_ms >= self._expiry_due_ms:
+        if now_ms >= self._expiry_due_at_ms:
             self._fail_expired(now_ms)
-        if now_ms >= self._resend_due_ms:
+        if now_ms >= self._resend_due_at_ms:
             self._prepare_resend(now_ms)
         leader = self._node.leader
         leader_and_term = (leader, self._node.current_term)
@@ -168,7 +168,7 @@ class PendingReads:
             self.inflight_group = None
 
     def _request_read_index(self, group: ReadGroup, now_ms: float) -> None:
-        self._resend_due_ms = now_ms + self._limits.resend_ms
+        self._resend_due_at_ms = now_ms + self._limits.resend_ms
 
         # Retries fall back to ReadIndex: a silent leader may run an older release without lease reads.
         is_first_attempt = group.first_sent_at_ms == inf
@@ -192,24 +192,24 @@ class PendingReads:
             if not group.waiters:
                 # Every read in the group has timed out, so don't block later reads on its reply.
                 self.inflight_group = None
-        self._resend_due_ms = inf if self.inflight_group is None else now_ms + self._limits.resend_ms
+        self._resend_due_at_ms = inf if self.inflight_group is None else now_ms + self._limits.resend_ms
 
-    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+    def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
         """Accept new grants, and complete the reads whose read index is applied.
 
         Return whether another turn is needed immediately, to send the next group's request.
         """
-        for grant in ready.reads:
+        for grant in ready.read_grants:
             self._handle_grant(grant)
         while self._unapplied_grants:
             read_index, sent_at_ms = self._unapplied_grants[0]
-            if read_index > applied:
+            if read_index > last_applied:
                 break
             self._unapplied_grants.popleft()
-            self.read_confirmed_ms = max(self.read_confirmed_ms, sent_at_ms)
+            self.proven_up_to_date_at_ms = max(self.proven_up_to_date_at_ms, sent_at_ms)
         if self.granted:
-            for waiter in pop_ready_waiters(self.granted, applied):
-                self._shared.completions.append((waiter.ticket, None))
+            for waiter in pop_ready_waiters(self.granted, last_applied):
+                self._context.completions.append((waiter.ticket, None))
         return self.can_request_read_index
 
     def _handle_grant(self, grant: ReadGrant) -> None:
@@ -223,15 +223,15 @@ class PendingReads:
         self.granted.append((grant.index, group.waiters))
         self._unapplied_grants.append((grant.index, group.first_sent_at_ms))
         self.inflight_group = None
-        self._resend_due_ms = inf
+        self._resend_due_at_ms = inf
 
-    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+    def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         for waiters in self._waiter_lists:
-            self._fail_matching(waiters, lambda _: True, error(detail, outcome=Outcome.NOT_APPLIED))
+            self._fail_matching(waiters, lambda _: True, error_type(detail, outcome=Outcome.NOT_APPLIED))
 
     def _fail_expired(self, now_ms: float) -> None:
         leader = self._node.leader
-        disk_full_reason = self._shared.disk_full_reason
+        disk_full_reason = self._context.disk_full_reason
 
         def is_expired(waiter: Waiter) -> bool:
             return waiter.deadline_ms <= now_ms
@@ -243,13 +243,13 @@ class PendingReads:
             error = make_deadline_error(leader, Outcome.NOT_APPLIED, disk_full_reason, is_read=True)
             self._fail_matching(waiters, is_expired, error)
         deadlines = [waiter.deadline_ms for waiters in self._waiter_lists for waiter in waiters]
-        self._expiry_due_ms = min(deadlines, default=inf)
+        self._expiry_due_at_ms = min(deadlines, default=inf)
 
     def _fail_matching(
         self, waiters: list[Waiter], predicate: Callable[[Waiter], bool], error: RaftkvError
     ) -> None:
         """Remove the matching reads from ``waiters``, and complete them with ``error``."""
-        self._shared.completions += [(waiter.ticket, error) for waiter in waiters if predicate(waiter)]
+        self._context.completions += [(waiter.ticket, error) for waiter in waiters if predicate(waiter)]
         waiters[:] = [waiter for waiter in waiters if not predicate(waiter)]
 
 

@@ -29,22 +29,22 @@ class RequestTracker(Protocol):
         ...
 
     @property
-    def due_ms(self) -> float:
+    def due_at_ms(self) -> float:
         """The time by which this tracker needs its next turn; inf if it has no timer running."""
         ...
 
-    def end_turn(self, applied: Index, now_ms: float) -> None:
+    def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Fail expired requests, and submit the rest to the consensus node."""
         ...
 
-    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+    def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
         """Complete the requests that finished in this turn.
 
         Return True if other requests can now make progress, so another turn must run immediately.
         """
         ...
 
-    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+    def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         """Fail all requests at shutdown. Each error says whether its request may have been applied."""
         ...
 

@@ -39,7 +39,7 @@ class _TransferRequest:
     original_leader: NodeId | None
 
     # Echoed as ``TransferRejected.context`` if the leader rejects the request.
-    correlation_id: int
+    request_id: int
 
     # The leader that the request was sent to, and its term; None until sent.
     sent_to: tuple[NodeId, Term] | None = None
@@ -56,12 +56,12 @@ class PendingTransfers:
 
     def __init__(self, node: ConsensusNode, context: TrackerContext, last_request_id: int) -> None:
         self._node = node
-        self._shared = context
-        self._last_correlation_id = last_request_id
+        self._context = context
+        self._last_request_id = last_request_id
         self._requests: list[_TransferRequest] = []
 
         # The earliest deadline of any request.
-        self.due_ms = inf
+        self.due_at_ms = inf
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -78,33 +78,33 @@ class PendingTransfers:
         members = self._node.membership.members
         if target is not None and target not in members:
             raise BadRequest(f"{target!r} is not a member of this cluster, which has {', '.join(members)}")
-        self._last_correlation_id += 1
+        self._last_request_id += 1
         self._requests.append(
-            _TransferRequest(ticket, target, deadline_ms, self._node.leader, self._last_correlation_id)
+            _TransferRequest(ticket, target, deadline_ms, self._node.leader, self._last_request_id)
         )
-        self.due_ms = min(self.due_ms, deadline_ms)
-        self._shared.active_trackers[self] = None  # Add to the ordered set.
+        self.due_at_ms = min(self.due_at_ms, deadline_ms)
+        self._context.active_trackers[self] = None  # Add to the ordered set.
 
-    def end_turn(self, applied: Index, now_ms: float) -> None:
+    def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Send new requests to the leader, and complete the requests that have succeeded or failed."""
         self._deliver_results(
             [(request, self._send_or_poll_request(request, now_ms)) for request in self._requests]
         )
 
-    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+    def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
         """Fail the requests that the leader rejected. Return False, meaning that no extra turn is needed."""
         reasons_by_id = {rejection.context: rejection.reason for rejection in ready.transfer_rejections}
         results: list[tuple[_TransferRequest, _TransferResult | None]] = []
         for request in self._requests:
-            reason = reasons_by_id.get(request.correlation_id)
+            reason = reasons_by_id.get(request.request_id)
             error = None if reason is None else _make_rejection_error(request, reason)
             results.append((request, error))
         self._deliver_results(results)
         return False
 
-    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+    def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         self._deliver_results(
-            [(request, error(detail, outcome=Outcome.UNKNOWN)) for request in self._requests]
+            [(request, error_type(detail, outcome=Outcome.UNKNOWN)) for request in self._requests]
         )
 
     def _deliver_results(self, results: list[tuple[_TransferRequest, _TransferResult | None]]) -> None:
@@ -114,8 +114,8 @@ class PendingTransfers:
             if result is None:
                 self._requests.append(request)
             else:
-                self._shared.completions.append((request.ticket, result))
-        self.due_ms = min((request.deadline_ms for request in self._requests), default=inf)
+                self._context.completions.append((request.ticket, result))
+        self.due_at_ms = min((request.deadline_ms for request in self._requests), default=inf)
 
     def _send_or_poll_request(self, request: _TransferRequest, now_ms: float) -> _TransferResult | None:
         """Send ``request`` if necessary. Return its result, or None if it is still pending."""
@@ -134,7 +134,7 @@ class PendingTransfers:
                 if self._has_transfer_failed(request, request.sent_to)
                 else None
             )
-        if rejection_reason := node.transfer_leadership(request.target, request.correlation_id):
+        if rejection_reason := node.transfer_leadership(request.target, request.request_id):
             return _make_rejection_error(request, rejection_reason)
         request.sent_to = (leader, term)
         request.original_leader = request.original_leader or leader

@@ -15,7 +15,7 @@ from raftkv.consensus.types import InvariantViolation
 
 logger = get_logger(__name__)
 
-TASK_FAILED = "Background task failed, restarting"
+TASK_FAILED_MESSAGE = "Background task failed, restarting"
 
 _MIN_BACKOFF_S = 0.1
 
@@ -23,7 +23,7 @@ _MIN_BACKOFF_S = 0.1
 _MAX_BACKOFF_S = 5.0
 
 
-class BackgroundTasks:
+class BackgroundTaskSupervisor:
     """Runs named asyncio tasks, and restarts them with exponential backoff when they fail."""
 
     def __init__(
@@ -66,7 +66,7 @@ class BackgroundTasks:
                 if loop.time() - started_at_s > _MAX_BACKOFF_S:
                     backoff_s = _MIN_BACKOFF_S
                 self._failure_counts[name] += 1
-                logger.exception(TASK_FAILED, task=name, backoff_s=backoff_s)
+                logger.exception(TASK_FAILED_MESSAGE, task=name, backoff_s=backoff_s)
             await asyncio.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
 

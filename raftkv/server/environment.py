@@ -24,7 +24,7 @@ from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.server.secrets import NodeSecrets
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.disk import DiskStatistics
+from raftkv.storage.disk import WalWriterStatistics
 from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal
@@ -51,11 +51,11 @@ class LogWriter(Storage, Protocol):
         """
         ...
 
-    def limit_size(self, max_bytes: float) -> None:
-        """Delay writes whose entries would raise ``DiskStatistics.appended_bytes`` above ``max_bytes``."""
+    def limit_appended_bytes(self, max_bytes: float) -> None:
+        """Delay writes whose entries would raise ``WalWriterStatistics.appended_bytes`` above ``max_bytes``."""
         ...
 
-    def statistics(self) -> DiskStatistics: ...
+    def statistics(self) -> WalWriterStatistics: ...
 
     def close(self) -> None:
         """Close the log. This blocks, so call it in an executor."""
@@ -86,7 +86,7 @@ class PeerTransport(Transport, Protocol):
         """Return the close code and reason of each node that currently rejects this node's connections."""
         ...
 
-    def has_connected(self, node: NodeId, directory: str) -> bool:
+    def has_connected_with_directory(self, node: NodeId, directory: str) -> bool:
         """Return whether ``node`` had the data directory id ``directory`` in its latest connection."""
         ...
 

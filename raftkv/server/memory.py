@@ -20,7 +20,7 @@ _MIB = 1 << 20
 _PHYSICAL_MEMORY_SHARE = 0.75
 
 # Reserved for the interpreter, the libraries and some connections.
-_PROGRAM_BYTES = 96 * _MIB
+_INTERPRETER_RESERVE_BYTES = 96 * _MIB
 # (name, rlimit, bytes to subtract). These limits also count memory that threads reserve without using it:
 # their stacks and, in the case of the address space limit, a 64 MiB heap per thread.
 _PROCESS_LIMITS = (
@@ -28,7 +28,7 @@ _PROCESS_LIMITS = (
     ("ulimit -v", resource.RLIMIT_AS, 896 * _MIB),
 )
 # The files that hold a cgroup's memory limits, by file system type.
-_LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
+_CGROUP_LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 
 
 class MemoryBudget(NamedTuple):
@@ -49,7 +49,7 @@ class MemoryBudget(NamedTuple):
         """Divide ``memory_bytes`` into budgets. 0 means unlimited."""
         if not memory_bytes:
             return MemoryBudget()
-        usable_bytes = _subtract_reserve(memory_bytes, _PROGRAM_BYTES)
+        usable_bytes = _subtract_reserve(memory_bytes, _INTERPRETER_RESERVE_BYTES)
         # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 = 7/8.
         return MemoryBudget(
             store_bytes=usable_bytes // 4,
@@ -118,4 +118,6 @@ def _find_cgroup_limit_files(root: Path) -> Iterator[Path]:
             cgroup.relative_to(mount_root) if cgroup.is_relative_to(mount_root) else PurePosixPath()
         )
         for cgroup_dir in (relative_path, *relative_path.parents):
-            yield from (root / mount_point.lstrip("/") / cgroup_dir / name for name in _LIMIT_FILES[fs_type])
+            yield from (
+                root / mount_point.lstrip("/") / cgroup_dir / name for name in _CGROUP_LIMIT_FILES[fs_type]
+            )

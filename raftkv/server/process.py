@@ -31,7 +31,7 @@ logger = get_logger(__name__)
 # collect rarely. Keep the middle generation small, because collecting it takes up to 5 ms per 10,000 objects.
 _GC_THRESHOLDS = (10_000, 1, 150)
 
-_COLLECT_EVERY_S = 60.0
+_FULL_GC_INTERVAL_S = 60.0
 
 # The periodic full collection is skipped above this object count. About half of that count is the program
 # itself, which ``gc.freeze`` excludes. Scanning the other half takes up to about 50 ms.
@@ -43,18 +43,18 @@ _SIGNAL_DEBOUNCE_S = 0.5
 
 # With the default switch interval, the disk thread would wait up to 5 ms for the event loop to release the
 # GIL.
-_SWITCH_INTERVAL_S = 0.0005
+_GIL_SWITCH_INTERVAL_S = 0.0005
 
 # The whole stack of each thread counts against `ulimit -d`. With Linux's default of 8 MiB, a node's threads
 # take more than ``server.memory`` reserves for them.
-_STACK_BYTES = 2 << 20
+_THREAD_STACK_BYTES = 2 << 20
 
 
 def serve(config: Config) -> None:
     """Run a node until it is stopped. Raises ``FatalNodeError`` if it can't start or fails."""
     raise_open_file_limit()
-    threading.stack_size(_STACK_BYTES)
-    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    threading.stack_size(_THREAD_STACK_BYTES)
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
     runner = asyncio.run
 
     # uvloop isn't available on all platforms.
@@ -170,7 +170,7 @@ async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
     # bytes.
     unscanned_objects_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
     while True:
-        await asyncio.sleep(_COLLECT_EVERY_S)
+        await asyncio.sleep(_FULL_GC_INTERVAL_S)
 
         # Estimate one object per memory block. With another allocator, as under PYTHONMALLOC=malloc, Python
         # reports no blocks at all, so the cost is unknown and the collection is skipped.

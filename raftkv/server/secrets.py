@@ -20,10 +20,10 @@ from raftkv.transport.tls.reloading import CertificateReloader
 
 logger = get_logger(__name__)
 
-_RETRY_S = 1.0
+_CERTIFICATE_RETRY_DELAY_S = 1.0
 
 # The number of retries at startup if the certificate isn't valid yet.
-_MAX_RETRIES = 60
+_MAX_CERTIFICATE_RETRIES = 60
 
 
 class NodeSecrets:
@@ -36,15 +36,15 @@ class NodeSecrets:
 
         # Called after the root token file has been reloaded. ``NodeRuntime`` assigns the callback.
         self.on_new_root_tokens: Callable[[tuple[str, ...]], None] = lambda tokens: None
-        self._root_token_file: _RootTokenFile | None = None
+        self._root_token_reloader: _RootTokenReloader | None = None
         if config.tls_cert and config.tls_key and config.tls_ca:
             files = TlsFiles(config.tls_cert, config.tls_key, config.tls_ca)
             self.certificates = CertificateReloader(files, config.peer_host)
         if config.root_token_file is not None:
-            self._root_token_file = _RootTokenFile(config.root_token_file, self)
+            self._root_token_reloader = _RootTokenReloader(config.root_token_file, self)
         # The configured secrets, each of which reloads its own files.
         self.reloaders: list[ReloadableSecret[Any]] = [
-            secret for secret in (self.certificates, self._root_token_file) if secret
+            secret for secret in (self.certificates, self._root_token_reloader) if secret
         ]
 
     @classmethod
@@ -58,19 +58,19 @@ class NodeSecrets:
             try:
                 return cls(config)
             except ValueError as error:
-                if not isinstance(error, CertificateNotYetValid) or retries == _MAX_RETRIES:
+                if not isinstance(error, CertificateNotYetValid) or retries == _MAX_CERTIFICATE_RETRIES:
                     raise FatalNodeError(str(error), EXIT_CONFIG) from None
                 if not retries:
                     logger.warning("Waiting for the certificate to become valid", reason=str(error))
             retries += 1
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_CERTIFICATE_RETRY_DELAY_S)
 
     def root_tokens(self) -> tuple[str, ...]:
         """Return the root tokens, or an empty tuple without ``--root-token-file``.
 
         The node accepts any of the tokens, and uses the first to authenticate to other nodes.
         """
-        return () if self._root_token_file is None else self._root_token_file.current
+        return () if self._root_token_reloader is None else self._root_token_reloader.current
 
     def request_reload(self) -> None:
         """Request an immediate reload of the files, for example on SIGHUP."""
@@ -84,7 +84,7 @@ class NodeSecrets:
                 tasks.create_task(secret.watch_files())
 
 
-class _RootTokenFile(ReloadableSecret[tuple[str, ...]]):
+class _RootTokenReloader(ReloadableSecret[tuple[str, ...]]):
     def __init__(self, path: Path, secrets: NodeSecrets) -> None:
         self._path = path
         self._secrets = secrets

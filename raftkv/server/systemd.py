@@ -6,12 +6,12 @@ import asyncio
 import os
 import socket
 
-from raftkv.api.admin.probes import check_readiness
+from raftkv.api.admin.probes import run_readiness_checks
 from raftkv.base.logs import get_logger
 from raftkv.database import NodeDatabase
 from raftkv.errors import RaftkvError
 from raftkv.server.bootstrap.initial_members import BootstrapPhase
-from raftkv.server.bootstrap.restoring import RestoreInProgress
+from raftkv.server.bootstrap.restoring import RestoringPhase
 
 logger = get_logger(__name__)
 
@@ -19,13 +19,13 @@ logger = get_logger(__name__)
 # Otherwise, starting a cluster's first node would block the operator or script that has to start the second
 # node.
 _QUORUM_TIMEOUT_S = 30.0
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 # The status is cleared, because nothing updates it after startup.
-_READY = "READY=1\nSTATUS="
+_READY_MESSAGE = "READY=1\nSTATUS="
 
 # These results of ``_current_state`` resolve without intervention, so the timeout doesn't apply to them.
-# "behind" (still catching up) and "stopping" come from ``check_readiness``.
+# "behind" (still catching up) and "stopping" come from ``run_readiness_checks``.
 _TRANSIENT_STATES = ("restoring", "loading", "behind", "stopping")
 
 
@@ -70,12 +70,12 @@ class StartupNotifier:
         if not address:
             return
         last_message = ""
-        while last_message != _READY:
+        while last_message != _READY_MESSAGE:
             state = await self._current_state()
             if state in _TRANSIENT_STATES:
                 self._reset_deadline()
             is_overdue = asyncio.get_running_loop().time() >= self._deadline
-            message = _READY if state == "ready" or is_overdue else f"STATUS=Starting: {state}"
+            message = _READY_MESSAGE if state == "ready" or is_overdue else f"STATUS=Starting: {state}"
             try:
                 if message != last_message:
                     notify(address, message)
@@ -85,7 +85,7 @@ class StartupNotifier:
             except OSError as error:
                 logger.warning("Can't notify systemd: check NOTIFY_SOCKET", socket=address, reason=str(error))
                 return
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         if state != "ready":
             logger.warning("Reported startup to systemd, although the node isn't ready", reason=state)
 
@@ -97,11 +97,11 @@ class StartupNotifier:
         match self._phase:
             case str(state):
                 return state
-            case RestoreInProgress():
+            case RestoringPhase():
                 return "restoring"
             case NodeDatabase() as database:
                 try:
-                    return (await check_readiness(database)).status
+                    return (await run_readiness_checks(database)).status
                 except RaftkvError as error:
                     # The node is overloaded or shutting down.
                     return str(error)

@@ -14,7 +14,7 @@ _Result = TypeVar("_Result")
 _Job = tuple[Callable[[], Any], "asyncio.Future[Any] | None"]
 
 
-class ThreadWorker:
+class OsIoThread:
     """Runs calls in order on a dedicated thread. Implements ``server.environment.IoThread``.
 
     The thread is a daemon, so that a hung disk can't prevent the process from exiting.

@@ -16,18 +16,18 @@ from structlog import DropEvent
 from structlog.typing import EventDict
 
 from raftkv.base.logs import redirect_logs
-from raftkv.server.background import TASK_FAILED
+from raftkv.server.background import TASK_FAILED_MESSAGE
 from raftkv.server.monitors.history import ARCHIVE_NAME
 from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
-    CORRUPT_SNAPSHOT,
-    DISK_REPLACEMENTS,
+    CORRUPT_SNAPSHOT_FAULT,
+    DISK_REPLACEMENT_FAULTS,
+    GRAY_FAILURE_TRIALS,
     GRAY_FAULTS,
     LOG_TAIL_FAULTS,
-    MEMBER_CHANGE,
-    MINORITY_READS,
-    SLOW_MEMBER,
-    TRIALS,
+    MEMBER_CHANGE_FAULT,
+    MINORITY_READS_FAULT,
+    SLOW_MEMBER_TRIAL,
 )
 from raftkv.sim.history.plan import HISTORY_FAULTS, TRANSIENT_FAULTS
 from raftkv.sim.world.internals import running_loop
@@ -94,17 +94,17 @@ PROBES = (
         for kind in (
             *FAULTS,
             *GRAY_FAULTS,
-            *DISK_REPLACEMENTS,
+            *DISK_REPLACEMENT_FAULTS,
             *LOG_TAIL_FAULTS,
             BOOTSTRAP_FAULT,
-            MEMBER_CHANGE,
-            CORRUPT_SNAPSHOT,
-            MINORITY_READS,
+            MEMBER_CHANGE_FAULT,
+            CORRUPT_SNAPSHOT_FAULT,
+            MINORITY_READS_FAULT,
         )
     ),
     *("fault compact", "fault stale_leader", "fault strike_in_slice", "fault tight_disk"),
     *("crash between slices", "snapshot requested between slices"),
-    *(f"trial {kind}" for kind in (*TRIALS, SLOW_MEMBER)),
+    *(f"trial {kind}" for kind in (*GRAY_FAILURE_TRIALS, SLOW_MEMBER_TRIAL)),
     *sorted(LOGGED_PROBES),
     *(f"{request} answered" for request in ("change of members", "compaction", "snapshot", "transfer")),
     *(f"{request} refused" for request in ("change of members", "compaction", "snapshot", "transfer")),
@@ -211,7 +211,7 @@ def redirect_logs_to_trace(world: SimWorld) -> AbstractContextManager[None]:
             world.trace(" ".join([f"{name}: {event}", *(f"{key}={value}" for key, value in values.items())]))
             if event in LOGGED_PROBES:
                 world.probes[event] += 1
-            if event == TASK_FAILED and (error := sys.exception()) is not None:
+            if event == TASK_FAILED_MESSAGE and (error := sys.exception()) is not None:
                 # A real node would continue, but a failed task is a bug.
                 world.fail(error)
         raise DropEvent

@@ -23,11 +23,11 @@ from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 
 # With ``history=None``, one in this many single-group seeds runs a ``HistorySimulation``.
-HISTORY_EVERY = 8
+HISTORY_SEED_INTERVAL = 8
 
 # One in this many two-group seeds runs an ``InitialShardingSimulation``, which lists keys on lagging nodes
 # while the store is first sharded.
-FIRST_SHARDING_EVERY = 4
+INITIAL_SHARDING_SEED_INTERVAL = 4
 
 # Seeds are sent to the processes in chunks, which are kept small to balance the load.
 _MAX_CHUNK_SEEDS = 16
@@ -96,10 +96,10 @@ def play(
 def _create_simulation(
     seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None
 ) -> AnySimulation:
-    is_history_seed = groups == 1 and seed % HISTORY_EVERY == HISTORY_EVERY - 1
+    is_history_seed = groups == 1 and seed % HISTORY_SEED_INTERVAL == HISTORY_SEED_INTERVAL - 1
     if history or (history is None and is_history_seed):
         return HistorySimulation(seed, only, consensus)
-    if groups == 2 and seed % FIRST_SHARDING_EVERY == FIRST_SHARDING_EVERY - 1:
+    if groups == 2 and seed % INITIAL_SHARDING_SEED_INTERVAL == INITIAL_SHARDING_SEED_INTERVAL - 1:
         return InitialShardingSimulation(seed, groups, only, consensus)
     if groups == 1:
         return Simulation(seed, only, consensus)
@@ -130,7 +130,7 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
         virtual_ms=sim.world.now_ms,
         outcomes=sim.clients.outcomes,
         node_count=sum(cluster.plan.size for cluster in sim.groups),
-        faults=tuple(fault for cluster in sim.groups for fault in cluster.faults.injected),
+        faults=tuple(fault for cluster in sim.groups for fault in cluster.faults.attempted_faults),
         probes=sim.world.probes,
         trace=sim.world.trace_tail + traceback_text,
     )
@@ -146,8 +146,8 @@ def record_story(
     world.is_story_detailed = True
     failure = play_and_report(sim).failure or ""
     # As in a sequence diagram, each participant gets a lane.
-    lanes = sorted({name for step in world.story_steps for name in (step.node, *step.others) if name})
-    return Story(f"Seed {sim.seed}", lanes, world.story_steps, failure=failure, end_ms=round(world.now_ms))
+    lanes = sorted({name for step in world.story_events for name in (step.node, *step.others) if name})
+    return Story(f"Seed {sim.seed}", lanes, world.story_events, failure=failure, end_ms=round(world.now_ms))
 
 
 def play_seeds(

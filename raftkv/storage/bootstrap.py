@@ -39,35 +39,35 @@ from raftkv.storage.datadir import LOCK_NAME
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import (
     IDENTITY_NAME,
-    ClusterSeedData,
     NodeIdentity,
+    SeedDataMetadata,
     format_member_replacement_advice,
     random_id,
     read_identity,
     write_identity,
 )
 from raftkv.storage.manifest import MANIFEST_NAME, try_read_manifest
-from raftkv.storage.recovery import NO_HARD_STATE, WalRecovery
+from raftkv.storage.recovery import NO_HARD_STATE, WalRecoveryState
 from raftkv.storage.segment import (
     EXIT_CONFIG,
     EXIT_CORRUPT,
     EXIT_UNUSABLE,
     CorruptionError,
     FileOwner,
-    checked_segment_paths,
+    consecutive_segment_paths,
     parse_segment_names,
     translate_disk_errors,
 )
 from raftkv.storage.snapshot_files import SnapshotStore
-from raftkv.storage.startup import recover_complete_log
+from raftkv.storage.startup import recover_and_check_truncation
 from raftkv.storage.wal import SEGMENT_BYTES, Wal
 
-SEED_DATA_NAME = "restored"
+SEED_DIRECTORY_NAME = "restored"
 
 # A directory that contains only these names counts as empty.
 _IGNORED_NAMES = frozenset({LOCK_NAME, "lost+found"})
 # The seed data's file header needs a cluster id, but is written before the cluster exists.
-_NO_CLUSTER = "0" * 16
+_PLACEHOLDER_CLUSTER_ID = "0" * 16
 # The incarnation number that creating the log uses. Only a higher number shows that a member has run.
 _LOG_CREATION_INCARNATION = 1
 
@@ -94,7 +94,7 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
     """
     identity = read_checked_identity(files, directory, node_id)
     if identity is None:
-        _check_directory_unused(files, directory)
+        _check_no_orphaned_data(files, directory)
     elif identity.node_id == node_id:
         return identity
     elif identity.cluster_id:
@@ -130,15 +130,18 @@ def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -
     return identity
 
 
-def _check_directory_unused(files: FileSystem, directory: Path) -> None:
+def _check_no_orphaned_data(files: FileSystem, directory: Path) -> None:
     """Raise ``FatalNodeError`` if a directory without an identity file has seed data, a log or snapshots."""
     names = _list_directory(files, directory)
-    if SEED_DATA_NAME in names:
+    if SEED_DIRECTORY_NAME in names:
         raise FatalNodeError(
             f"{directory}: raftkv restore did not finish. Empty the directory and run it again",
             EXIT_CORRUPT,
         )
-    if checked_segment_paths(directory, names) or SnapshotStore(files, directory, owner=None).list_paths():
+    if (
+        consecutive_segment_paths(directory, names)
+        or SnapshotStore(files, directory, owner=None).list_paths()
+    ):
         raise FatalNodeError(
             f"{directory}: there is a log, but no {IDENTITY_NAME} file. If an older release wrote it, start "
             "that release, take a backup with raftkv backup, and restore it with this release",
@@ -174,7 +177,7 @@ def write_seed_data(
 
     Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails. Errors from ``chunks`` propagate.
     """
-    seed_directory = directory / SEED_DATA_NAME
+    seed_directory = directory / SEED_DIRECTORY_NAME
     with translate_disk_errors(seed_directory, "creating the directory"):
         files.make_directory(seed_directory)
     digest = hashlib.sha256(f"{last_entry.index} {last_entry.term} {last_entry.time_ms}\n".encode())
@@ -185,9 +188,11 @@ def write_seed_data(
             yield chunk
 
     _write_snapshot(
-        SnapshotStore(files, seed_directory, FileOwner(_NO_CLUSTER, node_id)), last_entry, hash_chunks()
+        SnapshotStore(files, seed_directory, FileOwner(_PLACEHOLDER_CLUSTER_ID, node_id)),
+        last_entry,
+        hash_chunks(),
     )
-    seed_data = ClusterSeedData(digest.hexdigest(), last_entry, cluster_ids, min_revision)
+    seed_data = SeedDataMetadata(digest.hexdigest(), last_entry, cluster_ids, min_revision)
     identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
     write_identity(files, directory, identity)
     return identity
@@ -220,19 +225,19 @@ def initialize_log(
     names = _list_directory(files, directory)
     manifest_paths = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
     _remove_durably(
-        files, [*manifest_paths, *checked_segment_paths(directory, names), *snapshots.list_paths()]
+        files, [*manifest_paths, *consecutive_segment_paths(directory, names), *snapshots.list_paths()]
     )
 
     # Install the seed data as a snapshot. Without initial entries, the peers send all the data instead.
     seed_data = identity.starting_data if initial_state.entries else None
     snapshot_meta = NO_SNAPSHOT if seed_data is None else seed_data.last
     if seed_data is not None:
-        seed_snapshots = SnapshotStore(files, directory / SEED_DATA_NAME, owner=None)
+        seed_snapshots = SnapshotStore(files, directory / SEED_DIRECTORY_NAME, owner=None)
         with seed_snapshots.open(snapshot_meta) as reader:
             _write_snapshot(snapshots, snapshot_meta, convert(reader))
 
     # Given an empty recovery state, this creates a new log.
-    wal = Wal.resume(files, directory, member_identity.file_owner, WalRecovery(), SEGMENT_BYTES)
+    wal = Wal.open_for_append(files, directory, member_identity.file_owner, WalRecoveryState(), SEGMENT_BYTES)
     try:
         if initial_state.entries:
             wal.append_and_sync([_build_initial_write(snapshot_meta, initial_state)])
@@ -242,7 +247,7 @@ def initialize_log(
     # Writing the identity is the commit point. Only then can the seed data be deleted.
     write_identity(files, directory, member_identity)
     if identity.starting_data is not None:
-        _remove_durably(files, SnapshotStore(files, directory / SEED_DATA_NAME, owner=None).list_paths())
+        _remove_durably(files, SnapshotStore(files, directory / SEED_DIRECTORY_NAME, owner=None).list_paths())
     return member_identity
 
 
@@ -260,12 +265,12 @@ def has_empty_log(
     ):
         return False
     try:
-        recovery, _ = recover_complete_log(files, directory, identity.file_owner)
+        recovery, _ = recover_and_check_truncation(files, directory, identity.file_owner)
     except CorruptionError:
         # Startup will repair or report the corruption.
         return False
     log = recovery.log
-    has_stored_entries = log.summary.tail.index > 0
+    has_stored_entries = log.term_tracker.tail.index > 0
     has_lost_entries = log.log_end_before_repair is not NOTHING_LOST
     if has_stored_entries or has_lost_entries:
         return False

@@ -12,7 +12,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
 from raftkv.storage.segment import EXIT_CORRUPT, translate_disk_errors
 
-CONFLICT_NAME = "CLUSTER_CONFLICT"
+CONFLICT_MARKER_NAME = "CLUSTER_CONFLICT"
 
 
 def write_conflict_marker(files: FileSystem, directory: Path, other_cluster: str) -> FatalNodeError:
@@ -23,7 +23,7 @@ def write_conflict_marker(files: FileSystem, directory: Path, other_cluster: str
     """
     message = _format_conflict_message(directory, other_cluster)
     try:
-        with closing(files.create(directory / CONFLICT_NAME)) as file:
+        with closing(files.create(directory / CONFLICT_MARKER_NAME)) as file:
             # Sync the directory entry first, because a full disk may have no space for the text.
             files.sync_directory(directory)
             file.append(f"{other_cluster}\n".encode())
@@ -36,11 +36,11 @@ def write_conflict_marker(files: FileSystem, directory: Path, other_cluster: str
 def check_no_conflict_marker(files: FileSystem, directory: Path) -> None:
     """Raise ``FatalNodeError`` if ``directory`` has the marker (exit code 65) or can't be listed (73, 74)."""
     with translate_disk_errors(directory, "listing the directory"):
-        if CONFLICT_NAME not in files.list_directory(directory):
+        if CONFLICT_MARKER_NAME not in files.list_directory(directory):
             return
     other_cluster = ""
     with suppress(OSError):
-        other_cluster = files.read(directory / CONFLICT_NAME).decode(errors="replace").strip()
+        other_cluster = files.read(directory / CONFLICT_MARKER_NAME).decode(errors="replace").strip()
     raise FatalNodeError(
         _format_conflict_message(directory, other_cluster or "another cluster"), EXIT_CORRUPT
     )
@@ -54,5 +54,5 @@ def _format_conflict_message(directory: Path, other_cluster: str) -> str:
         "If its former data still exists, mount that disk or correct --data-dir. "
         "Otherwise, to rejoin, start it with an empty --data-dir, and add --join URL --add-self with the URL "
         "of another member. If the others have no quorum, see raftkv recover --help. "
-        f"To keep the new cluster instead, delete {directory / CONFLICT_NAME} and start the node again"
+        f"To keep the new cluster instead, delete {directory / CONFLICT_MARKER_NAME} and start the node again"
     )

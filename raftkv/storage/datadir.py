@@ -21,7 +21,7 @@ _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 _DISK_SHARE_DIVISOR = 32
 _MAX_RESERVE_BYTES = 32 << 20
 # The reserve is split into several files, so that it can be released in steps.
-_RESERVE_FILES = 8
+_MAX_RESERVE_FILES = 8
 _MIN_FILE_BYTES = 8192
 # Space that startup may need for files other than the log.
 _STARTUP_BYTES = 64 << 10
@@ -43,7 +43,7 @@ class DiskSpaceReserve:
         with suppress(OSError):
             usage = self._files.disk_usage(self._directory)
             reserve_bytes = min(_MAX_RESERVE_BYTES, usage.total_bytes // _DISK_SHARE_DIVISOR)
-            file_bytes = max(_MIN_FILE_BYTES, reserve_bytes // _RESERVE_FILES)
+            file_bytes = max(_MIN_FILE_BYTES, reserve_bytes // _MAX_RESERVE_FILES)
             existing_names = self._list_files()
             # Allocate only if more than the reserve's own size would remain free.
             if usage.free_bytes > 2 * reserve_bytes:
@@ -74,7 +74,7 @@ class DiskSpaceReserve:
                 return True
         return False
 
-    def ensure_startup_space(self) -> None:
+    def release_for_startup_if_needed(self) -> None:
         """Release a reserve file if there is too little space for the small files written at startup."""
         with suppress(OSError):
             if self._files.disk_usage(self._directory).free_bytes < _STARTUP_BYTES:
@@ -97,7 +97,7 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
         # Fail now if the directory can't be listed. Otherwise it would look empty.
         files.list_directory(path)
         lock = files.lock(path / LOCK_NAME)
-        DiskSpaceReserve(files, path).ensure_startup_space()
+        DiskSpaceReserve(files, path).release_for_startup_if_needed()
         return lock
     except LockHeldError as error:
         raise _directory_in_use_error(path, error) from None

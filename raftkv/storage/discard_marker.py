@@ -13,7 +13,7 @@ from pathlib import Path
 from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.segment import CorruptionError, parse_segment_names, translate_disk_errors
 
-DISCARDING_NAME = "DISCARDING"
+DISCARD_MARKER_NAME = "DISCARDING"
 
 
 class DiscardedLogError(CorruptionError):
@@ -25,7 +25,7 @@ class DiscardedLogError(CorruptionError):
         return f"{self.path}: the earlier log was discarded because the disk was full"
 
 
-class DiscardMarker:
+class LogDiscardMarker:
     """A data directory's ``DISCARDING`` file.
 
     All methods raise ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
@@ -34,11 +34,11 @@ class DiscardMarker:
     def __init__(self, files: FileSystem, directory: Path) -> None:
         self._files = files
         self._directory = directory
-        self._path = directory / DISCARDING_NAME
+        self._path = directory / DISCARD_MARKER_NAME
 
     def exists(self) -> bool:
         with translate_disk_errors(self._directory, "listing the directory"):
-            return DISCARDING_NAME in self._files.list_directory(self._directory)
+            return DISCARD_MARKER_NAME in self._files.list_directory(self._directory)
 
     def create(self) -> None:
         """Create the marker durably. Do nothing if the disk is too full even for an empty file."""
@@ -53,7 +53,7 @@ class DiscardMarker:
     def remove(self) -> None:
         """Remove the marker, if it exists."""
         if self.exists():
-            self._remove_durably(DISCARDING_NAME)
+            self._remove_durably(DISCARD_MARKER_NAME)
 
     def remove_all_but_last_segment(self) -> None:
         """Remove all log segment files except the last, which holds the term, the vote and the log's end."""

@@ -8,7 +8,7 @@ The simulator replaces both classes. The writer thread works as follows:
   waking the caller's event loop costs more than running them.
 - A full disk is not a failure. The thread waits for space, which looks like a hung disk to the caller. While
   waiting, it removes obsolete segments, even if their removal was queued behind the blocked writes.
-- The thread also waits while the log is at its size limit (``limit_size``), which keeps space free for a
+- The thread also waits while the log is at its size limit (``limit_appended_bytes``), which keeps space free for a
   snapshot.
 - Any other failure is fatal. It is reported once, no operation completes after it, and nothing is retried.
 - The queue is unbounded, because ``write`` must not block. The consensus layer limits how much data can be
@@ -37,10 +37,10 @@ from raftkv.storage.files import DiskUsage, LockHeldError, ReadableFile, is_out_
 from raftkv.storage.wal import Wal
 
 # A batch takes no further writes once it has this much entry data.
-MAX_GROUP_BYTES = 8 << 20
+MAX_BATCH_BYTES = 8 << 20
 CLOSE_TIMEOUT_S = 5.0
 # The retry interval while the disk is full or the log is at its size limit.
-_FULL_RETRY_S = 0.2
+_NO_SPACE_RETRY_INTERVAL_S = 0.2
 # Blocks are zero-filled in advance only for appends up to this size. For larger appends, writing each block
 # twice would cost more than it saves.
 _SMALL_APPEND_BYTES = 16 << 10
@@ -51,11 +51,11 @@ _EVICTION_STEP_BYTES = 1 << 20
 _MAX_PID_BYTES = 32
 _Callback = Callable[[], None]
 # A write, or the log index through which to remove segments.
-_Operation = StorageWrite | Index
+_WriteOrRemovalIndex = StorageWrite | Index
 
 
 @dataclass(slots=True)
-class DiskStatistics:
+class WalWriterStatistics:
     """Statistics of the writer thread since startup. Durations are in seconds, and cover only fdatasync."""
 
     completed_writes: int = 0
@@ -63,18 +63,18 @@ class DiskStatistics:
     fsyncs: int = 0
     # Total bytes appended to the log by completed writes. Removing segments doesn't reduce it.
     appended_bytes: int = 0
-    last_fsync_s: float = 0.0
+    last_fsync_duration_s: float = 0.0
     # 0 if no fsync is in progress.
-    running_fsync_s: float = 0.0
+    current_fsync_elapsed_s: float = 0.0
     consecutive_slow_fsyncs: int = 0
-    since_fsync_s: float = 0.0
+    time_since_fsync_s: float = 0.0
     slowest_fsync_s: float = 0.0
     total_fsync_s: float = 0.0
     # Whether a fatal error has stopped the thread.
     failed: bool = False
     # Whether writes are waiting, either for disk space or for a higher size limit.
     is_full: bool = False
-    # The size of the entry data in the batch that is blocked by ``limit_size``, or 0.
+    # The size of the entry data in the batch that is blocked by ``limit_appended_bytes``, or 0.
     blocked_batch_bytes: int = 0
 
 
@@ -87,10 +87,10 @@ class WalWriterThread:
     def __init__(
         self,
         wal: Wal,
-        post: Callable[[_Callback], object],
+        post_to_caller: Callable[[_Callback], object],
         on_failure: Callable[[BaseException], None],
         *,
-        max_group_bytes: int = MAX_GROUP_BYTES,
+        max_batch_bytes: int = MAX_BATCH_BYTES,
         on_fsync: Callable[[float], None] = lambda seconds: None,
         slow_fsync_ms: float = float("inf"),
         on_slow_fsync: Callable[[float], object] = lambda ms: None,
@@ -115,20 +115,20 @@ class WalWriterThread:
         self._removable_through_index = Index(0)
         # Segments up to this index are removed even though no snapshot covers them (``discard_through``).
         self._discarded_through_index = Index(0)
-        # Set by ``limit_size``.
+        # Set by ``limit_appended_bytes``.
         self._max_appended_bytes = float("inf")
         self._closing = threading.Event()
         wal.wait_for_space = self._free_or_wait_for_space
-        self._post_to_caller = post
+        self._post_to_caller = post_to_caller
         self._on_failure = on_failure
-        self._max_group_bytes = max_group_bytes
+        self._max_batch_bytes = max_batch_bytes
         self._on_fsync = on_fsync
         self._slow_fsync_ms = slow_fsync_ms
         self._on_slow_fsync = on_slow_fsync
         # None stops the thread. SimpleQueue, which is written in C, wakes a thread in under a microsecond.
-        self._queue: SimpleQueue[tuple[_Operation, _Callback] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[_WriteOrRemovalIndex, _Callback] | None] = SimpleQueue()
         self._closed = False
-        self._statistics = DiskStatistics()
+        self._statistics = WalWriterStatistics()
         # When the fsync in progress started; infinity if there is none.
         self._syncing_since_s = float("inf")
         self._synced_at_s = perf_counter()
@@ -157,7 +157,7 @@ class WalWriterThread:
         """Remove the segments that end at or before ``index``, even though no snapshot covers them.
 
         This is the last resort on a full disk. Unlike ``finalize_and_remove_through``, it doesn't wait for
-        blocked writes. No more entries are written until ``limit_size`` is called.
+        blocked writes. No more entries are written until ``limit_appended_bytes`` is called.
         """
         self._max_appended_bytes = 0
         self._discarded_through_index = index
@@ -168,7 +168,7 @@ class WalWriterThread:
         """Queue an empty removal. After each removal, the thread also deletes any discarded segments."""
         self.finalize_and_remove_through(Index(0), lambda: None)
 
-    def limit_size(self, max_bytes: float) -> None:
+    def limit_appended_bytes(self, max_bytes: float) -> None:
         """Hold back writes whose entries would raise the ``appended_bytes`` statistic above ``max_bytes``.
 
         The limit is cumulative: after 70 MB of appends since startup, a limit of 100 MB allows 30 MB more,
@@ -191,13 +191,13 @@ class WalWriterThread:
         if not self._thread.is_alive():
             self._wal.close()
 
-    def statistics(self) -> DiskStatistics:
+    def statistics(self) -> WalWriterStatistics:
         now_s = perf_counter()
         return replace(
             self._statistics,
             queued_operations=self._queue.qsize(),
-            running_fsync_s=max(0.0, now_s - self._syncing_since_s),
-            since_fsync_s=now_s - self._synced_at_s,
+            current_fsync_elapsed_s=max(0.0, now_s - self._syncing_since_s),
+            time_since_fsync_s=now_s - self._synced_at_s,
         )
 
     def _run(self) -> None:
@@ -235,7 +235,7 @@ class WalWriterThread:
             self._statistics.is_full = True
             self._statistics.blocked_batch_bytes = entry_bytes
             self._wal.remove_segments_through(self._removable_through_index)
-            if self._closing.wait(_FULL_RETRY_S):
+            if self._closing.wait(_NO_SPACE_RETRY_INTERVAL_S):
                 return False
         self._statistics.blocked_batch_bytes = 0
         return True
@@ -249,7 +249,7 @@ class WalWriterThread:
         freed_space = (
             self._release_reserve() or self._wal.remove_segments_through(self._removable_through_index) > 0
         )
-        return freed_space or not self._closing.wait(_FULL_RETRY_S)
+        return freed_space or not self._closing.wait(_NO_SPACE_RETRY_INTERVAL_S)
 
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
         """Wait for an operation, then dequeue writes up to ``max_batch_bytes`` or the first removal.
@@ -272,7 +272,7 @@ class WalWriterThread:
                 break
             writes.append(operation)
             entry_bytes += sum([len(entry.data) for entry in operation.entries])
-            if entry_bytes >= self._max_group_bytes or queue.empty():
+            if entry_bytes >= self._max_batch_bytes or queue.empty():
                 break
         keep_running = item is not None
         return writes, entry_bytes, callbacks, removal_index, keep_running
@@ -292,7 +292,7 @@ class WalWriterThread:
         statistics.consecutive_slow_fsyncs = statistics.consecutive_slow_fsyncs + 1 if is_slow else 0
         statistics.fsyncs += 1
         statistics.appended_bytes += size_bytes
-        statistics.last_fsync_s = duration_s
+        statistics.last_fsync_duration_s = duration_s
         statistics.slowest_fsync_s = max(statistics.slowest_fsync_s, duration_s)
         statistics.total_fsync_s += duration_s
         self._on_fsync(duration_s)
@@ -351,11 +351,11 @@ class OsAppendFile:
         "_zeroed_end",
     )
 
-    def __init__(self, path: Path, ahead_bytes: int = 0, *, is_new: bool = True) -> None:
+    def __init__(self, path: Path, preallocate_bytes: int = 0, *, is_new: bool = True) -> None:
         flags = os.O_CREAT | os.O_TRUNC if is_new else 0
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
         # How far to preallocate beyond the data; 0 disables preallocation.
-        self._preallocate_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
+        self._preallocate_bytes = preallocate_bytes if hasattr(os, "posix_fallocate") else 0
         self._data_end = 0
         self._allocated_end = 0
         # The minimum file size, as set by ``resize``; 0 if that was never called.
@@ -570,10 +570,10 @@ class OsFileSystem:
             with suppress(OSError), path.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    def create(self, path: Path, *, ahead_bytes: int = 0) -> OsAppendFile:
-        return OsAppendFile(path, ahead_bytes)
+    def create(self, path: Path, *, preallocate_bytes: int = 0) -> OsAppendFile:
+        return OsAppendFile(path, preallocate_bytes)
 
-    def rewrite(self, path: Path, data: bytes) -> OsAppendFile:
+    def open_and_overwrite(self, path: Path, data: bytes) -> OsAppendFile:
         file = OsAppendFile(path, is_new=False)
         try:
             file.append(data)

@@ -86,9 +86,9 @@ class FileLock(Protocol):
 class LockHeldError(Exception):
     """Another process holds the lock. ``owner_pid`` is read from the lock file, and is "" if unknown."""
 
-    def __init__(self, owner: str) -> None:
-        super().__init__(owner)
-        self.owner_pid = owner
+    def __init__(self, owner_pid: str) -> None:
+        super().__init__(owner_pid)
+        self.owner_pid = owner_pid
 
 
 class FileSystem(Protocol):
@@ -121,7 +121,7 @@ class FileSystem(Protocol):
         """Evict the file's synced data from the page cache, if supported, so that reads hit the disk."""
         ...
 
-    def create(self, path: Path, *, ahead_bytes: int = 0) -> AppendFile:
+    def create(self, path: Path, *, preallocate_bytes: int = 0) -> AppendFile:
         """Create an empty file, or truncate an existing one. The file can be renamed while it is open.
 
         Up to ``preallocate_bytes`` may be preallocated beyond the data. That space reads as trailing zeros
@@ -129,7 +129,7 @@ class FileSystem(Protocol):
         """
         ...
 
-    def rewrite(self, path: Path, data: bytes) -> AppendFile:
+    def open_and_overwrite(self, path: Path, data: bytes) -> AppendFile:
         """Overwrite the start of an existing file with ``data``, and return the open file.
 
         Appends continue right after ``data``. Overwriting needs no free space, and doesn't truncate the file.

@@ -36,11 +36,11 @@ from raftkv.storage.segment import (
 
 IDENTITY_NAME = "IDENTITY"
 _VERSION = 1
-_ID = re.compile(r"[0-9a-f]{16}")
+_HEX_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterSeedData:
+class SeedDataMetadata:
     """Describes the *seed data*: the snapshot that ``raftkv restore`` prepared for a new cluster.
 
     All initial members must have the same data.
@@ -71,12 +71,12 @@ class NodeIdentity:
     runs: Mapping[int, str] = field(default_factory=dict)
     """The random id of each known incarnation in this cluster, keyed and ordered by its number."""
     # The seed data from a restore, until the node has joined a cluster.
-    starting_data: ClusterSeedData | None = None
+    starting_data: SeedDataMetadata | None = None
 
     def __post_init__(self) -> None:
         cluster_ids = (self.cluster_id,) if self.cluster_id else ()
         for hex_id in (self.directory, *cluster_ids, *self.runs.values()):
-            if _ID.fullmatch(hex_id) is None:
+            if _HEX_ID_PATTERN.fullmatch(hex_id) is None:
                 raise ValueError(f"an id must be 16 hexadecimal digits, got {hex_id!r}")
 
     @property
@@ -189,7 +189,7 @@ def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:
         last_entry = SnapshotMeta(**seed_data["last"])
         cluster_ids = tuple(seed_data["cluster_ids"])
         min_revision = seed_data.get("min_revision", 0)
-        seed_data = ClusterSeedData(seed_data["checksum"], last_entry, cluster_ids, min_revision)
+        seed_data = SeedDataMetadata(seed_data["checksum"], last_entry, cluster_ids, min_revision)
     return NodeIdentity(
         node_id=NodeId(fields["node_id"]),
         directory=fields["directory"],

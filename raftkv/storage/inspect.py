@@ -23,21 +23,21 @@ from raftkv.storage.bootstrap import read_checked_identity
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import read_identity
-from raftkv.storage.manifest import Manifest, TruncatedLogError, check_log_not_truncated, try_read_manifest
+from raftkv.storage.manifest import TruncatedLogError, WalManifest, check_log_not_truncated, try_read_manifest
 from raftkv.storage.record import (
     RecordType,
     UnknownFormatError,
     WalRecord,
     decode_boot_record,
-    decode_commit,
+    decode_commit_record,
     decode_entry,
     decode_hard_state,
     decode_lost_log_end,
-    decode_position,
+    decode_position_record,
 )
-from raftkv.storage.recovery import RecoveredLog, WalRecovery, scan_segments
+from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, scan_segments
 from raftkv.storage.repair import plan_repair
-from raftkv.storage.salvage import NotRepairable
+from raftkv.storage.salvage import UnrepairableLogError
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import CorruptionError, FileOwner, newer_format_error, translate_disk_errors
 from raftkv.storage.snapshot_files import SnapshotStore
@@ -82,7 +82,7 @@ def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDu
             last_scan = scan
             for batch in scan.read_batches():
                 for record in (*batch.records, batch.commit_record):
-                    yield _describe_record(scan.path, batch.number, record)
+                    yield _build_dump_row(scan.path, batch.number, record)
                     if record.type == RecordType.BOOT:
                         incarnation = decode_boot_record(record)
         _check_live_log_not_truncated(files, directory, manifest, last_scan, incarnation)
@@ -91,7 +91,7 @@ def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDu
 def _check_live_log_not_truncated(
     files: FileSystem,
     directory: Path,
-    manifest: Manifest | None,
+    manifest: WalManifest | None,
     last_scan: SegmentScan | None,
     incarnation: int,
 ) -> None:
@@ -107,7 +107,7 @@ def _check_live_log_not_truncated(
             raise
 
 
-def _describe_record(path: Path, batch_number: int, record: WalRecord) -> WalDumpRow:
+def _build_dump_row(path: Path, batch_number: int, record: WalRecord) -> WalDumpRow:
     try:
         if record.type not in _KNOWN_RECORD_TYPES:
             raise UnknownFormatError(f"a record of type {record.type}")
@@ -138,11 +138,11 @@ def _decode_record_fields(
                 "data": entry.data,
             }
         case RecordType.POSITION | RecordType.BOUNDARY:
-            return asdict(decode_position(record))
+            return asdict(decode_position_record(record))
         case RecordType.LOST:
             return decode_lost_log_end(record)._asdict()
         case RecordType.COMMIT:
-            commit = decode_commit(record)
+            commit = decode_commit_record(record)
             return {"records": commit.record_count, "sparse_sectors": commit.sparse_sectors}
 
 
@@ -158,7 +158,7 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
     - ``repairing``: whether the node has yet to get back the entries that it lost to earlier corruption.
     """
     files = files or OsFileSystem()
-    recovery = WalRecovery()
+    recovery = WalRecoveryState()
     # The cluster and node ids from the segment headers; None if no header is readable.
     owner: FileOwner | None = None
     chosen_snapshot: SnapshotMeta | None = None
@@ -217,7 +217,7 @@ def _can_be_repaired(files: FileSystem, directory: Path) -> bool:
         if identity is None or not identity.cluster_id:
             return False
         plan_repair(files, directory, identity)
-    except (NotRepairable, FatalNodeError):
+    except (UnrepairableLogError, FatalNodeError):
         return False
     return True
 

@@ -45,7 +45,7 @@ _LAYOUT = struct.Struct("<8sI8sQQQQ?QQQB64s")
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class WalManifest:
     """Lower and upper bounds on the contents of the WAL."""
 
     # The node's incarnation (a counter of its starts) when it wrote the manifest.
@@ -77,7 +77,7 @@ class TruncatedLogError(CorruptionError):
     )
 
 
-def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -> Manifest:
+def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -> WalManifest:
     """Read the manifest, and check that it has the cluster and node ids in ``owner``, unless that is None.
 
     Raises ``CorruptionError`` if the file is corrupt or missing. Raises ``FatalNodeError`` with exit code 73
@@ -91,14 +91,14 @@ def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -
     check_owner(path, actual_owner, owner or actual_owner)
     incarnation, segment_number, first_index, durable_bytes, is_open, max_term, end_term, end_index = fields
     max_log_end = LogEnd(Term(end_term), Index(end_index))
-    return Manifest(
+    return WalManifest(
         incarnation, segment_number, first_index, durable_bytes, bool(is_open), Term(max_term), max_log_end
     )
 
 
 def try_read_manifest(
     files: FileSystem, directory: Path, owner: FileOwner | None
-) -> tuple[Manifest | None, str]:
+) -> tuple[WalManifest | None, str]:
     """Return ``(manifest, "")``, or ``(None, problem)`` if the manifest is corrupt or missing.
 
     Other errors of ``read_manifest`` propagate.
@@ -109,7 +109,7 @@ def try_read_manifest(
         return None, error.finding
 
 
-def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifest: Manifest) -> None:
+def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifest: WalManifest) -> None:
     """Write the manifest durably. Raises ``OSError``."""
     fields = (
         manifest.incarnation,
@@ -123,7 +123,7 @@ def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifes
     data = encode_file_header(_LAYOUT, _MAGIC, owner, fields)
     path = directory / MANIFEST_NAME
     if MANIFEST_NAME in files.list_directory(directory):
-        with closing(files.rewrite(path, data)) as file:
+        with closing(files.open_and_overwrite(path, data)) as file:
             file.sync()
         return
     # Create the first manifest under a temporary name, so that it appears atomically.
@@ -136,7 +136,7 @@ def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifes
 
 
 def check_log_not_truncated(
-    directory: Path, manifest: Manifest | None, last_scan: SegmentScan | None, incarnation: int
+    directory: Path, manifest: WalManifest | None, last_scan: SegmentScan | None, incarnation: int
 ) -> None:
     """Raise ``TruncatedLogError`` if the end of the log is missing.
 

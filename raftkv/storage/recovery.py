@@ -43,13 +43,13 @@ from raftkv.storage.record import (
     decode_entry,
     decode_hard_state,
     decode_lost_log_end,
-    decode_position,
+    decode_position_record,
 )
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     FileOwner,
     check_owner,
-    checked_segment_paths,
+    consecutive_segment_paths,
     corruption_error,
     decode_segment_header,
     newer_format_error,
@@ -69,7 +69,7 @@ class _TermRun(NamedTuple):
     term: Term
 
 
-class LogSummary:
+class LogTermTracker:
     """Tracks the log's last entry and the term of every entry, without storing the other entries.
 
     Both recovery and ``Wal`` use it to validate new entries. The log's *boundary* is the position just before
@@ -166,30 +166,30 @@ class RecoveredLog:
     # Entries with consecutive indexes.
     entries: list[Entry] = field(default_factory=list)
     # Kept in step with ``boundary`` and ``entries``.
-    summary: LogSummary = field(default_factory=LogSummary, compare=False)
+    term_tracker: LogTermTracker = field(default_factory=LogTermTracker, compare=False)
     # Where the log ended before it lost entries to corruption (``repair.py``). It may have caught up since.
     log_end_before_repair: LogEnd = NOTHING_LOST
 
     @property
     def is_repairing(self) -> bool:
         """Whether entries were lost to corruption, and the log hasn't yet caught up with its former end."""
-        return LogEnd.from_entry(self.summary.tail) < self.log_end_before_repair
+        return LogEnd.from_entry(self.term_tracker.tail) < self.log_end_before_repair
 
     def set_start_position(self, position: SnapshotMeta) -> None:
         """Make the log begin after ``position``, because the earlier segments were removed."""
         self.boundary = position
-        self.summary = LogSummary(position)
+        self.term_tracker = LogTermTracker(position)
 
     def try_append_or_replace(self, entry: Entry) -> bool:
         """Append ``entry``, replacing the log from its index on. Return False if the tracker rejects it."""
-        if not self.summary.try_append_or_replace(entry):
+        if not self.term_tracker.try_append_or_replace(entry):
             return False
         offset = entry.index - self.boundary.index - 1
         if offset < 0:
             # The replaced entry was in a removed segment. For example, the first remaining segment starts
             # after entry 100, and then a new leader replaced entry 98. A snapshot covers the indexes of
             # removed segments, so the new entry 98 can become the boundary.
-            self.boundary = self.summary.last_position
+            self.boundary = self.term_tracker.last_position
             self.entries.clear()
             return True
         del self.entries[offset:]
@@ -198,8 +198,8 @@ class RecoveredLog:
 
     def try_set_boundary(self, boundary: SnapshotMeta) -> bool:
         """Make the log begin after ``boundary``. Return False if the tracker rejects it."""
-        has_boundary_entry = self.summary.term_at(boundary.index) == boundary.term
-        if not self.summary.try_set_boundary(boundary):
+        has_boundary_entry = self.term_tracker.term_at(boundary.index) == boundary.term
+        if not self.term_tracker.try_set_boundary(boundary):
             return False
         if has_boundary_entry:
             del self.entries[: boundary.index - self.boundary.index]
@@ -220,7 +220,7 @@ class SegmentInfo:
 
 
 @dataclass(slots=True)
-class WalRecovery:
+class WalRecoveryState:
     """The state and statistics accumulated while replaying the WAL."""
 
     # How many times this node has started so far.
@@ -277,7 +277,7 @@ class WalRecovery:
 
     def _check_first_index(self, scan: SegmentScan) -> None:
         """Raise ``CorruptionError`` unless the segment begins right after the log replayed so far."""
-        last_index = self.log.summary.last_position.index
+        last_index = self.log.term_tracker.last_position.index
         if scan.header.first_index != last_index + 1:
             problem = (
                 f"begins at index {scan.header.first_index}, but the previous segment ends at {last_index}"
@@ -298,9 +298,9 @@ class WalRecovery:
             elif record.type == RecordType.BOOT:
                 self._apply_boot(path, record, decode_boot_record(record))
             elif record.type == RecordType.POSITION:
-                self._apply_position(path, record, decode_position(record))
+                self._apply_position(path, record, decode_position_record(record))
             elif record.type == RecordType.BOUNDARY:
-                self._apply_boundary(path, record, decode_position(record))
+                self._apply_boundary(path, record, decode_position_record(record))
             else:
                 raise UnknownFormatError(f"a record of type {record.type}")
         except UnknownFormatError as error:
@@ -316,7 +316,7 @@ class WalRecovery:
         self.incarnation = incarnation
 
     def _apply_boundary(self, path: Path, record: WalRecord, boundary: SnapshotMeta) -> None:
-        finalized_index = self.log.summary.finalized_index
+        finalized_index = self.log.term_tracker.finalized_index
         if not self.log.try_set_boundary(boundary):
             problem = (
                 f"a boundary at {boundary.index}@{boundary.term} "
@@ -325,7 +325,7 @@ class WalRecovery:
             raise corruption_error(path, record.offset, problem)
 
     def _apply_entry(self, path: Path, record: WalRecord, entry: Entry) -> None:
-        previous_tail = self.log.summary.tail
+        previous_tail = self.log.term_tracker.tail
         if not self.log.try_append_or_replace(entry):
             problem = f"entry {entry.index} comes after entry {previous_tail.index}"
             raise corruption_error(path, record.offset, problem)
@@ -337,7 +337,7 @@ class WalRecovery:
 
     def _apply_position(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:
         """Replay a POSITION record, which says where the log ended before the current segment."""
-        last_position = self.log.summary.last_position
+        last_position = self.log.term_tracker.last_position
         if self.awaits_start_position:
             self.log.set_start_position(position)
         elif last_position != position:
@@ -355,7 +355,7 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
     All segments must have the cluster and node ids in ``owner`` or, if that is None, those of the first
     segment.
     """
-    paths = checked_segment_paths(directory, files.list_directory(directory))
+    paths = consecutive_segment_paths(directory, files.list_directory(directory))
     expected_batch_number: int | None = None
     for path in paths:
         data = files.read(path)
@@ -373,13 +373,13 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
         expected_batch_number = scan.next_batch_number
 
 
-def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecovery:
+def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecoveryState:
     """Replay all segments in ``directory``, and return the recovered state.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 for another
     node's files.
     """
-    recovery = WalRecovery()
+    recovery = WalRecoveryState()
     gc_was_enabled = gc.isenabled()
     # Recovery creates no reference cycles, and the garbage collector would take a fifth of its run time.
     gc.disable()

@@ -48,9 +48,9 @@ from raftkv.errors import FatalNodeError
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity
-from raftkv.storage.manifest import Manifest, TruncatedLogError, check_log_not_truncated, try_read_manifest
-from raftkv.storage.recovery import WalRecovery
-from raftkv.storage.salvage import LogFragment, NotRepairable, read_log_fragments
+from raftkv.storage.manifest import TruncatedLogError, WalManifest, check_log_not_truncated, try_read_manifest
+from raftkv.storage.recovery import WalRecoveryState
+from raftkv.storage.salvage import LogFragment, UnrepairableLogError, read_log_fragments
 from raftkv.storage.segment import (
     EXIT_UNUSABLE,
     NO_SPACE_ADVICE,
@@ -95,7 +95,7 @@ class RepairPlan:
         return self.retained_log_end < self.log_end_before_repair
 
 
-class _OldLogBounds(NamedTuple):
+class _OldLogUpperBounds(NamedTuple):
     # The latest term in which the node may have voted.
     max_term: Term
     # The last entry that the node may have acknowledged.
@@ -111,12 +111,14 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
     with translate_disk_errors(directory, "reading the log"):
         fragments = read_log_fragments(files, directory, identity.file_owner)
     manifest, _ = try_read_manifest(files, directory, identity.file_owner)
-    bounds = _find_old_log_bounds(directory, identity, manifest, fragments[-1])
+    bounds = _find_old_log_upper_bounds(directory, identity, manifest, fragments[-1])
     snapshots = SnapshotStore(files, directory, identity.file_owner)
     snapshot, encoded_membership = _find_newest_intact_snapshot(snapshots)
     incarnations = [manifest.incarnation if manifest else 0]
     incarnations += [fragment.incarnation or 0 for fragment in fragments]
-    continuations = [entries for fragment in fragments if (entries := fragment.entries_continuing(snapshot))]
+    continuations = [
+        entries for fragment in fragments if (entries := fragment.entries_after_snapshot(snapshot))
+    ]
     # ``LogEnd`` compares by term and then by index, so the maximum is the most up-to-date continuation.
     newest_entries = max(continuations, key=lambda entries: LogEnd.from_entry(entries[-1]), default=())
     plan = RepairPlan(
@@ -129,13 +131,13 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
     if plan.needs_entries_from_peers and not _has_other_voters(
         identity, fragments, snapshot, encoded_membership
     ):
-        raise NotRepairable("there is no other voter from which this node could get the lost entries")
+        raise UnrepairableLogError("there is no other voter from which this node could get the lost entries")
     return plan
 
 
-def _find_old_log_bounds(
-    directory: Path, identity: NodeIdentity, manifest: Manifest | None, last_fragment: LogFragment
-) -> _OldLogBounds:
+def _find_old_log_upper_bounds(
+    directory: Path, identity: NodeIdentity, manifest: WalManifest | None, last_fragment: LogFragment
+) -> _OldLogUpperBounds:
     """Return upper bounds on the node's votes and acknowledgements, or raise ``UnrepairableLogError``.
 
     A log or manifest with a lower incarnation number than ``identity`` is an outdated copy, so its bounds
@@ -149,20 +151,22 @@ def _find_old_log_bounds(
     if hard_state is not None and not _is_log_truncated(directory, manifest, last_fragment):
         # The end of the log survived, and includes the term and vote (the hard state).
         if last_fragment.incarnation is not None and last_fragment.incarnation < identity.incarnation.number:
-            raise NotRepairable("the log is an older copy")
+            raise UnrepairableLogError("the log is an older copy")
         if last_fragment.tail is None:
             # The last entry is unknown, so assume the highest possible index in this term.
             log_end = max(log_end, LogEnd(term, Index(MAX_NUMBER)))
-        return _OldLogBounds(term, log_end)
+        return _OldLogUpperBounds(term, log_end)
     # The log's final term is unknown, so fall back on the manifest's upper bounds.
     if manifest is None:
-        raise NotRepairable("no intact record after the corruption shows in which terms this node has voted")
+        raise UnrepairableLogError(
+            "no intact record after the corruption shows in which terms this node has voted"
+        )
     if manifest.incarnation < identity.incarnation.number:
-        raise NotRepairable("the manifest is an older copy")
-    return _OldLogBounds(max(term, manifest.max_term), max(log_end, manifest.max_log_end))
+        raise UnrepairableLogError("the manifest is an older copy")
+    return _OldLogUpperBounds(max(term, manifest.max_term), max(log_end, manifest.max_log_end))
 
 
-def _is_log_truncated(directory: Path, manifest: Manifest | None, last_fragment: LogFragment) -> bool:
+def _is_log_truncated(directory: Path, manifest: WalManifest | None, last_fragment: LogFragment) -> bool:
     try:
         check_log_not_truncated(directory, manifest, last_fragment.last_scan, last_fragment.incarnation or 0)
     except TruncatedLogError:
@@ -200,7 +204,7 @@ def _has_other_voters(
     try:
         membership = NO_MEMBERS if encoded_membership is None else decode_membership(encoded_membership)
     except ValueError as error:
-        raise NotRepairable(f"a membership can't be read: {error}") from None
+        raise UnrepairableLogError(f"a membership can't be read: {error}") from None
     # If no membership survived, use the members that the node's identity file lists.
     return any(node != identity.node_id for node in membership.all_voters or identity.contacts)
 
@@ -220,7 +224,7 @@ def execute_repair(
     # A partial snapshot left by a crash may have filled the disk.
     SnapshotStore(files, directory, owner).remove_temporary_files()
     with translate_disk_errors(directory, "repairing the log"):
-        _check_space(files, directory, batch_size_upper_bound(writes) + _SPARE_BYTES)
+        _check_new_log_fits(files, directory, batch_size_upper_bound(writes) + _SPARE_BYTES)
         old_segments = parse_segment_names(files.list_directory(directory))
         recovery = _build_empty_log_state(plan)
         manifest, _ = try_read_manifest(files, directory, owner)
@@ -231,14 +235,14 @@ def execute_repair(
         # Skip one segment number, so that the log counts as corrupt for as long as an old segment remains.
         skipped_number = last_old_number + 1
         first_new_number = skipped_number + 1
-        wal = Wal.resume(
+        wal = Wal.open_for_append(
             files,
             directory,
             owner,
             recovery,
             segment_bytes,
-            repeats_state=True,
-            first_segment=first_new_number,
+            repeats_hard_state=True,
+            first_segment_number=first_new_number,
         )
         # If the disk fills up, don't wait: delete one of the placeholder files that reserve space, and retry.
         wal.wait_for_space = DiskSpaceReserve(files, directory).release_one_file
@@ -254,10 +258,10 @@ def execute_repair(
         files.sync_directory(directory)
 
 
-def _build_empty_log_state(plan: RepairPlan) -> WalRecovery:
+def _build_empty_log_state(plan: RepairPlan) -> WalRecoveryState:
     """Return the state from which ``Wal.open_for_append`` creates an empty log after the plan's snapshot."""
     # ``Wal.open_for_append`` adds 1 to the incarnation, but a repair doesn't count as a node start.
-    recovery = WalRecovery(incarnation=plan.incarnation - 1)
+    recovery = WalRecoveryState(incarnation=plan.incarnation - 1)
     log = recovery.log
     log.hard_state = HardState(plan.term, voted_for=None)
     log.log_end_before_repair = plan.log_end_before_repair
@@ -265,7 +269,7 @@ def _build_empty_log_state(plan: RepairPlan) -> WalRecovery:
     return recovery
 
 
-def _check_space(files: FileSystem, directory: Path, needed_bytes: int) -> None:
+def _check_new_log_fits(files: FileSystem, directory: Path, needed_bytes: int) -> None:
     """Raise ``FatalNodeError`` (exit code 73) unless the whole new log fits on the disk.
 
     A partial log would only use up the remaining space, and every retry would add another partial log.

@@ -31,7 +31,7 @@ from raftkv.storage.record import (
     decode_entry,
     decode_hard_state,
     decode_lost_log_end,
-    decode_position,
+    decode_position_record,
     find_commit_records,
     read_record,
 )
@@ -45,7 +45,7 @@ from raftkv.storage.segment import (
 )
 
 
-class NotRepairable(Exception):
+class UnrepairableLogError(Exception):
     """A repair isn't provably safe, or can't succeed. The message gives the reason as a sentence fragment."""
 
 
@@ -71,7 +71,7 @@ class LogFragment:
         """The last entry or, without entries, the position at which the log ends. None if that is unknown."""
         return self.entries[-1] if self.entries else self.boundary
 
-    def entries_continuing(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
+    def entries_after_snapshot(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
         """Return the entries after ``snapshot``, or none unless they are known to continue it."""
         if not self.entries:
             return ()
@@ -106,15 +106,15 @@ class LogFragment:
                 self.incarnation = decode_boot_record(record)
             case RecordType.BOUNDARY:
                 # A snapshot was installed, and the log restarted after it.
-                self.boundary = decode_position(record)
+                self.boundary = decode_position_record(record)
                 self.entries = []
             case RecordType.POSITION:
                 # A new segment records where the log ended when the segment was created.
-                position = decode_position(record)
+                position = decode_position_record(record)
                 if self.tail is None:
                     self.boundary = position
                 elif LogEnd.from_entry(self.tail) != LogEnd.from_entry(position):
-                    raise NotRepairable(f"intact records disagree about entry {position.index}")
+                    raise UnrepairableLogError(f"intact records disagree about entry {position.index}")
             case _:
                 raise UnknownFormatError(f"a record of type {record.type}")
 
@@ -126,7 +126,7 @@ class LogFragment:
             self.boundary = None
         previous = self.tail
         if previous is not None and (entry.index != previous.index + 1 or entry.term < previous.term):
-            raise NotRepairable(f"intact records disagree about entry {entry.index}")
+            raise UnrepairableLogError(f"intact records disagree about entry {entry.index}")
         self.entries.append(entry)
 
 
@@ -139,7 +139,7 @@ def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> 
     try:
         return _salvage_all_segments(files, directory, owner)
     except UnknownFormatError as error:
-        raise NotRepairable(f"this version can't read {error}") from None
+        raise UnrepairableLogError(f"this version can't read {error}") from None
 
 
 def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
@@ -147,7 +147,7 @@ def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) 
     fragments = [LogFragment()]
     segments = parse_segment_names(files.list_directory(directory))
     if len({number for number, _ in segments}) < len(segments):
-        raise NotRepairable("two segments have the same number")
+        raise UnrepairableLogError("two segments have the same number")
     expected_segment_number: int | None = None
     expected_batch_number: int | None = None
     for number, name in segments:

@@ -45,14 +45,14 @@ from raftkv.storage.record import (
     UnknownFormatError,
     WalRecord,
     count_zero_sectors,
-    decode_commit,
+    decode_commit_record,
     find_commit_records,
     read_record,
 )
-from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, corruption_error, newer_format_error
+from raftkv.storage.segment import FILE_HEADER_BYTES, SegmentHeader, corruption_error, newer_format_error
 
 # The defects that mean that the file ends before the batch does.
-_TRUNCATIONS = (RecordDefect.NO_COMMIT, RecordDefect.HEADER_TRUNCATED, RecordDefect.PAYLOAD_TRUNCATED)
+_TRUNCATION_DEFECTS = (RecordDefect.NO_COMMIT, RecordDefect.HEADER_TRUNCATED, RecordDefect.PAYLOAD_TRUNCATED)
 
 
 class RecordBatch(NamedTuple):
@@ -73,7 +73,7 @@ class SegmentScan:
         # Whether this is the log's last segment. If not, every invalid batch counts as corrupt.
         self.is_last = is_last
         # The end offset of the last complete batch read so far.
-        self.valid_bytes = HEADER_BYTES
+        self.valid_bytes = FILE_HEADER_BYTES
         # The number that the next batch must have. Batches are numbered consecutively.
         self.next_batch_number = header.first_batch_number
         # The defect in the torn batch after ``valid_bytes``, or None if there is no torn batch.
@@ -91,7 +91,7 @@ class SegmentScan:
     def lacks_trailing_zeros(self) -> bool:
         """Whether the file ends within a batch or right after one, instead of with unused space."""
         if self.torn_write_error:
-            return self.torn_write_error.defect in _TRUNCATIONS
+            return self.torn_write_error.defect in _TRUNCATION_DEFECTS
         # Records are aligned, so less than one alignment unit doesn't count as unused space.
         return len(self.data) - self.valid_bytes < ALIGNMENT_BYTES
 
@@ -115,14 +115,14 @@ class SegmentScan:
                     raise corruption_error(self.path, error.offset, error.defect.value) from None
                 self.torn_write_error = error
                 return
-            self._check_commit(record, len(records))
+            self._check_commit_record(record, len(records))
             yield RecordBatch(self.next_batch_number, records, record)
             self.valid_bytes = record.end
             self.next_batch_number += 1
 
-    def _check_commit(self, record: WalRecord, record_count: int) -> None:
+    def _check_commit_record(self, record: WalRecord, record_count: int) -> None:
         try:
-            commit = decode_commit(record)
+            commit = decode_commit_record(record)
         except UnknownFormatError as error:
             raise newer_format_error(self.path, record.offset, str(error)) from None
         if commit.batch_number != self.next_batch_number:
@@ -164,7 +164,7 @@ class SegmentScan:
             # of this segment.
 
         # Rule 2: the file ends early.
-        if error.defect in _TRUNCATIONS:
+        if error.defect in _TRUNCATION_DEFECTS:
             return True
         # Rule 3: invalid header.
         if error.defect is RecordDefect.HEADER_CORRUPT:

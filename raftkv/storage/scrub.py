@@ -22,7 +22,7 @@ from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.manifest import MANIFEST_NAME, read_manifest, try_read_manifest
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
-    HEADER_BYTES,
+    FILE_HEADER_BYTES,
     CorruptionError,
     corruption_error,
     decode_segment_header,
@@ -37,7 +37,7 @@ STEP_BYTES = 64 << 10
 _MEDIA_ERRNOS = (errno.EIO, errno.EBADMSG)
 
 
-class CorruptFile(NamedTuple):
+class CorruptFileReport(NamedTuple):
     """A file that is corrupt or unreadable."""
 
     path: Path
@@ -47,7 +47,7 @@ class CorruptFile(NamedTuple):
 
 def scrub(
     files: FileSystem, snapshots: SnapshotStore, durable_position: tuple[Path, int]
-) -> Iterator[int | CorruptFile]:
+) -> Iterator[int | CorruptFileReport]:
     """Verify all files, yielding the number of bytes checked in each step, and a report per corrupt file.
 
     ``durable_position`` is the active segment's path and its number of synced bytes. Later data may be
@@ -74,11 +74,11 @@ def scrub(
             with translate_disk_errors(path, "reading"):
                 yield from check()
         except CorruptionError as error:
-            yield CorruptFile(path, error.finding)
+            yield CorruptFileReport(path, error.finding)
         except FatalNodeError as error:
             cause = error.__cause__
             if isinstance(cause, OSError) and cause.errno in _MEDIA_ERRNOS:
-                yield CorruptFile(path, f"{path}: can't be read: {cause.strerror}")
+                yield CorruptFileReport(path, f"{path}: can't be read: {cause.strerror}")
             # Ignore files that have been removed since the directory was listed.
             elif not isinstance(cause, FileNotFoundError):
                 raise
@@ -112,7 +112,9 @@ def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Ite
     try:
         file = files.open(next_path)
         try:
-            next_batch_number = decode_segment_header(file.read(HEADER_BYTES), next_path).first_batch_number
+            next_batch_number = decode_segment_header(
+                file.read(FILE_HEADER_BYTES), next_path
+            ).first_batch_number
         finally:
             file.close()
     except (OSError, FatalNodeError):

@@ -26,7 +26,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import is_out_of_space
 
-HEADER_BYTES = 512
+FILE_HEADER_BYTES = 512
 TEMPORARY_SUFFIX = ".tmp"
 
 # Process exit codes for ``FatalNodeError``.
@@ -45,8 +45,8 @@ _MAX_NODE_ID_BYTES = 64
 # The version follows the 8-byte magic.
 _VERSION_OFFSET = 8
 _CRC_BYTES = 4
-CRC_OFFSET = HEADER_BYTES - _CRC_BYTES
-_NAME = re.compile(r"wal-(\d{10})-(\d{20})\.log")
+CRC_OFFSET = FILE_HEADER_BYTES - _CRC_BYTES
+_SEGMENT_NAME_PATTERN = re.compile(r"wal-(\d{10})-(\d{20})\.log")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ def decode_file_header(
     Raises ``make_error(path, offset, problem)`` for corruption, or ``FatalNodeError`` (exit code 78) for an
     older or newer format.
     """
-    if len(data) < HEADER_BYTES:
+    if len(data) < FILE_HEADER_BYTES:
         raise make_error(path, len(data), "the file ends within its header")
     if google_crc32c.value(data[:CRC_OFFSET]) != struct.unpack_from("<I", data, CRC_OFFSET)[0]:
         raise make_error(path, 0, "the file's header doesn't match its checksum")
@@ -173,10 +173,10 @@ def check_owner(path: Path, actual: FileOwner, expected: FileOwner) -> None:
 
 def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
     """Return the (number, name) of each segment file among ``names``, in order."""
-    return sorted((int(match[1]), name) for name in names if (match := _NAME.fullmatch(name)))
+    return sorted((int(match[1]), name) for name in names if (match := _SEGMENT_NAME_PATTERN.fullmatch(name)))
 
 
-def checked_segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
+def consecutive_segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
     """Return the paths of the segments among ``names``, in order.
 
     Raises ``FatalNodeError`` if a segment number is missing or duplicated.
@@ -200,7 +200,8 @@ def temporary_segment_names(names: Sequence[str]) -> list[str]:
     return [
         name
         for name in names
-        if _NAME.fullmatch(name.removesuffix(TEMPORARY_SUFFIX)) and not _NAME.fullmatch(name)
+        if _SEGMENT_NAME_PATTERN.fullmatch(name.removesuffix(TEMPORARY_SUFFIX))
+        and not _SEGMENT_NAME_PATTERN.fullmatch(name)
     ]
 
 

@@ -42,7 +42,7 @@ from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.files import AppendFile, FileSystem, ReadableFile, is_out_of_space
 from raftkv.storage.segment import (
     CRC_OFFSET,
-    HEADER_BYTES,
+    FILE_HEADER_BYTES,
     CorruptionError,
     FileOwner,
     check_owner,
@@ -61,7 +61,7 @@ _END_PAYLOAD = struct.Struct("<QQ")
 _U32 = struct.Struct("<I")
 
 # Sync whenever this many bytes have been written, so that the final sync is fast.
-SYNC_BYTES = 4 << 20
+SYNC_INTERVAL_BYTES = 4 << 20
 
 # The part of a record's header that precedes its checksum: payload length, type, three zero bytes.
 _RECORD_PREFIX = struct.Struct("<IB3x")
@@ -169,7 +169,7 @@ class SnapshotWriter:
         file = self._require_open_file()
         with self._close_on_disk_error():
             self._write_encoded(self._encoder.encode_chunk(chunk))
-            if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
+            if self.size_bytes - self._synced_bytes >= SYNC_INTERVAL_BYTES:
                 file.sync()
                 self._synced_bytes = self.size_bytes
 
@@ -239,7 +239,12 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
     """
 
     def __init__(
-        self, file: ReadableFile, path: Path, owner: FileOwner | None = None, *, checks_name: bool = False
+        self,
+        file: ReadableFile,
+        path: Path,
+        owner: FileOwner | None = None,
+        *,
+        verify_file_name: bool = False,
     ) -> None:
         """Read the header and the EXTRA record of ``file``.
 
@@ -253,21 +258,23 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         self._chunk_count = 0
         self._is_done = False
         try:
-            header = self._read(HEADER_BYTES)
+            header = self._read(FILE_HEADER_BYTES)
             self.owner, position = decode_file_header(
                 _HEADER_LAYOUT, MAGIC, header, path, CorruptSnapshotError
             )
             index, term, time_ms = position
             self.meta = SnapshotMeta(Index(index), Term(term), time_ms)
-            if checks_name and (name := snapshot_name(self.meta)) != path.name:
+            if verify_file_name and (name := snapshot_name(self.meta)) != path.name:
                 raise CorruptSnapshotError(path, 0, f"according to its header, the file's name is {name}")
-            self.offset = HEADER_BYTES
+            self.offset = FILE_HEADER_BYTES
             if owner is not None:
                 check_owner(path, self.owner, owner)
             self._running_crc: int = _U32.unpack_from(header, CRC_OFFSET)[0]
             record_type, self.extra = self._read_record()
             if record_type != SnapshotRecordType.EXTRA:
-                raise CorruptSnapshotError(path, HEADER_BYTES, f"the first record has type {record_type}")
+                raise CorruptSnapshotError(
+                    path, FILE_HEADER_BYTES, f"the first record has type {record_type}"
+                )
         except BaseException:
             self.close()
             raise

@@ -12,16 +12,16 @@ from pathlib import Path
 
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.storage.datadir import DiskSpaceReserve
-from raftkv.storage.discard_marker import DiscardMarker
+from raftkv.storage.discard_marker import LogDiscardMarker
 from raftkv.storage.files import DiskUsage, FileSystem
 from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, parse_segment_names, translate_disk_errors
 from raftkv.storage.snapshot import CorruptSnapshotError, SnapshotReader, SnapshotWriter, snapshot_name
 
 QUARANTINE_SUFFIX = ".damaged"
 
-_NAME = re.compile(r"snapshot-\d{20}-\d{20}\.snap")
-_QUARANTINED_NAME = re.compile(_NAME.pattern + re.escape(QUARANTINE_SUFFIX))
-_TEMPORARY_NAME = re.compile(rf"{_NAME.pattern}\.\d+{re.escape(TEMPORARY_SUFFIX)}")
+_SNAPSHOT_NAME = re.compile(r"snapshot-\d{20}-\d{20}\.snap")
+_QUARANTINED_NAME = re.compile(_SNAPSHOT_NAME.pattern + re.escape(QUARANTINE_SUFFIX))
+_TEMPORARY_NAME = re.compile(rf"{_SNAPSHOT_NAME.pattern}\.\d+{re.escape(TEMPORARY_SUFFIX)}")
 
 
 class SnapshotStore:
@@ -50,9 +50,9 @@ class SnapshotStore:
         return DiskSpaceReserve(self._files, self._directory)
 
     @property
-    def discard_marker(self) -> DiscardMarker:
+    def discard_marker(self) -> LogDiscardMarker:
         """The marker file that a node creates before it discards its log and snapshots on a full disk."""
-        return DiscardMarker(self._files, self._directory)
+        return LogDiscardMarker(self._files, self._directory)
 
     def create_writer(self, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
         """Start writing a snapshot that covers the log up to ``meta``.
@@ -66,7 +66,7 @@ class SnapshotStore:
 
     def list_paths(self) -> list[Path]:
         """Return the snapshot paths, newest first. The files aren't verified, so they may be corrupt."""
-        names = sorted(filter(_NAME.fullmatch, self._list_directory()), reverse=True)
+        names = sorted(filter(_SNAPSHOT_NAME.fullmatch, self._list_directory()), reverse=True)
         return [self._directory / name for name in names]
 
     def list_metadata(self) -> list[SnapshotMeta]:
@@ -88,7 +88,7 @@ class SnapshotStore:
         """Open a path returned by ``list_paths``. See ``SnapshotReader`` for errors."""
         with translate_disk_errors(path, "reading a snapshot"):
             file = self._files.open(path)
-        return SnapshotReader(file, path, self._owner, checks_name=True)
+        return SnapshotReader(file, path, self._owner, verify_file_name=True)
 
     def verify(self, meta: SnapshotMeta) -> None:
         """Read and verify the whole snapshot. Raises ``CorruptSnapshotError`` with the file and offset."""
@@ -101,7 +101,7 @@ class SnapshotStore:
                 pass
             return reader.meta
 
-    def retain_newest(self, keep_count: int) -> int:
+    def remove_all_but_newest(self, keep_count: int) -> int:
         """Keep the ``keep_count`` newest snapshots, and remove all older ones, even if quarantined.
 
         Quarantined snapshots don't count towards ``keep_count``, and nothing is removed unless that many
@@ -172,4 +172,4 @@ def _is_snapshot_or_quarantined_file(name: str) -> bool:
 
 def _is_snapshot(name: str) -> bool:
     """Return whether ``name`` is a snapshot, quarantined or not."""
-    return bool(_NAME.fullmatch(name) or _QUARANTINED_NAME.fullmatch(name))
+    return bool(_SNAPSHOT_NAME.fullmatch(name) or _QUARANTINED_NAME.fullmatch(name))

@@ -32,7 +32,7 @@ STAGING_NAME = "restoring"
 _INSTALLING_NAME = "installing"
 _REPLACED_PREFIX = "replaced-by-"
 # Matches the start of the names of a node's data files. ``restored`` is ``bootstrap.SEED_DIRECTORY_NAME``.
-_NODE_FILE = re.compile(
+_NODE_FILE_PATTERN = re.compile(
     r"IDENTITY|MANIFEST|CLUSTER_CONFLICT|wal-\d{10}|snapshot-\d{20}|archive\.sqlite|restored$"
 )
 
@@ -75,7 +75,7 @@ def discard_staged_data(directory: Path) -> None:
             shutil.rmtree(staging_dir)
 
 
-def replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
+def read_replaced_cluster_ids(files: FileSystem, directory: Path) -> list[str]:
     """Return the ids of the old clusters whose data is in readable ``replaced-by-ID/`` subdirectories."""
     cluster_ids = []
     for old_data_dir in directory.glob(f"{_REPLACED_PREFIX}*"):
@@ -104,7 +104,7 @@ def read_cluster_id_history(files: FileSystem, directory: Path, limit: int) -> t
 
 def _move_node_files(files: FileSystem, source: Path, target: Path) -> None:
     """Move a node's files. Other files, such as certificates or a backup, stay where they are."""
-    if names := list(filter(_NODE_FILE.match, files.list_directory(source))):
+    if names := list(filter(_NODE_FILE_PATTERN.match, files.list_directory(source))):
         files.make_directory(target)
         for name in names:
             files.rename(source / name, target / name)

@@ -27,7 +27,7 @@ from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.discard_marker import DiscardedLogError
 from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.manifest import check_log_not_truncated, try_read_manifest
-from raftkv.storage.recovery import WalRecovery, recover
+from raftkv.storage.recovery import WalRecoveryState, recover
 from raftkv.storage.segment import FileOwner, corruption_error
 from raftkv.storage.snapshot import CorruptSnapshotError
 from raftkv.storage.snapshot_files import SnapshotStore
@@ -49,7 +49,7 @@ class OpenedStorage:
     """A node's open WAL, snapshot store and recovered state, as returned by ``open_storage``."""
 
     wal: Wal
-    recovery: WalRecovery
+    recovery: WalRecoveryState
     """The recovered log, which either contains the last entry of ``snapshot`` or begins right after it.
 
     Entries that the snapshot covers are retained for slow followers, and don't need to be applied.
@@ -70,7 +70,7 @@ def open_storage(
     node_id: NodeId,
     *,
     segment_bytes: int = SEGMENT_BYTES,
-    repeats_state: bool = False,
+    repeats_hard_state: bool = False,
 ) -> OpenedStorage:
     """Recover the state in ``directory``, and open the WAL for appending.
 
@@ -82,7 +82,7 @@ def open_storage(
     directory belongs to another node.
     """
     owner = FileOwner(cluster_id, node_id)
-    recovery, manifest_problem = recover_complete_log(files, directory, owner)
+    recovery, manifest_problem = recover_and_check_truncation(files, directory, owner)
     snapshots = SnapshotStore(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)
     # Do this before writing anything, because temporary files may have filled the disk.
@@ -90,7 +90,9 @@ def open_storage(
     # If the disk is full, retry for as long as more space can be freed.
     while True:
         try:
-            wal = Wal.resume(files, directory, owner, recovery, segment_bytes, repeats_state=repeats_state)
+            wal = Wal.open_for_append(
+                files, directory, owner, recovery, segment_bytes, repeats_hard_state=repeats_hard_state
+            )
             break
         except FatalNodeError as error:
             if not (is_out_of_space(error) and _reclaim_space(files, directory, snapshots, choice)):
@@ -107,7 +109,9 @@ def open_storage(
     return OpenedStorage(wal, recovery, snapshots, choice.snapshot, quarantine_reasons, manifest_problem)
 
 
-def recover_complete_log(files: FileSystem, directory: Path, owner: FileOwner) -> tuple[WalRecovery, str]:
+def recover_and_check_truncation(
+    files: FileSystem, directory: Path, owner: FileOwner
+) -> tuple[WalRecoveryState, str]:
     """Recover the log like ``recover``, but also raise ``TruncatedLogError`` if its end is missing.
 
     Return the recovered state, and a description of any problem with the manifest ("" if there is none).
@@ -130,11 +134,11 @@ def _reclaim_space(
     # Older snapshots can be removed only if the newest snapshot has just been verified.
     if choice.snapshot is None or choice.corruption_errors:
         return False
-    removed_count = snapshots.retain_newest(1)
+    removed_count = snapshots.remove_all_but_newest(1)
     return removed_count > 0
 
 
-def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> SnapshotChoice:
+def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecoveryState) -> SnapshotChoice:
     """Choose the newest intact snapshot, if any.
 
     Raises ``FatalNodeError`` if the log is missing or doesn't continue that snapshot, or if the log needs a
@@ -163,20 +167,20 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecovery) -> Snapshot
     return SnapshotChoice(None, tuple(corruption_errors))
 
 
-def _log_continues_snapshot(recovery: WalRecovery, snapshot: SnapshotMeta) -> bool:
+def _log_continues_snapshot(recovery: WalRecoveryState, snapshot: SnapshotMeta) -> bool:
     log = recovery.log
     # Nonzero only if the log was restarted after installing a snapshot.
-    installed_snapshot_index = log.summary.finalized_index
+    installed_snapshot_index = log.term_tracker.finalized_index
     if snapshot.index <= installed_snapshot_index:
         # Only the installed snapshot itself matches, because ``term_at`` is None for earlier indexes.
-        return log.summary.term_at(snapshot.index) == snapshot.term
+        return log.term_tracker.term_at(snapshot.index) == snapshot.term
     return log.boundary.index <= snapshot.index
 
 
 def _log_gap_error(
     snapshots: SnapshotStore,
     snapshot_errors: Sequence[CorruptSnapshotError],
-    recovery: WalRecovery,
+    recovery: WalRecoveryState,
     reason: str,
 ) -> Exception:
     """Build the error for a log whose beginning no snapshot covers, naming the most likely cause."""
@@ -193,7 +197,7 @@ def _log_gap_error(
     return corruption_error(recovery.segments[0].path, 0, gap)
 
 
-def _align_log_with_snapshot(wal: Wal, recovery: WalRecovery, snapshot: SnapshotMeta) -> None:
+def _align_log_with_snapshot(wal: Wal, recovery: WalRecoveryState, snapshot: SnapshotMeta) -> None:
     """Make the log contain or begin after the snapshot's last entry, and have at least the snapshot's term.
 
     Any change is written to ``wal`` and also applied to ``recovery``.
@@ -205,7 +209,7 @@ def _align_log_with_snapshot(wal: Wal, recovery: WalRecovery, snapshot: Snapshot
         # vote would have been made durable first.
         new_hard_state = HardState(snapshot.term, voted_for=None)
         log.hard_state = new_hard_state
-    has_snapshot_entry = log.summary.term_at(snapshot.index) == snapshot.term
+    has_snapshot_entry = log.term_tracker.term_at(snapshot.index) == snapshot.term
     new_boundary = None if has_snapshot_entry else snapshot
     if new_hard_state is not None or new_boundary is not None:
         wal.append_and_sync([StorageWrite(new_hard_state, entries=(), boundary=new_boundary)])

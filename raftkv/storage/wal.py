@@ -47,25 +47,25 @@ from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, Stor
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import AppendFile, FileSystem, is_out_of_space
 from raftkv.storage.identity import format_member_replacement_advice
-from raftkv.storage.manifest import MANIFEST_NAME, Manifest, write_manifest
+from raftkv.storage.manifest import MANIFEST_NAME, WalManifest, write_manifest
 from raftkv.storage.record import (
     ALIGNMENT_BYTES,
     CommitPayload,
     count_sparse_sectors,
     encode_boot_record,
-    encode_boundary,
-    encode_commit,
+    encode_boundary_record,
+    encode_commit_record,
     encode_entry_parts,
     encode_hard_state,
     encode_lost_log_end,
-    encode_position,
+    encode_position_record,
 )
-from raftkv.storage.recovery import NO_HARD_STATE, SegmentInfo, WalRecovery
+from raftkv.storage.recovery import NO_HARD_STATE, SegmentInfo, WalRecoveryState
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     EXIT_CORRUPT,
     EXIT_INVARIANT,
-    HEADER_BYTES,
+    FILE_HEADER_BYTES,
     TEMPORARY_SUFFIX,
     FileOwner,
     SegmentHeader,
@@ -105,34 +105,39 @@ class Wal:
     """
 
     def __init__(
-        self, files: FileSystem, directory: Path, owner: FileOwner, segment_bytes: int, recovery: WalRecovery
+        self,
+        files: FileSystem,
+        directory: Path,
+        owner: FileOwner,
+        segment_limit_bytes: int,
+        recovery: WalRecoveryState,
     ) -> None:
         self._files = files
         self._directory = directory
         self._directory_id = files.file_id(directory)
         self._owner = owner
-        self._segment_limit_bytes = segment_bytes
+        self._segment_limit_bytes = segment_limit_bytes
         # How many times this node has started, including this time.
         self.incarnation = recovery.incarnation + 1
         # The latest term and vote.
         self._hard_state = recovery.log.hard_state
         # The log's last entry (``tail``) and the term of every entry, for validating new writes.
-        self._summary = recovery.log.summary
+        self._term_tracker = recovery.log.term_tracker
         # Where the log ended before a repair dropped entries (``repair.py``), or ``NOTHING_LOST``.
         self._log_end_before_repair = recovery.log.log_end_before_repair
-        self._repeats_state = False
+        self._repeats_hard_state = False
         # The manifest's term limit. It must be raised before a higher term is written to the log.
         self._manifest_max_term = Term(0)
         # The active segment's file size, including the unused space at its end.
-        self._file_bytes = 0
+        self._file_capacity_bytes = 0
         # All segments before the active segment, oldest first.
         self._sealed_segments = recovery.segments.copy()
         self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
         # Batches are numbered consecutively across segments.
         self._next_batch_number = recovery.last_scan.next_batch_number if recovery.last_scan else 1
         # Both are placeholders until ``open_for_append`` sets them.
-        self._path = directory
-        self._header: SegmentHeader | None = None
+        self._active_path = directory
+        self._active_header: SegmentHeader | None = None
         # The active segment's file; None once the log is closed or has failed.
         self._file: AppendFile | None = None
         # The number of bytes written to the active segment, and thus the offset of the next batch.
@@ -148,15 +153,15 @@ class Wal:
         self.wait_for_space: Callable[[], bool] = lambda: False
 
     @staticmethod
-    def resume(
+    def open_for_append(
         files: FileSystem,
         directory: Path,
         owner: FileOwner,
-        recovery: WalRecovery,
+        recovery: WalRecoveryState,
         segment_bytes: int,
         *,
-        repeats_state: bool = False,
-        first_segment: int = 1,
+        repeats_hard_state: bool = False,
+        first_segment_number: int = 1,
     ) -> Wal:
         """Open the log for appending, given the result of ``recover``.
 
@@ -176,19 +181,19 @@ class Wal:
                 files.unlink(directory / name)
         except OSError as error:
             raise disk_failure_error(directory, "removing a temporary file", error) from error
-        wal._repeats_state = repeats_state
+        wal._repeats_hard_state = repeats_hard_state
         if recovery.last_scan is None:
-            wal._create_segment(first_segment)
+            wal._create_segment(first_segment_number)
         else:
             wal._rewrite_last_segment(recovery.last_scan)
             wal._write_manifest()
-        wal.synced_path_and_offset = wal._path, wal._written_bytes
+        wal.synced_path_and_offset = wal._active_path, wal._written_bytes
         return wal
 
     @property
-    def path(self) -> Path:
+    def active_segment_path(self) -> Path:
         """The path of the active segment."""
-        return self._path
+        return self._active_path
 
     def request_rotation(self, path: Path) -> None:
         """Stop appending to ``path``, if it is the active segment. Safe to call from any thread.
@@ -265,9 +270,9 @@ class Wal:
             file.sync()
         except OSError as error:
             self.close()
-            raise disk_failure_error(self._path, "fdatasync", error) from error
+            raise disk_failure_error(self._active_path, "fdatasync", error) from error
         self._has_unsynced_batch = False
-        self.synced_path_and_offset = self._path, self._written_bytes
+        self.synced_path_and_offset = self._active_path, self._written_bytes
 
     def finalize_and_remove_through(self, index: Index) -> int:
         """Make the entries through ``index`` final, and remove the oldest segments that hold no later entry.
@@ -285,7 +290,7 @@ class Wal:
             # The unsynced batch may replace entries in a segment that is about to be removed. Sync first, so
             # that a crash can't lose the replacements.
             self.sync()
-        self._summary.finalize_through(index)
+        self._term_tracker.finalize_through(index)
         return self.remove_segments_through(index)
 
     def remove_segments_through(self, index: Index) -> int:
@@ -331,7 +336,7 @@ class Wal:
             # must stay empty). If only the segment was replaced, do write the manifest, so that the next
             # startup can tell which data is missing.
             is_same_directory = self._files.file_id(self._directory) == self._directory_id
-            if not is_same_directory or self._files.file_id(self._path) is None:
+            if not is_same_directory or self._files.file_id(self._active_path) is None:
                 return False
             self._write_manifest(is_open=False)
             file.resize(self._written_bytes)
@@ -349,7 +354,7 @@ class Wal:
 
     def _require_open_file(self) -> AppendFile:
         if self._file is None:
-            raise FatalNodeError(f"{self._path}: the log is closed or has failed", EXIT_INVARIANT)
+            raise FatalNodeError(f"{self._active_path}: the log is closed or has failed", EXIT_INVARIANT)
         return self._file
 
     def _validate_and_track_writes(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
@@ -363,7 +368,7 @@ class Wal:
         recovery wouldn't find entry 100, and would therefore discard entries 111-120.
         """
         validated: list[StorageWrite] = []
-        tracker = self._summary
+        tracker = self._term_tracker
         for write in writes:
             boundary = write.boundary
             has_boundary_entry = False
@@ -382,8 +387,8 @@ class Wal:
 
     def _invariant_error(self, description: str) -> FatalNodeError:
         return FatalNodeError(
-            f"{self._path}: broken invariant: {description} would follow entry "
-            f"{self._summary.last_position.index}; no part of its batch was written",
+            f"{self._active_path}: broken invariant: {description} would follow entry "
+            f"{self._term_tracker.last_position.index}; no part of its batch was written",
             EXIT_INVARIANT,
         )
 
@@ -396,11 +401,13 @@ class Wal:
                 self._hard_state = write.hard_state
                 records += self._encode_hard_state_records()
             if write.boundary is not None:
-                records.append(encode_boundary(salt, write.boundary))
+                records.append(encode_boundary_record(salt, write.boundary))
             records += [encode_entry_parts(salt, entry) for entry in write.entries]
         if not records:
             return b""
-        return self._build_next_batch([*records, *self._encode_hard_state_copy()], self._written_bytes)
+        return self._build_batch_from_records(
+            [*records, *self._maybe_encode_hard_state_copy()], self._written_bytes
+        )
 
     def _encode_hard_state_records(self) -> list[bytes]:
         """Encode the hard state (term and vote), followed by a LOST record if a repair is in progress.
@@ -410,26 +417,26 @@ class Wal:
         """
         records = [encode_hard_state(self._salt, self._hard_state)]
         if self._log_end_before_repair is not NOTHING_LOST:
-            is_still_repairing = LogEnd.from_entry(self._summary.tail) < self._log_end_before_repair
+            is_still_repairing = LogEnd.from_entry(self._term_tracker.tail) < self._log_end_before_repair
             if is_still_repairing:
                 records.append(encode_lost_log_end(self._salt, self._log_end_before_repair))
             else:
                 self._log_end_before_repair = NOTHING_LOST
         return records
 
-    def _encode_hard_state_copy(self) -> list[bytes]:
+    def _maybe_encode_hard_state_copy(self) -> list[bytes]:
         """Encode the copy of the hard state that ends each batch if ``repeats_hard_state`` is set."""
-        if self._repeats_state and self._hard_state is not NO_HARD_STATE:
+        if self._repeats_hard_state and self._hard_state is not NO_HARD_STATE:
             return self._encode_hard_state_records()
         return []
 
     @property
     def _salt(self) -> int:
         """The active segment's random checksum seed, which keeps client values from passing as records."""
-        assert self._header is not None
-        return self._header.salt
+        assert self._active_header is not None
+        return self._active_header.salt
 
-    def _build_next_batch(self, records: Sequence[bytes | tuple[bytes, ...]], offset: int) -> bytes:
+    def _build_batch_from_records(self, records: Sequence[bytes | tuple[bytes, ...]], offset: int) -> bytes:
         """Join ``records`` and a COMMIT record into a batch, consuming the next batch number.
 
         Each record is either bytes or a tuple of parts (``encode_entry_parts``). ``offset`` is the file
@@ -440,12 +447,14 @@ class Wal:
             parts += (record,) if isinstance(record, bytes) else record
         commit = CommitPayload(self._next_batch_number, len(records), sparse_sectors=0)
         self._next_batch_number += 1
-        batch = b"".join([*parts, encode_commit(self._salt, commit)])
+        batch = b"".join([*parts, encode_commit_record(self._salt, commit)])
         # Rarely, a batch has *sparse* sectors, which are almost entirely zeros. Recovery needs their count to
         # tell them from unwritten sectors (``scan.py``, rule 4). Re-encoding the COMMIT record can't change
         # the count, because that record's sector is never sparse.
         if sparse_count := count_sparse_sectors(batch, offset):
-            return b"".join([*parts, encode_commit(self._salt, commit._replace(sparse_sectors=sparse_count))])
+            return b"".join(
+                [*parts, encode_commit_record(self._salt, commit._replace(sparse_sectors=sparse_count))]
+            )
         return batch
 
     def _append_batch(self, batch: bytes) -> None:
@@ -458,7 +467,7 @@ class Wal:
             except OSError as error:
                 if not self._wait_if_disk_full(error):
                     self.close()
-                    raise disk_failure_error(self._path, "writing", error) from error
+                    raise disk_failure_error(self._active_path, "writing", error) from error
                 file.rewind(self._written_bytes)
         self._written_bytes += len(batch)
         self._has_unsynced_batch = True
@@ -473,15 +482,15 @@ class Wal:
         All appended data must already be durable. While the log is open, the upper bounds allow for future
         writes. With ``is_open=False``, they are exact.
         """
-        header = self._header
+        header = self._active_header
         max_term = self._hard_state.current_term
         assert header is not None
         if is_open:
             max_term = Term(min(max_term + MANIFEST_TERM_HEADROOM, MAX_NUMBER))
             max_log_end = LogEnd(max_term, Index(MAX_NUMBER))
         else:
-            max_log_end = max(LogEnd.from_entry(self._summary.tail), self._log_end_before_repair)
-        manifest = Manifest(
+            max_log_end = max(LogEnd.from_entry(self._term_tracker.tail), self._log_end_before_repair)
+        manifest = WalManifest(
             incarnation=self.incarnation,
             segment_number=header.number,
             segment_first_index=header.first_index,
@@ -503,13 +512,13 @@ class Wal:
 
     def _needs_new_segment(self, needed_bytes: int) -> bool:
         """Return whether a batch of up to ``needed_bytes`` must go to a new segment."""
-        if self._written_bytes + needed_bytes > self._file_bytes:
+        if self._written_bytes + needed_bytes > self._file_capacity_bytes:
             return True
-        return self._written_bytes >= self._segment_limit_bytes or self._path_to_rotate == self._path
+        return self._written_bytes >= self._segment_limit_bytes or self._path_to_rotate == self._active_path
 
     def _rotate_segment(self, needed_bytes: int) -> None:
         """Seal the active segment, and start a new segment with space for a batch of ``needed_bytes``."""
-        assert self._header is not None
+        assert self._active_header is not None
         try:
             # ``check_files_not_replaced`` ignores sealed segments, so run it one last time before sealing.
             with suppress(OSError):
@@ -522,8 +531,8 @@ class Wal:
         with suppress(OSError):
             self._require_open_file().resize(self._written_bytes + ALIGNMENT_BYTES)
         self.close()
-        self._create_segment(self._header.number + 1, needed_bytes)
-        self.synced_path_and_offset = self._path, self._written_bytes
+        self._create_segment(self._active_header.number + 1, needed_bytes)
+        self.synced_path_and_offset = self._active_path, self._written_bytes
 
     def _create_segment(self, number: int, needed_bytes: int = 0) -> None:
         """Create a segment durably, and make it the active segment.
@@ -531,32 +540,37 @@ class Wal:
         Its first batch repeats the incarnation, hard state and log position, so that recovery can start from
         this segment once older segments are removed.
         """
-        last_position = self._summary.last_position
+        last_position = self._term_tracker.last_position
         salt = int.from_bytes(self._files.random_bytes(_SALT_BYTES), "little")
-        self._header = SegmentHeader(
+        self._active_header = SegmentHeader(
             self._owner, number, last_position.index + 1, self._next_batch_number, salt
         )
-        self._path = self._directory / self._header.file_name
+        self._active_path = self._directory / self._active_header.file_name
         records = [encode_boot_record(salt, self.incarnation)]
         if self._hard_state is not NO_HARD_STATE:
             records += self._encode_hard_state_records()
         if last_position.index:
-            records.append(encode_position(salt, last_position))
-        content = encode_segment_header(self._header) + self._build_next_batch(records, offset=HEADER_BYTES)
+            records.append(encode_position_record(salt, last_position))
+        content = encode_segment_header(self._active_header) + self._build_batch_from_records(
+            records, offset=FILE_HEADER_BYTES
+        )
         self._write_segment_atomically(content, needed_bytes)
         self._write_manifest()
         # Seal the previous segment last: it must not become removable before the new segment exists.
         if self._active_segment is not None:
             self._sealed_segments.append(self._active_segment)
-        self._active_segment = SegmentInfo(self._path, last_position)
+        self._active_segment = SegmentInfo(self._active_path, last_position)
 
     def _rewrite_last_segment(self, scan: SegmentScan) -> None:
         """Copy the last segment to a new file without its torn tail, and record the new incarnation."""
-        self._header = scan.header
-        self._path = scan.path
+        self._active_header = scan.header
+        self._active_path = scan.path
         valid_data = scan.data[: scan.valid_bytes]
-        boot_records = [encode_boot_record(self._salt, self.incarnation), *self._encode_hard_state_copy()]
-        boot_batch = self._build_next_batch(boot_records, offset=len(valid_data))
+        boot_records = [
+            encode_boot_record(self._salt, self.incarnation),
+            *self._maybe_encode_hard_state_copy(),
+        ]
+        boot_batch = self._build_batch_from_records(boot_records, offset=len(valid_data))
         try:
             self._write_segment_atomically(valid_data + boot_batch)
         except FatalNodeError as error:
@@ -573,20 +587,20 @@ class Wal:
         try:
             if self._temp_path.name in self._files.list_directory(self._directory):
                 self._files.unlink(self._temp_path)
-            self._file = self._files.rewrite(self._path, valid_data + bytes(torn_bytes))
+            self._file = self._files.open_and_overwrite(self._active_path, valid_data + bytes(torn_bytes))
             self._file.rewind(len(valid_data))
             # The torn tail must be durably zeroed before it is truncated or overwritten with new data.
             self._file.sync()
-            self._extend_file(len(valid_data) + len(boot_batch))
+            self._resize_to_full_capacity(len(valid_data) + len(boot_batch))
             self._file.sync()
             self._file.append(boot_batch)
             self._file.sync()
             # The previous process may have exited before this segment's directory entry was durable.
             self._files.sync_directory(self._directory)
-            self._active_path_and_file_id = self._path, self._files.file_id(self._path)
+            self._active_path_and_file_id = self._active_path, self._files.file_id(self._active_path)
         except OSError as error:
             self.close()
-            raise disk_failure_error(self._path, "rewriting the last segment", error) from error
+            raise disk_failure_error(self._active_path, "rewriting the last segment", error) from error
         self._written_bytes = len(valid_data) + len(boot_batch)
 
     def _write_segment_atomically(self, content: bytes, needed_bytes: int = 0) -> None:
@@ -599,8 +613,8 @@ class Wal:
             try:
                 free_bytes = self._files.disk_usage(self._directory).free_bytes
                 preallocate_bytes = min(PREALLOCATE_BYTES, free_bytes // _PREALLOCATE_DIVISOR)
-                self._file = self._files.create(temp_path, ahead_bytes=preallocate_bytes)
-                self._extend_file(len(content), needed_bytes)
+                self._file = self._files.create(temp_path, preallocate_bytes=preallocate_bytes)
+                self._resize_to_full_capacity(len(content), needed_bytes)
                 self._file.append(content)
                 break
             except OSError as error:
@@ -609,22 +623,24 @@ class Wal:
                     raise disk_failure_error(temp_path, "writing a new segment", error) from error
         try:
             self._require_open_file().sync()
-            self._files.rename(temp_path, self._path)
-            self._active_path_and_file_id = self._path, self._files.file_id(self._path)
+            self._files.rename(temp_path, self._active_path)
+            self._active_path_and_file_id = self._active_path, self._files.file_id(self._active_path)
             self._files.sync_directory(self._directory)
         except OSError as error:
             self.close()
             raise disk_failure_error(temp_path, "writing a new segment", error) from error
         self._written_bytes = len(content)
 
-    def _extend_file(self, content_bytes: int, needed_bytes: int = 0) -> None:
+    def _resize_to_full_capacity(self, content_bytes: int, needed_bytes: int = 0) -> None:
         """Give the file its full size, enough for its content plus a batch of ``needed_bytes``."""
-        self._file_bytes = max(self._segment_limit_bytes, content_bytes + needed_bytes) + _SPARE_BYTES
-        self._require_open_file().resize(self._file_bytes)
+        self._file_capacity_bytes = (
+            max(self._segment_limit_bytes, content_bytes + needed_bytes) + _SPARE_BYTES
+        )
+        self._require_open_file().resize(self._file_capacity_bytes)
 
     @property
     def _temp_path(self) -> Path:
-        return self._path.with_name(self._path.name + TEMPORARY_SUFFIX)
+        return self._active_path.with_name(self._active_path.name + TEMPORARY_SUFFIX)
 
 
 def batch_size_upper_bound(writes: Sequence[StorageWrite]) -> int:

@@ -18,7 +18,7 @@ from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.tls import CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE
 
 # Variables that could point a client, a CLI command or a new node at a real cluster, or hold its credentials.
-_HIDDEN_VARIABLES = (
+_REAL_CLUSTER_VARIABLES = (
     *("RAFTKV_CONFIG", "RAFTKV_JOIN"),
     *(TOKEN_VARIABLE, TOKEN_FILE_VARIABLE, CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE),
 )
@@ -38,10 +38,10 @@ def isolate_clients(endpoints: str | None, inherited_env: Mapping[str, str]) -> 
     saved_allowlist = allowed_endpoints.current
     inherited_variables = [
         name
-        for name in _HIDDEN_VARIABLES
+        for name in _REAL_CLUSTER_VARIABLES
         if name in inherited_env and os.environ.get(name) == inherited_env[name]
     ]
-    variables_to_unset = (*inherited_variables, ENDPOINTS_VARIABLE, allowed_endpoints.ENV_VARIABLE)
+    variables_to_unset = (*inherited_variables, ENDPOINTS_VARIABLE, allowed_endpoints.ALLOWLIST_VARIABLE)
     saved_env = {name: os.environ.pop(name, None) for name in variables_to_unset}
     _allow_only_test_endpoints()
     if endpoints is not None:
@@ -64,7 +64,7 @@ def suspend_isolation() -> Iterator[None]:
     """Let clients use any endpoint within the block. The test's cluster remains the default."""
     was_isolated = allowed_endpoints.current is not None
     allowed_endpoints.current = None
-    os.environ.pop(allowed_endpoints.ENV_VARIABLE, None)
+    os.environ.pop(allowed_endpoints.ALLOWLIST_VARIABLE, None)
     try:
         yield
     finally:
@@ -90,4 +90,4 @@ def _refresh_allowed_endpoints() -> None:
 
 def _allow_only_test_endpoints() -> None:
     """Set the allowlist for this process and, through the environment, for its children."""
-    allowed_endpoints.current = os.environ[allowed_endpoints.ENV_VARIABLE] = ",".join(_test_endpoints)
+    allowed_endpoints.current = os.environ[allowed_endpoints.ALLOWLIST_VARIABLE] = ",".join(_test_endpoints)

@@ -59,11 +59,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None]:
     """Start session isolation before a conftest or another plugin imports the program under test."""
-    _initialize_session_once(early_config)
+    _initialize_isolation_once(early_config)
     yield
 
 
-def _initialize_session_once(config: pytest.Config) -> None:
+def _initialize_isolation_once(config: pytest.Config) -> None:
     """Save the inherited environment, and isolate the session if configured. Later calls do nothing."""
     if _INHERITED_ENV in config.stash:
         return
@@ -104,7 +104,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
     # ``pytest_load_initial_conftests`` isn't called if this plugin is loaded by a conftest.
-    _initialize_session_once(config)
+    _initialize_isolation_once(config)
     seed_count, replay_text, record_dir = (
         config.getoption(f"--raftkv-{name}") for name in ("seeds", "replay", "record")
     )

@@ -33,7 +33,7 @@ from raftkv.sim.programs.services import ServiceError
 from raftkv.sim.programs.sim import Sim, SimTestFunction
 from raftkv.sim.report import gc_disabled
 from raftkv.sim.shrink import minimize_faults
-from raftkv.sim.world.story import Story, StoryStep, encode_stories
+from raftkv.sim.world.story import Story, StoryEvent, encode_stories
 from raftkv.testing import options
 from raftkv.testing.options import PYTHON_VERSION, ReplaySpec
 from raftkv.verify import write_history
@@ -45,15 +45,15 @@ AsyncTestFunction = Callable[..., Awaitable[object]]
 _REPORT_WIDTH = 100
 # A longer story is abridged to its last steps, its first state changes (such as a process going down), and
 # the steps around each fault.
-_MAX_STEPS = 40
-_LAST_STEPS = 16
-_FIRST_STATE_CHANGES = 16
-_STEPS_BEFORE_FAULT = 4
-_STEPS_AFTER_FAULT = 8
+_MAX_UNABRIDGED_STEPS = 40
+_SHOWN_LAST_STEPS = 16
+_SHOWN_FIRST_STATE_CHANGES = 16
+_SHOWN_STEPS_BEFORE_FAULT = 4
+_SHOWN_STEPS_AFTER_FAULT = 8
 # A gap of up to this many steps between those parts is shown in full, instead of being summarized.
 _MAX_SHOWN_GAP = 2
 # Hints for common mistakes in tests.
-_HINTS = {
+_HINTS_BY_ERROR_FRAGMENT = {
     "takes 0 positional arguments but 1": "A process gets a client: write async def worker(client).",
     "does not support the context manager": "The client is an AsyncClient: write async with.",
     "'coroutine' object does not support the asynchronous context": (
@@ -129,12 +129,14 @@ def simulate(
             __tracebackhide__ = True
             arguments = outer_signature.bind(*args, **kwargs).arguments
             cli_options = options.current
-            runner = _SeedRunner(lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms)
+            runner = _SimulatedTestRunner(
+                lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms
+            )
             # The selector is pytest's ``path::name`` of the running test, or "" outside of pytest.
             title = cli_options.test_selector.rpartition("/")[2] or function.__name__
             # A replay takes precedence over a seed count, and the command line over the decorator.
             count_or_replay = cli_options.replay or replay_spec or cli_options.seed_count or seeds
-            failure = runner.run_seeds(count_or_replay, cli_options.record_dir or record, title)
+            failure = runner.run_seeds_or_replay(count_or_replay, cli_options.record_dir or record, title)
             if failure is not None:
                 raise failure
 
@@ -156,14 +158,14 @@ def _extract_sim_parameter(function: AsyncTestFunction) -> tuple[str, inspect.Si
     return name, inspect.Signature(list(parameters.values()))
 
 
-class _SeedRunner:
+class _SimulatedTestRunner:
     """Runs one test with many seeds, and minimizes and reports its first failure."""
 
     def __init__(self, test: SimTestFunction, duration_ms: float | None) -> None:
         self._test = test
         self._duration_ms = duration_ms
 
-    def run_seeds(
+    def run_seeds_or_replay(
         self, count_or_replay: int | ReplaySpec, record_dir: str | os.PathLike[str] | None, title: str
     ) -> SimulationFailed | None:
         """Run a number of seeds, or one replay. Return the error to raise, or None if all runs pass."""
@@ -175,15 +177,15 @@ class _SeedRunner:
                     count_or_replay.seed, count_or_replay.fault_numbers, show_variables=True
                 )
             else:
-                original_run = self._find_first_failure(count_or_replay)
+                original_run = self._run_seeds_until_failure(count_or_replay)
                 run = original_run if original_run.failure is None else self._minimize_faults(original_run)
         # Minimizing reruns the seed. If that didn't reproduce the failure, report the original run.
         is_repeatable = _get_failure_kind(run) == _get_failure_kind(original_run)
         run = run if is_repeatable else original_run
         if record_dir is not None:
-            _save_run(run, Path(record_dir), title)
+            _save_trace_and_history(run, Path(record_dir), title)
         if run.failure is None:
-            for warning in _collect_warnings(run, count_or_replay):
+            for warning in _collect_inconclusive_run_warnings(run, count_or_replay):
                 warnings.warn(warning, stacklevel=3)
             return None
         cause = run.failure.__cause__
@@ -209,7 +211,7 @@ class _SeedRunner:
         run.play(lambda: self._test(Sim(run)))
         return run
 
-    def _find_first_failure(self, seed_count: int) -> ProgramRun:
+    def _run_seeds_until_failure(self, seed_count: int) -> ProgramRun:
         """Return the first failing run, or the last run if all pass."""
         # With automatic GC off, ``_run_seed`` frees the previous run without scanning older objects.
         with gc_disabled():
@@ -259,7 +261,7 @@ def _build_failure_error(run: ProgramRun, *, is_repeatable: bool) -> SimulationF
         # Show only the frames of the user's code, unless there are none.
         error.stack[:] = [frame for frame in error.stack if is_user_file(frame.filename)] or error.stack
         parts.append("".join(error.format()).rstrip())
-        parts += [hint for fragment, hint in _HINTS.items() if fragment in str(cause)]
+        parts += [hint for fragment, hint in _HINTS_BY_ERROR_FRAGMENT.items() if fragment in str(cause)]
     if not is_repeatable:
         parts.append(
             "The same seed didn't fail like this again, so the test depends on something outside of the "
@@ -279,14 +281,17 @@ def _build_abridged_story(run: ProgramRun) -> Story:
     """Return a run's story, reduced if long to its end, early state changes and the steps around faults."""
     story = replace(run.build_story(title=""), failure="The test fails.")
     steps = story.steps
-    if len(steps) <= _MAX_STEPS:
+    if len(steps) <= _MAX_UNABRIDGED_STEPS:
         return story
     state_changes = [index for index, step in enumerate(steps) if step.state]
-    shown_indexes = {*range(len(steps) - _LAST_STEPS, len(steps)), *state_changes[:_FIRST_STATE_CHANGES]}
+    shown_indexes = {
+        *range(len(steps) - _SHOWN_LAST_STEPS, len(steps)),
+        *state_changes[:_SHOWN_FIRST_STATE_CHANGES],
+    }
     for fault in run.faults.injected:
         fault_position = sum(1 for step in steps if step.at_ms < round(fault.at_ms))
-        start = max(0, fault_position - _STEPS_BEFORE_FAULT)
-        end = min(len(steps), fault_position + _STEPS_AFTER_FAULT)
+        start = max(0, fault_position - _SHOWN_STEPS_BEFORE_FAULT)
+        end = min(len(steps), fault_position + _SHOWN_STEPS_AFTER_FAULT)
         shown_indexes.update(range(start, end))
     story.steps = []
     gap_start = 0
@@ -294,7 +299,7 @@ def _build_abridged_story(run: ProgramRun) -> Story:
         gap = steps[gap_start:index]
         if len(gap) > _MAX_SHOWN_GAP:
             omitted = f"… {len(gap)} more steps (record the run to see all)"
-            story.steps.append(StoryStep(gap[0].at_ms, node="", text=omitted))
+            story.steps.append(StoryEvent(gap[0].at_ms, node="", text=omitted))
         else:
             story.steps += gap
         story.steps.append(steps[index])
@@ -302,7 +307,7 @@ def _build_abridged_story(run: ProgramRun) -> Story:
     return story
 
 
-def _save_run(run: ProgramRun, directory: Path, title: str) -> None:
+def _save_trace_and_history(run: ProgramRun, directory: Path, title: str) -> None:
     name = re.sub(r"\W+", "-", title).strip("-")
     story = run.build_story(f"{title}, seed {run.seed}")
     directory.mkdir(parents=True, exist_ok=True)
@@ -311,7 +316,7 @@ def _save_run(run: ProgramRun, directory: Path, title: str) -> None:
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 
 
-def _collect_warnings(run: ProgramRun, count_or_replay: int | ReplaySpec) -> list[str]:
+def _collect_inconclusive_run_warnings(run: ProgramRun, count_or_replay: int | ReplaySpec) -> list[str]:
     """Return the reasons why a passing run may prove nothing."""
     messages = [
         process.no_progress_warning for process in run.processes.values() if process.no_progress_warning

@@ -19,7 +19,7 @@ from typing import Any
 
 from raftkv.base.logs import get_logger
 from raftkv.base.resolver import start_lookup
-from raftkv.transport.tls.listener import TlsListener
+from raftkv.transport.tls.listener import TlsProtocolFactory
 
 logger = get_logger(__name__)
 
@@ -45,14 +45,14 @@ class TcpAcceptor:
     def __init__(
         self,
         protocol_factory: ProtocolFactory,
-        on_exhaustion: Callable[[], object] = lambda: None,
+        on_resource_exhaustion: Callable[[], object] = lambda: None,
         *,
         tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
         # Runs the TLS handshake before it calls ``protocol_factory``.
-        self._tls_protocol_factory = None if tls is None else TlsListener(protocol_factory, tls)
+        self._tls_protocol_factory = None if tls is None else TlsProtocolFactory(protocol_factory, tls)
         self._protocol_factory: ProtocolFactory = self._tls_protocol_factory or protocol_factory
-        self._on_exhaustion = on_exhaustion
+        self._on_resource_exhaustion = on_resource_exhaustion
         self._listening_sockets: list[socket.socket] = []
         self._retry_timers: dict[socket.socket, asyncio.TimerHandle] = {}
         # The tasks that attach protocols to new connections. The event loop only references them weakly.
@@ -126,7 +126,7 @@ class TcpAcceptor:
                 if error.errno in _EXHAUSTION_ERRNOS:
                     self._log_accept_failure(error)
                     self._pause_accepting(listener, _RETRY_DELAY_S)
-                    self._on_exhaustion()
+                    self._on_resource_exhaustion()
                     return
                 # This client has disconnected, or was filtered (see accept(2)). Try the next.
                 continue

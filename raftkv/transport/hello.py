@@ -41,7 +41,7 @@ class CloseCode(IntEnum):
     STOPPING = 1001
     # A frame is invalid or unexpected.
     MALFORMED = 4000
-    VERSION = 4001
+    INCOMPATIBLE_VERSION = 4001
     WRONG_CLUSTER = 4002
     # The sender has the same node id as the receiver.
     OWN_ID = 4003
@@ -50,16 +50,16 @@ class CloseCode(IntEnum):
     # The sender isn't among the nodes that the receiver accepts.
     UNKNOWN_NODE = 4005
     # An envelope's sender or receiver doesn't match the connection.
-    FOREIGN_ENVELOPE = 4006
+    MISADDRESSED_ENVELOPE = 4006
     # No hello has arrived within the timeout.
     NO_HELLO = 4007
-    FAULT = 4008
+    INTERNAL_ERROR = 4008
     # The node has a member's id, but a different data directory or an outdated copy of the right directory.
     WRONG_DATA = 4009
 
 
 @dataclass(frozen=True, slots=True)
-class KnownPeer:
+class KnownPeerState:
     """What this node knows about the sender of a hello."""
 
     # The sender's latest incarnation in the log, or None if it has never started as a member.
@@ -104,7 +104,7 @@ class LinkRejected(Exception):
 
     def __init__(self, close_reason: CloseReason, *, by_peer: bool) -> None:
         super().__init__(close_reason.reason)
-        self.rejection = close_reason
+        self.close_reason = close_reason
         self.by_peer = by_peer
 
 
@@ -112,8 +112,8 @@ def find_hello_rejection(
     hello: Hello,
     local_hello: Hello,
     allowed_nodes: Container[NodeId],
-    known_now: KnownPeer = KnownPeer(),
-    known_before: KnownPeer = KnownPeer(),
+    known_now: KnownPeerState = KnownPeerState(),
+    known_before: KnownPeerState = KnownPeerState(),
 ) -> CloseReason | None:
     """Return the reason to reject the sender of ``hello``, or None to accept it.
 
@@ -132,7 +132,7 @@ def find_hello_rejection(
     if older_max_version < newer_min_version:
         outdated_node = local_id if older_range == local_hello.version_range else sender
         return CloseReason(
-            CloseCode.VERSION,
+            CloseCode.INCOMPATIBLE_VERSION,
             f"{local_id} supports protocol {_format_version_range(local_hello.version_range)}, "
             f"{sender} {_format_version_range(hello.version_range)}: "
             f"upgrade {outdated_node}, one release at a time",
@@ -175,7 +175,7 @@ def format_data_dir_rejection_prefix(node: NodeId, peer: NodeId) -> str:
     return f"{node} rejects {peer}: "
 
 
-def _find_data_dir_conflict(hello: Hello, known_now: KnownPeer, known_before: KnownPeer) -> str:
+def _find_data_dir_conflict(hello: Hello, known_now: KnownPeerState, known_before: KnownPeerState) -> str:
     """Check whether the sender's data directory may lack votes or entries of the member with its id.
 
     Return a description of the conflict, or "" if there is none.

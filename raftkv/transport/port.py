@@ -27,8 +27,8 @@ from raftkv.transport.events import BootstrapRequestHandler
 from raftkv.transport.peers import PeerRoute
 from raftkv.transport.socket import (
     build_request_kwargs,
+    create_http_session,
     describe_connection_error,
-    new_session,
     read_response_body,
 )
 from raftkv.transport.tls.reloading import CertificateReloader
@@ -76,7 +76,9 @@ async def _require_node_certificate(request: web.Request, handler: Handler) -> w
 
 
 @web.middleware
-async def _reject_browsers_and_clients(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _reject_browsers_and_explain_wrong_port(
+    request: web.Request, handler: Handler
+) -> web.StreamResponse:
     """Reject browsers, and point clients that use the wrong port to the right one.
 
     Browsers send ``Origin`` with every POST and WebSocket handshake, and peers never do. Browsers also send
@@ -118,7 +120,11 @@ class PeerHttpServer:
 
         self._certificates = certificates
         self._app = web.Application(
-            middlewares=[_log_handler_errors, _require_node_certificate, _reject_browsers_and_clients],
+            middlewares=[
+                _log_handler_errors,
+                _require_node_certificate,
+                _reject_browsers_and_explain_wrong_port,
+            ],
             client_max_size=MAX_REQUEST_BYTES,
         )
         self.router = self._app.router
@@ -143,7 +149,7 @@ class PeerHttpServer:
         await runner.setup()
         assert runner.server is not None
         certificates = self._certificates
-        get_tls_context = None if certificates is None else lambda: certificates.current.peers
+        get_tls_context = None if certificates is None else lambda: certificates.current.peer_port
         self._acceptor = TcpAcceptor(
             partial(_AdmissionProtocol, self._admit_connection, runner.server), tls=get_tls_context
         )
@@ -237,7 +243,7 @@ async def send_archive_request(
     timeout = aiohttp.ClientTimeout(total=_ARCHIVE_REQUEST_TIMEOUT_S, connect=_ARCHIVE_CONNECT_TIMEOUT_S)
     try:
         async with (
-            new_session() as session,
+            create_http_session() as session,
             session.post(
                 **build_request_kwargs(route, ARCHIVE_PATH, certificates), data=request_body, timeout=timeout
             ) as response,

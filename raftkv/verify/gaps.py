@@ -52,14 +52,14 @@ class RevisionGaps:
     observed_puts: dict[int, ObservedPut]
     unobserved_revisions: list[int] = field(default_factory=list)
     call_deadlines_s: list[float] = field(default_factory=list)
-    first_write_call_s: dict[bytes, float] = field(default_factory=dict)
-    first_delete_call_s: dict[bytes, float] = field(default_factory=dict)
+    first_write_called_at_s: dict[bytes, float] = field(default_factory=dict)
+    first_delete_called_at_s: dict[bytes, float] = field(default_factory=dict)
 
     def may_contain_write(
         self, key: bytes, after_revision: int, last_revision: int, *, only_deletes: bool = False
     ) -> bool:
         """Return whether an unknown write may have changed ``key`` in ``(after_revision, last_revision]``."""
-        first_calls_s = self.first_delete_call_s if only_deletes else self.first_write_call_s
+        first_calls_s = self.first_delete_called_at_s if only_deletes else self.first_write_called_at_s
         first_call_s = first_calls_s.get(key)
         # Checking the last unobserved revision in the range is enough, because it has the latest deadline.
         index = bisect_right(self.unobserved_revisions, last_revision) - 1
@@ -96,7 +96,7 @@ def match_missing_revisions(
     gaps = RevisionGaps(
         _collect_observed_puts(writes_by_revision, completed, external_revisions, find_deadline_s)
     )
-    unmatched = _exclude_observed_puts(gaps.observed_puts, unknown_writes)
+    unmatched = _find_unmatched_unknown_writes(gaps.observed_puts, unknown_writes)
 
     # Step 2: check that enough unknown writes are left for the other missing revisions.
     highest = revisions[-1] if revisions else 0
@@ -126,9 +126,9 @@ def match_missing_revisions(
             raise LinearizabilityViolation(reason, culprit)
     # Step 4: record which keys those writes may have changed, and from when on.
     for operation in sorted(unmatched, key=lambda op: op.call):
-        gaps.first_write_call_s.setdefault(operation.key or b"", operation.call)
+        gaps.first_write_called_at_s.setdefault(operation.key or b"", operation.call)
         if isinstance(operation.action, Delete):
-            gaps.first_delete_call_s.setdefault(operation.key or b"", operation.call)
+            gaps.first_delete_called_at_s.setdefault(operation.key or b"", operation.call)
     return gaps
 
 
@@ -176,7 +176,7 @@ def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, It
                 yield from ((key, item, operation) for key, item in items)
 
 
-def _exclude_observed_puts(
+def _find_unmatched_unknown_writes(
     observed_puts: dict[int, ObservedPut], unknown_writes: list[Operation]
 ) -> list[Operation]:
     """Match each observed put to an unknown put, and return the unmatched unknown writes.

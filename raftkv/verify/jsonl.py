@@ -30,11 +30,11 @@ from raftkv.verify.history import (
     Result,
 )
 
-_NUMBER = (int, float)
+_NUMBER_TYPES = (int, float)
 # Passed as a field's default to make the field mandatory.
 _REQUIRED = object()
 # The action classes, by their name in the "op" field.
-_ACTIONS = {cls.__name__.lower(): cls for cls in RESULT_TYPES}
+_ACTION_TYPES_BY_NAME = {cls.__name__.lower(): cls for cls in RESULT_TYPES}
 _LONE_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -108,23 +108,23 @@ class _JsonFieldReader:
 
 def _parse_operation(reader: _JsonFieldReader) -> Operation:
     client = reader.pop("client", str)
-    called_at_s = float(reader.pop("call", _NUMBER))
+    called_at_s = float(reader.pop("call", _NUMBER_TYPES))
     raw_outcome = reader.pop("outcome", str)
     if raw_outcome not in list(RecordedOutcome):
         raise ValueError(f"'outcome' can't be {raw_outcome!r}; it is one of {', '.join(RecordedOutcome)}")
     outcome = RecordedOutcome(raw_outcome)
     # An operation that got no response has no return time, which is represented as infinity.
     returned_at_s = float(
-        reader.pop("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf)
+        reader.pop("return", _NUMBER_TYPES, _REQUIRED if outcome is RecordedOutcome.OK else math.inf)
     )
     op_name = reader.pop("op", str)
-    if op_name not in _ACTIONS:
-        raise ValueError(f"'op' can't be {op_name!r}; it is one of {', '.join(_ACTIONS)}")
-    action = _parse_dataclass(_ACTIONS[op_name], reader)
+    if op_name not in _ACTION_TYPES_BY_NAME:
+        raise ValueError(f"'op' can't be {op_name!r}; it is one of {', '.join(_ACTION_TYPES_BY_NAME)}")
+    action = _parse_dataclass(_ACTION_TYPES_BY_NAME[op_name], reader)
     raw_result = reader.pop("result", dict, None)
     result = None
     if raw_result is not None:
-        result = _parse_result(_ACTIONS[op_name], _JsonFieldReader(raw_result, "the result"))
+        result = _parse_result(_ACTION_TYPES_BY_NAME[op_name], _JsonFieldReader(raw_result, "the result"))
     reader.reject_unknown_fields()
     return Operation(client, action, called_at_s, returned_at_s, outcome, result)
 

@@ -55,7 +55,7 @@ _STEPS_PER_LIMIT_CHECK = 1024
 # search allows. The last limit is effectively infinite, so that search is exact, but legal histories rarely
 # need it. Without the bounded searches, one wrong guess about an unknown write would affect all later
 # guesses.
-_CONSECUTIVE_UNKNOWN_LIMITS = (1, 3, 1 << 30)
+_UNKNOWN_STREAK_LIMITS = (1, 3, 1 << 30)
 
 
 class _SearchLimitReached(Exception):
@@ -166,7 +166,7 @@ def _affects_linearizability(operation: Operation) -> bool:
 
 def _check_key(key: bytes, search: _LinearizationSearch) -> Verdict:
     try:
-        streak_limits = _CONSECUTIVE_UNKNOWN_LIMITS if search.unknown_writes else (0,)
+        streak_limits = _UNKNOWN_STREAK_LIMITS if search.unknown_writes else (0,)
         is_linearizable = search.try_greedy_search() or any(
             search.try_backtracking_search(limit) for limit in streak_limits
         )
@@ -201,7 +201,7 @@ class _LinearizedSet(NamedTuple):
 _NOTHING_LINEARIZED = _LinearizedSet(0, 0, 0, 0)
 
 
-class _Frame(NamedTuple):
+class _SearchFrame(NamedTuple):
     """A frame of the search stack: the chosen operation, and the values to restore when undoing it."""
 
     operation_index: int
@@ -253,7 +253,7 @@ class _LinearizationSearch:
         self._chain_positions: list[int | None] = [None] * len(self.completed)
         for position, index in enumerate(chain_indexes):
             self._chain_positions[index] = position
-        self._previous_equivalent_masks = self._find_previous_equivalent_writes()
+        self._previous_equivalent_masks = self._compute_previous_equivalent_masks()
         # The circular linked list of remaining completed operations. ``len(completed)`` is its sentinel.
         self._next: list[int] = []
         self._previous: list[int] = []
@@ -267,7 +267,7 @@ class _LinearizationSearch:
         }
         return sorted(sort_keys, key=lambda index: sort_keys[index])
 
-    def _find_previous_equivalent_writes(self) -> list[int]:
+    def _compute_previous_equivalent_masks(self) -> list[int]:
         """Return, for each unknown write, the bit mask of the previous equivalent write, or 0 if none.
 
         An unknown write that can take effect now can also take effect later, so the search only needs to try
@@ -355,7 +355,7 @@ class _LinearizationSearch:
         self._reset_linked_list()
         state: Hashable = self._model.initial
         cache: set[tuple[_LinearizedSet, Hashable]] = set()
-        stack: list[_Frame] = []
+        stack: list[_SearchFrame] = []
         linearized = _NOTHING_LINEARIZED
         unknown_streak = 0
         iterations = 0
@@ -380,7 +380,7 @@ class _LinearizationSearch:
             if (next_linearized, next_state) in cache:
                 continue
             cache.add((next_linearized, next_state))
-            stack.append(_Frame(index, state, linearized, unknown_streak, candidates))
+            stack.append(_SearchFrame(index, state, linearized, unknown_streak, candidates))
             if index < completed_count:
                 self._unlink(index)
                 remaining_count -= 1
@@ -416,7 +416,7 @@ class _LinearizationSearch:
         step = self._model.step
         chain_position = linearized.chain_position
         state_changes = []
-        for index in self._iter_eligible_operations():
+        for index in self._iter_eligible_indexes():
             # An operation of the chain may only be linearized when it is the next one in the chain.
             if self._chain_positions[index] in (None, chain_position):
                 next_state = step(state, self.completed[index])
@@ -460,7 +460,7 @@ class _LinearizationSearch:
         first_remaining = self._next[sentinel]
         return math.inf if first_remaining == sentinel else self.completed[first_remaining].end
 
-    def _iter_eligible_operations(self) -> Iterator[int]:
+    def _iter_eligible_indexes(self) -> Iterator[int]:
         """Yield the index of each remaining completed operation that is eligible to come next."""
         sentinel = len(self.completed)
         index = self._next[sentinel]
@@ -470,13 +470,13 @@ class _LinearizationSearch:
                 yield index
             index = self._next[index]
 
-    def _record_longest_order(self, stack: list[_Frame], linearized: _LinearizedSet) -> None:
+    def _record_longest_order(self, stack: list[_SearchFrame], linearized: _LinearizedSet) -> None:
         """If the current order is the longest yet, save it and the stuck operations for the report."""
         if self.stuck_operations and len(stack) <= len(self.longest_order):
             return
         operations = [*self.completed, *self.unknown_writes]
         self.longest_order = tuple(operations[frame.operation_index] for frame in stack)
-        stuck = [self.completed[index] for index in self._iter_eligible_operations()]
+        stuck = [self.completed[index] for index in self._iter_eligible_indexes()]
         # Include the next operation of the chain, which may have been called too late to be eligible.
         if linearized.chain_position < len(self._revision_chain):
             stuck.append(self._revision_chain[linearized.chain_position])

@@ -170,12 +170,12 @@ class KeyValue:
             case (Put() | Delete()) as write, ConditionNotMet():
                 return _apply_failed_condition(state, write.condition, result)
             case Put(), (WriteResult() | None) as write_result:
-                refined = _assume_condition(state, action.condition)
+                refined = _refine_assuming_condition_held(state, action.condition)
                 if refined is None:
                     return None
                 return _apply_put(refined, action.value, write_result, self._next_free_revision)
             case Delete(), (DeleteResult() | None) as delete_result:
-                refined = _assume_condition(state, action.condition)
+                refined = _refine_assuming_condition_held(state, action.condition)
                 if refined is None:
                     return None
                 return _apply_delete(refined, delete_result, self._next_free_revision)
@@ -258,7 +258,7 @@ def _can_evaluate_condition(state: KeyState, condition: Condition) -> bool:
     return tests_only_existence or _is_exact_revision(state.mod_revision)
 
 
-def _assume_condition(state: KeyState, condition: Condition | None) -> KeyState | None:
+def _refine_assuming_condition_held(state: KeyState, condition: Condition | None) -> KeyState | None:
     """Refine ``state`` with the knowledge that ``condition`` held. Return None if that is impossible."""
     if condition is None:
         return state

@@ -68,7 +68,7 @@ def render_html(history: Iterable[Operation], verdict: Verdict) -> str:
     layout = _TimelineLayout(operations)
     rows = []
     for operation in operations:
-        left, right = layout.column_range(operation)
+        left, right = layout.get_column_range(operation)
         css_class = "culprit" if operation in verdict.culprits else operation.outcome.value
         style = f"margin-left:{left / _BAR_COLUMNS:.1%};width:{(right - left + 1) / _BAR_COLUMNS:.1%}"
         cells = (
@@ -132,7 +132,7 @@ class _TimelineLayout:
             time_s: round(index * columns_per_event) for index, time_s in enumerate(times)
         }
 
-    def column_range(self, operation: Operation) -> tuple[int, int]:
+    def get_column_range(self, operation: Operation) -> tuple[int, int]:
         """Return the first and last column of the operation's bar, inclusive."""
         left = self._column_by_time[operation.call]
         if operation.outcome is not RecordedOutcome.OK:
@@ -140,7 +140,7 @@ class _TimelineLayout:
         return left, self._column_by_time[operation.end]
 
     def render_bar(self, operation: Operation) -> str:
-        left, right = self.column_range(operation)
+        left, right = self.get_column_range(operation)
         width = right - left + 1
         if operation.outcome is not RecordedOutcome.OK:
             return " " * left + "|" + "~" * (width - 1)

@@ -22,9 +22,9 @@ from weakref import WeakSet
 from raftkv.sim.world.internals import running_loop, set_running_loop
 from raftkv.sim.world.loop import ITERATION_MS, VirtualLoop
 from raftkv.sim.world.sockets import SocketNetwork
-from raftkv.sim.world.transport import SimulatedTransport
+from raftkv.sim.world.transport import SimHttpTransport
 from raftkv.sim.world.world import SimWorld
-from raftkv.transport.tls.listener import TlsListener
+from raftkv.transport.tls.listener import TlsProtocolFactory
 from raftkv.transport.tls.reloading import CertificateReloader
 
 T = TypeVar("T")
@@ -51,7 +51,7 @@ class MemoryLoop(VirtualLoop):
 
     def __init__(self) -> None:
         self.world = SimWorld(seed=0)
-        super().__init__(self.world, "127.0.0.1", waited_s=self._tick_executor_clock)
+        super().__init__(self.world, "127.0.0.1", get_disk_wait_s=self._tick_executor_clock)
         # A call in an executor runs on the loop's own thread. Its result arrives this much later.
         self.executor_call_s = 0.0
         self._executor_clock_s = 0.0
@@ -113,7 +113,7 @@ class MemoryLoop(VirtualLoop):
     ) -> Listener:
         """Accept connections at ``port``, or at a free one. With ``certificates``, they use TLS."""
         if certificates is not None:
-            protocol = cast(Any, TlsListener(protocol, lambda: certificates.current.clients))
+            protocol = cast(Any, TlsProtocolFactory(protocol, lambda: certificates.current.client_port))
         port = port or next(self._ports)
         if str(port) in self.sockets.listeners:
             raise OSError(errno.EADDRINUSE, "Address already in use")
@@ -151,8 +151,8 @@ class MemoryLoop(VirtualLoop):
     ) -> Server:
         return Server(self.sockets, self.listen(protocol_factory, port).port)
 
-    def client_transport(self) -> SimulatedTransport:
-        return SimulatedTransport()
+    def client_transport(self) -> SimHttpTransport:
+        return SimHttpTransport()
 
     def get_exception_handler(self) -> Any:
         return self._exception_handler

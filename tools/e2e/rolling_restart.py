@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from raftkv.launcher import STOP_DEADLINE_S
+from raftkv.launcher import STOP_TIMEOUT_S
 from tests.support.cluster.harness import Node
 from tests.support.cluster.load import ReconnectingLoad, Writes
 from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
@@ -62,7 +62,7 @@ async def restart(cluster: Cluster, node: Node) -> Restart:
     leader = await cluster.leader()
     signaled_s = time.perf_counter()
     node.signal(signal.SIGTERM)
-    exit_code = await node.exit_code(STOP_DEADLINE_S)
+    exit_code = await node.exit_code(STOP_TIMEOUT_S)
     exited_s = time.perf_counter()
     node.start()
     await cluster.caught_up(node)

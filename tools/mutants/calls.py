@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.api.http import call_socket
 from raftkv.api.http.admission import AdmissionController
-from raftkv.api.http.call_socket import SocketCallExchange, WebSocketSession
+from raftkv.api.http.call_socket import SocketCallExchange, WebSocketCallHandler
 from raftkv.base.socket_messages import CallRequest
 from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.dispatcher import (
@@ -18,7 +18,7 @@ from raftkv.client.http.websocket.dispatcher import (
 )
 from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
 from raftkv.client.requests import Request
-from raftkv.database.authorized import UserDatabase
+from raftkv.database.authorized import AuthorizedDatabase
 from tools.mutants.mutant import Mutant, Patch
 from tools.shared_client.run import play
 
@@ -37,9 +37,9 @@ def _key_left_out() -> Patch:
 
 def _answers_mixed_up() -> Patch:
     """Two reads whose answers share a message get each other's, so no answer looks wrong by itself."""
-    original = WebSocketSession._flush_responses
+    original = WebSocketCallHandler._flush_responses
 
-    async def send(self: WebSocketSession) -> None:
+    async def send(self: WebSocketCallHandler) -> None:
         reads = [
             each for each in self._unsent_responses if "etag" in each.headers and b'"value"' in each.body[:99]
         ]
@@ -47,7 +47,7 @@ def _answers_mixed_up() -> Patch:
             reads[0].number, reads[1].number = reads[1].number, reads[0].number
         await original(self)
 
-    return WebSocketSession, "_flush_responses", send
+    return WebSocketCallHandler, "_flush_responses", send
 
 
 def _never_left() -> Patch:
@@ -68,9 +68,9 @@ def _credentials_checked_once() -> Patch:
         if connection.is_websocket and hasattr(connection, "record_and_check_identity"):
             return connection.record_and_check_identity
         found = await original(self, credentials, connection, *rest, **options)
-        if isinstance(found, UserDatabase):
-            connection.record_and_check_identity = UserDatabase(
-                self._database, replace(found.session, _validate=lambda: True)
+        if isinstance(found, AuthorizedDatabase):
+            connection.record_and_check_identity = AuthorizedDatabase(
+                self._database, replace(found.session, _are_credentials_valid=lambda: True)
             )
         return found
 
@@ -100,7 +100,7 @@ def _no_overflow_to_rest() -> Patch:
 
         def check() -> None:
             if waiting.result is None:
-                is_full = self.transport is not None and self._inflight_count >= self._websocket.max_calls
+                is_full = self.transport is not None and self._inflight_count >= self._protocol.max_calls
                 if not is_full:
                     waiting.set_result_and_wake(RestFallbackRequired())
                 self.loop.call_later(WAIT_RESOLUTION_S, check)

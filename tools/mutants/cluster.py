@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from raftkv.database import NodeDatabase
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.node.checked_node import CheckedNode, CheckedServer
+from raftkv.sim.node.checked_node import CheckedNode, CheckedNodeHost
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.run import Simulation
@@ -61,13 +61,13 @@ class _UncheckedNode(CheckedNode):
     _on_envelopes = NodeRuntime._on_envelopes
     _on_fatal = NodeRuntime._on_fatal
 
-    def attach_checks(self, server: CheckedServer) -> None:
+    def attach_checks(self, server: CheckedNodeHost) -> None:
         self.replica = self._replica
 
 
 class ScriptedCluster(Simulation):
     node_class: type[CheckedNode] = _UncheckedNode
-    is_checked = False
+    checks_invariants = False
 
     def __init__(self, seed: int, plan: SimulationPlan, script: Script, consensus: str = "raft") -> None:
         super().__init__(seed, consensus=consensus, plan=plan)
@@ -126,7 +126,7 @@ class ScriptedCluster(Simulation):
 
 class CheckedCluster(ScriptedCluster):
     node_class = CheckedNode
-    is_checked = True
+    checks_invariants = True
 
 
 class _UnstartedCluster(CheckedCluster):

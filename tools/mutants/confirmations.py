@@ -8,19 +8,19 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import AddLearner, Index, MembershipChange, NodeId, RemoveMember
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.errors import RaftkvError
-from raftkv.replica.confirmations import PendingConfirmations
+from raftkv.replica.confirmations import PendingReplicationConfirmations
 from raftkv.replica.replica import Replica
 from raftkv.sim.node.server import SimServer
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant
 from tools.mutants.races import SETTLE_MS
 
-_END_TURN = PendingConfirmations.end_turn
+_END_TURN = PendingReplicationConfirmations.before_ready
 _MINUTE_MS = 60_000.0
 
 
 def _unconfirmed(cluster: ScriptedCluster, server: SimServer) -> list[NodeId]:
-    return cluster.call(server, lambda db, until: db.service.wait_for_members_to_apply(until))
+    return cluster.call(server, lambda db, until: db.node_interface.wait_for_members_to_apply(until))
 
 
 @checked_scenario()
@@ -88,7 +88,7 @@ def _serves_stale_reads(cluster: ScriptedCluster, server: SimServer, max_stalene
     consistency = Consistency("stale", max_staleness_ms=max_staleness_ms)
     store = server.machine.store
     try:
-        cluster.call(server, lambda db, until: wait_until_fresh(db.service, store, consistency, until))
+        cluster.call(server, lambda db, until: wait_until_fresh(db.node_interface, store, consistency, until))
     except RaftkvError:
         return False
     return True
@@ -102,7 +102,9 @@ def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
     name = follower.name
 
     def change_members(change: MembershipChange) -> None:
-        cluster.call(leader, lambda db, until: db.service.change_members(change, force=False, deadline=until))
+        cluster.call(
+            leader, lambda db, until: db.node_interface.change_members(change, force=False, deadline=until)
+        )
 
     assert _serves_stale_reads(cluster, follower, _MINUTE_MS)
     change_members(RemoveMember(name))
@@ -125,14 +127,14 @@ def _always_a_member(self: Replica) -> None:
     self._is_member = True
 
 
-def _stored_is_confirmed(self: PendingConfirmations, applied: Index, now_ms: float) -> None:
+def _stored_is_confirmed(self: PendingReplicationConfirmations, applied: Index, now_ms: float) -> None:
     _END_TURN(self, self._node.log.last_index, now_ms)
 
 
 ALL = (
     Mutant(
         "a member confirms what it has only stored",
-        ((PendingConfirmations, "end_turn", _stored_is_confirmed),),
+        ((PendingReplicationConfirmations, "before_ready", _stored_is_confirmed),),
         scenario=member_misses_the_commit,
     ),
     Mutant(

@@ -12,7 +12,7 @@ from raftkv.state_machine.commands.results import RejectionReason, Result
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import TxnExecutor
-from raftkv.state_machine.idempotency.numbered_keys import ClientRow, NumberedKey, NumberedKeyTable
+from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, NumberedKey, NumberedKeyTable
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.leased_keys import LeasedKeyIndex
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
@@ -72,7 +72,7 @@ def _late_copies_taken() -> Patch:
     return NumberedKeyTable, "admit_write", look_up
 
 
-def _no_rows(self: NumberedKeyTable) -> list[ClientRow]:
+def _no_rows(self: NumberedKeyTable) -> list[ClientSessionRecord]:
     return []
 
 
@@ -90,5 +90,5 @@ ALL: dict[str, Patch] = {
     "an entry may cost any amount": (KvMachine, "_execute_or_postpone", _never_postponed),
     "postponed commands are forgotten": (CommandQueue, "requeue_postponed", _not_put_back),
     "late copies of settled writes are applied": _late_copies_taken(),
-    "clients' own keys left out of snapshots": (NumberedKeyTable, "export_rows", _no_rows),
+    "clients' own keys left out of snapshots": (NumberedKeyTable, "export_sessions", _no_rows),
 }

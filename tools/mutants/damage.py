@@ -19,7 +19,7 @@ from raftkv.state_machine.commands.operations import Put
 from raftkv.storage import manifest, wal
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity
-from raftkv.storage.manifest import Manifest
+from raftkv.storage.manifest import WalManifest
 from raftkv.storage.repair import RepairPlan, plan_repair
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import FileOwner
@@ -39,7 +39,7 @@ def value(number: int) -> bytes:
 def write(cluster: ScriptedCluster, numbers: range) -> None:
     for number in numbers:
         command = encode(Put(b"k", value(number)))
-        cluster.call(cluster.leader, lambda db, until: db.service.propose(command, until))  # noqa: B023
+        cluster.call(cluster.leader, lambda db, until: db.node_interface.propose(command, until))  # noqa: B023
     cluster.wait(50)  # until all disks have them
 
 
@@ -54,7 +54,7 @@ def damage(server: SimServer, number: int, suffix: str = ".log") -> None:
 
 def take_snapshots(cluster: ScriptedCluster, servers: Sequence[SimServer]) -> None:
     for server in servers:
-        cluster.call(server, lambda db, until: db.service.take_snapshot(until))
+        cluster.call(server, lambda db, until: db.node_interface.take_snapshot(until))
 
 
 def stop(cluster: ScriptedCluster, *servers: SimServer) -> None:
@@ -175,7 +175,9 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     write(cluster, range(2, 4))
     new.start()
     for change in (AddLearner(new.name, f"{new.name}:1"), RemoveMember(replaced.name)):
-        cluster.call(leader, lambda db, until: db.service.change_members(change, force=False, deadline=until))  # noqa: B023
+        cluster.call(
+            leader, lambda db, until: db.node_interface.change_members(change, force=False, deadline=until)
+        )  # noqa: B023
         cluster.wait(1_000)
     members = [leader, damaged, new]
     assert set(cluster.checks.membership.voters) == {each.name for each in members}
@@ -212,7 +214,7 @@ def stop_in_order(cluster: ScriptedCluster, *servers: SimServer) -> None:
 
 def lose_from(server: SimServer, number: int, *, leaves_zeros: bool = False) -> None:
     """Lose the end of the last segment, from the sector with a value that was written."""
-    path, _ = server.files.last_segment
+    path, _ = server.files.last_segment_path_and_size
     at = server.files.read(path).rindex(value(number))
     server.files.lose_file_tail(path, at - at % SECTOR_BYTES, leaves_zeros=leaves_zeros)
 
@@ -275,7 +277,7 @@ def log_deleted_while_running(cluster: ScriptedCluster) -> None:
 def directory_replaced_while_running(cluster: ScriptedCluster) -> None:
     write(cluster, range(3))
     server = cluster.world.random.choice(cluster.nodes)
-    server.files.move_to_new_directory()
+    server.files.replace_directory_with_copy()
     expect_stop(cluster, server)
     assert server.disk is not None
     assert not server.disk.was_closed_cleanly, "the node has written its manifest into another directory"
@@ -340,15 +342,15 @@ def _lost_end_in_memory_only() -> Patch:
     return wal.Wal, "_rewrite_last_segment", rewrite
 
 
-def _with_manifest(change: Callable[[Manifest], Manifest]) -> Patch:
-    def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, written: Manifest) -> None:
+def _with_manifest(change: Callable[[WalManifest], WalManifest]) -> Patch:
+    def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, written: WalManifest) -> None:
         manifest.write_manifest(files, directory, owner, change(written))
 
     return wal, "write_manifest", write_manifest
 
 
 def _not_extended(self: wal.Wal, size_bytes: int, room_bytes: int = 0) -> None:
-    self._file_bytes = MAX_NUMBER
+    self._file_capacity_bytes = MAX_NUMBER
 
 
 def _term_limit_never_raised() -> Patch:
@@ -375,7 +377,7 @@ def _next_segment_unchecked() -> Patch:
     original = wal.Wal._rotate_segment
 
     def next_segment(self: wal.Wal, room_bytes: int) -> None:
-        self._active_path_and_file_id = self._path, self._files.file_id(self._path)
+        self._active_path_and_file_id = self._active_path, self._files.file_id(self._active_path)
         original(self, room_bytes)
 
     return wal.Wal, "_rotate_segment", next_segment
@@ -422,7 +424,7 @@ ALL = (
         scenario=votes_are_lost,
     ),
     Mutant("terms may exceed the manifest's limit", (_term_limit_never_raised(),), scenario=votes_are_lost),
-    Mutant("segments grow with their batches", ((wal.Wal, "_extend_file", _not_extended),)),
+    Mutant("segments grow with their batches", ((wal.Wal, "_resize_to_full_capacity", _not_extended),)),
     Mutant(
         "a damaged node votes by what is left of its log",
         ((RaftElection, "_is_candidate_behind_lost_log", lambda self, request: False),),

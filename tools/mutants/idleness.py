@@ -137,7 +137,9 @@ def idle_follower_must_confirm(cluster: ScriptedCluster) -> None:
     for is_leader in (True, False):
         spare = writer.spare()
         asking = next(each for each in cluster.nodes if each.is_leader == is_leader and each is not spare)
-        took_ms = _duration_ms(cluster, asking, lambda db, until: db.service.wait_for_members_to_apply(until))
+        took_ms = _duration_ms(
+            cluster, asking, lambda db, until: db.node_interface.wait_for_members_to_apply(until)
+        )
         assert took_ms < _TIMING.pace_ms, f"{spare.name} confirms a write after {took_ms:.0f} ms"
         cluster.wait(2 * _TIMING.idle_after_ms)
 

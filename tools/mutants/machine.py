@@ -82,18 +82,18 @@ def _time_of_each_leader() -> Patch:
 
 
 def _fast_time(self: Leader, now_ms: float) -> int:
-    return 2 * self.clock.time_at(now_ms)
+    return 2 * self.clock.cluster_time_at(now_ms)
 
 
 def _time_before_it_led(self: Leader, now_ms: float) -> int:
     """A new leader adds what its process has lived before."""
-    return self.clock.time_at(now_ms) + int(self.since_ms)
+    return self.clock.cluster_time_at(now_ms) + int(self.since_ms)
 
 
 def _only_says_so(self: LeaseTable, lease: int, time_ms: int) -> Lease | None:
     """A lease that was renewed ends when it would have ended without."""
     known = self.get(lease)
-    return known and known._replace(expires_ms=time_ms + known.ttl_ms)
+    return known and known._replace(expires_at_ms=time_ms + known.ttl_ms)
 
 
 def _nobody_lets_time_pass() -> Patch:
@@ -193,14 +193,14 @@ def _deleted_not_seen() -> Patch:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "idempotency keys left out of snapshots": ((IdempotencyTable, "export_rows", _no_keys),),
+    "idempotency keys left out of snapshots": ((IdempotencyTable, "export_results", _no_keys),),
     "leases left out of snapshots": (_leases_left_out(),),
     "history left out of snapshots": (_history_left_out(),),
     "checksum begins anew with a snapshot": ((snapshot_module, "ChangeHistory", _new_checksum),),
     "leases end by a node's own clock": ((CheckedMachine, "apply_in_slices", _apply_by_own_clock),),
     "cluster time begins anew with a leader": (_time_of_each_leader(),),
-    "cluster time runs ahead of all clocks": ((Leader, "cluster_time_ms", _fast_time),),
-    "time before it led counts": ((Leader, "cluster_time_ms", _time_before_it_led),),
+    "cluster time runs ahead of all clocks": ((Leader, "cluster_time_at", _fast_time),),
+    "time before it led counts": ((Leader, "cluster_time_at", _time_before_it_led),),
     "a renewed lease ends as if it were not": ((LeaseTable, "keep_alive", _only_says_so),),
     "nobody lets time pass": (_nobody_lets_time_pass(),),
     "a revision for each part of a transaction": ((Store, "commit", _take_one_by_one),),

@@ -150,7 +150,7 @@ def left_by_its_own_leader_only() -> Patch:
 
 
 def removed_leader_stays() -> Patch:
-    return MembershipChanger, "_transfer_or_step_down", lambda self, leader: None
+    return MembershipChanger, "_resign_after_removal", lambda self, leader: None
 
 
 def removed_are_forgotten_at_once() -> Patch:

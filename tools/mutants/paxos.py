@@ -13,18 +13,18 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.quorum import VoteResult, count_votes, joint_vote_result
 from raftkv.consensus.roles import Candidate
-from raftkv.consensus.types import Entry, NodeId, WriteMark
+from raftkv.consensus.types import Entry, NodeId, StorageWriteId
 
 Patch = tuple[Any, str, Any]
 
 
 def promises_without_the_log() -> tuple[Patch, ...]:
-    original = votes.entries_for_vote
+    original = votes.select_entries_to_send_with_vote
 
     def accepted_after(*arguments: Any) -> tuple[Entry, ...] | None:
         return None if original(*arguments) is None else ()
 
-    return ((election_module, "entries_for_vote", accepted_after),)
+    return ((election_module, "select_entries_to_send_with_vote", accepted_after),)
 
 
 def the_first_log_wins() -> tuple[Patch, ...]:
@@ -61,8 +61,8 @@ def marks_of_another_log_counted() -> tuple[Patch, ...]:
     """A leader counts its disk for entries that it wrote as a candidate and has replaced since."""
     original = ConsensusNode.on_persisted
 
-    def persisted(self: ConsensusNode, mark: WriteMark) -> bool:
-        return original(self, replace(mark, truncations=self._state.log.truncations))
+    def persisted(self: ConsensusNode, mark: StorageWriteId) -> bool:
+        return original(self, replace(mark, truncation_count=self._state.log.truncation_count))
 
     return ((ConsensusNode, "on_persisted", persisted),)
 

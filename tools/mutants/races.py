@@ -134,7 +134,9 @@ def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
 
     async def read(db: NodeDatabase, deadline: float) -> None:
         store = follower.machine.store
-        _, claimed_ms = await wait_until_fresh(db.service, store, Consistency("stale", first), deadline)
+        _, claimed_ms = await wait_until_fresh(
+            db.node_interface, store, Consistency("stale", first), deadline
+        )
         assert store.revision < last, "the read came too late to show anything"
         age_ms = cluster.world.now_ms - written_ms
         assert claimed_ms is not None
@@ -268,7 +270,7 @@ def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
     old_disk = follower.copy_disk()
     write(cluster, range(2))
     stop(cluster, follower)
-    follower.replace_disk(old_disk, is_foreign=False)
+    follower.replace_disk(old_disk, is_detectable=False)
     follower.start()
     cluster.wait_until(
         lambda: follower.peer_network is not None and leader.name in follower.peer_network.get_rejections(),
@@ -292,7 +294,7 @@ def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
         cluster.wait_until(lambda: link.clogged_until_ms > 0, "the cluster isn't created")
     assert emptied.durable.is_blank, f"{emptied.name} has already joined"
     emptied.kill()
-    emptied.replace_disk(None, is_foreign=True)
+    emptied.replace_disk(None, is_detectable=True)
     emptied.start()
     cluster.wait_until(lambda: not emptied.is_up, f"{emptied.name} isn't rejected")
     cluster.run_until_converged([creator, other])
@@ -304,7 +306,9 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
     leader, *others = _leader_first(cluster)
     write(cluster, range(2))
     change = RemoveMember(leader.name)
-    cluster.call(others[0], lambda db, until: db.service.change_members(change, force=False, deadline=until))
+    cluster.call(
+        others[0], lambda db, until: db.node_interface.change_members(change, force=False, deadline=until)
+    )
     cluster.wait(cluster.plan.timing.election_timeout_min_ms / 2)
     assert not leader.is_leader, f"{leader.name} is removed, but still leads"
     assert any(each.is_leader for each in others), f"no member has taken over from {leader.name}"

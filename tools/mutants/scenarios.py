@@ -14,10 +14,10 @@ from raftkv.errors import NoSuccessor, RevisionCompacted, TooManyIdempotencyKeys
 from raftkv.server.environment import TaskIntervals
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.state_machine.commands.commands import Grant, Revoke
-from raftkv.state_machine.commands.cost import SHORT_WORK, max_keys_per_lease
+from raftkv.state_machine.commands.cost import SHORT_COMMAND_STEPS, max_keys_per_lease
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.idempotency import keys as idempotency_keys
@@ -79,7 +79,9 @@ def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
     cluster.network.cut_links(cluster.network.node_links(target))
     cluster.wait(timing.election_timeout_max_ms)
     began_ms = cluster.world.now_ms
-    transfer = cluster.send(leader, lambda db, deadline: db.service.transfer_leadership(target, deadline))
+    transfer = cluster.send(
+        leader, lambda db, deadline: db.node_interface.transfer_leadership(target, deadline)
+    )
     cluster.wait(1)
     cluster.put(leader, b"meanwhile")
     cluster.wait_until(transfer.done, "the transfer doesn't end")
@@ -110,8 +112,8 @@ def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
 @scenario()
 def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     """A client attaches keys until that is rejected. The end of the lease must not delete more."""
-    leader, most = cluster.leader, max_keys_per_lease(SHORT_WORK)
-    leader.machine.work_limit, step = SHORT_WORK, most // 10
+    leader, most = cluster.leader, max_keys_per_lease(SHORT_COMMAND_STEPS)
+    leader.machine.work_limit, step = SHORT_COMMAND_STEPS, most // 10
     lease = cluster.call(
         leader, lambda db, deadline: db.execute(Grant(0, MINUTE_MS), deadline=deadline)
     ).lease
@@ -132,7 +134,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
     """A copy is started at the address of a paused member. It must exit, and the member must continue."""
     member, name = cluster.follower, cluster.follower.name
     member.kill()
-    copy = SimServer(name, member.context, member.setup, member.servers, DurableState([]))
+    copy = SimServer(name, member.context, member.setup, member.servers, ExpectedDiskState([]))
     copy.files.replace_all_files(member.files.copy_durable_files())
     cluster.start()
     cluster.wait(1_000)  # the start is registered
@@ -146,7 +148,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
             cluster.wait_until(lambda: not copy.is_up, f"a second process of {name} doesn't exit")
         finally:
             copy.loop.kill()
-    last_message = [step.text for step in cluster.world.story_steps if step.node == name][-1]
+    last_message = [step.text for step in cluster.world.story_events if step.node == name][-1]
     assert "another process was started from a copy" in last_message, last_message
     cluster.start()
     cluster.put(member, b"still a member")
@@ -168,7 +170,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
         write(disk, DATA_DIRECTORY, server.name, chunks=chunks)
         server.kill()
         server.files.replace_all_files(disk.copy_durable_files())
-        server.durable.record_disk_replacement(DurableState([]))
+        server.durable.record_disk_replacement(ExpectedDiskState([]))
 
     return restore
 

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 from raftkv.consensus import membership as membership_module
-from raftkv.consensus.backlog import ProposalBacklog
+from raftkv.consensus.backlog import ProposalBacklogHandler
 from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import LeaderTransferHandler
@@ -32,25 +32,25 @@ def _nothing(*_: object) -> None:
 
 
 def _unreachable_target_accepted() -> Patch:
-    original = LeaderTransferHandler._rejection_reason
+    original = LeaderTransferHandler._find_rejection_reason
 
     def objection(self: LeaderTransferHandler, leader: Leader, target: NodeId) -> str:
         reason = original(self, leader, target)
         return "" if reason.endswith("not reachable") else reason
 
-    return LeaderTransferHandler, "_rejection_reason", objection
+    return LeaderTransferHandler, "_find_rejection_reason", objection
 
 
 def _forwarded_dropped() -> Patch:
-    original = ProposalBacklog.add_forwarded
+    original = ProposalBacklogHandler.add_forwarded
 
     def add_forwarded(
-        self: ProposalBacklog, leader: Leader, sender: NodeId, batches: Sequence[bytes]
+        self: ProposalBacklogHandler, leader: Leader, sender: NodeId, batches: Sequence[bytes]
     ) -> None:
         original(self, leader, sender, batches)
         leader.backlog.clear()
 
-    return ProposalBacklog, "add_forwarded", add_forwarded
+    return ProposalBacklogHandler, "add_forwarded", add_forwarded
 
 
 def _oldest_evicted() -> Patch:
@@ -58,7 +58,7 @@ def _oldest_evicted() -> Patch:
 
     def look_up(self: IdempotencyTable, key: str, time_ms: int) -> StoredResult | None:
         while isinstance(known := original(self, key, time_ms), RejectionReason):
-            self._evict_expired(self.export_rows()[0][1].time_ms + RETENTION_MS)
+            self._evict_expired(self.export_results()[0][1].time_ms + RETENTION_MS)
         return known
 
     return IdempotencyTable, "admit_write", look_up
@@ -82,7 +82,7 @@ def _by_number_alone(known: Incarnation, claimed: Incarnation, *earlier: Mapping
 ALL = (
     Mutant(
         "no log is kept for a slow follower",
-        ((LogRetention, "retention_indexes", lambda self, role, begin: {}),),
+        ((LogRetention, "refresh_retention_indexes", lambda self, role, begin: {}),),
         scenario=scenarios.slow_follower,
     ),
     Mutant(

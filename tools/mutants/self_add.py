@@ -76,7 +76,7 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     revision = cluster.put(survivor, b"kept")
     other.kill()
     lost.kill()
-    lost.replace_disk(None, is_foreign=False)
+    lost.replace_disk(None, is_detectable=False)
     cluster.checks.discard_votes(lost.name)
     _start_at_a_new_address(lost)
     cluster.wait(_ENOUGH_MS)
@@ -99,7 +99,7 @@ def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
     cluster.wait(cluster.world.random.uniform(0, 3_000))
     for server in cluster.nodes:
         server.kill()
-        server.replace_disk(None, is_foreign=False)
+        server.replace_disk(None, is_detectable=False)
     cluster.heal_servers(cluster.nodes)
     _until_voter(cluster, new)
     assert new.process_number == 1, "the node was restarted"

@@ -28,7 +28,7 @@ def installed_before_durable() -> Patch:
     """The node is told when all pieces are here; the file gets durable later."""
 
     async def finish(self: _IncomingSnapshot) -> None:
-        self._raise_if_superseded()
+        self._reject_if_aborted_or_stale()
         await self.receiver.install(self, self.received_bytes)
         await self.writer.finish()
 
@@ -45,12 +45,12 @@ def older_one_cannot_be_used() -> Patch:
 
 
 def only_the_newest_kept() -> Patch:
-    original = SnapshotStore.retain_newest
+    original = SnapshotStore.remove_all_but_newest
 
     def keep_newest(self: SnapshotStore, number: int) -> int:
         return original(self, 1)
 
-    return SnapshotStore, "retain_newest", keep_newest
+    return SnapshotStore, "remove_all_but_newest", keep_newest
 
 
 def sessions_left_out() -> Patch:
@@ -85,7 +85,7 @@ def machine_not_swapped() -> Patch:
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        self._received_snapshots = dict.fromkeys(self._received_snapshots, _Nothing())
+        self._restorers_by_snapshot = dict.fromkeys(self._restorers_by_snapshot, _Nothing())
         return original(self, ready)
 
     return Replica, "apply", apply
@@ -104,7 +104,7 @@ def applied_ignored() -> Patch:
     original = ConsensusNode.__init__
 
     def init(self: ConsensusNode, *positional: Any, **named: Any) -> None:
-        named["applied"] = None
+        named["last_applied"] = None
         original(self, *positional, **named)
 
     return ConsensusNode, "__init__", init
@@ -135,12 +135,12 @@ def stale_one_used() -> Patch:
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        came = self._received_snapshots
+        came = self._restorers_by_snapshot
         if ready.installed_snapshot is not None and came:
-            self._received_snapshots = {ready.installed_snapshot: next(iter(came.values()))}
+            self._restorers_by_snapshot = {ready.installed_snapshot: next(iter(came.values()))}
         answers = original(self, ready)
         if ready.installed_snapshot is None:
-            self._received_snapshots = came
+            self._restorers_by_snapshot = came
         return answers
 
     return Replica, "apply", apply
@@ -158,7 +158,7 @@ def damage_not_noticed() -> Patch:
 
 def boundary_not_written() -> Patch:
     """An installed snapshot replaces the log in memory only."""
-    original = RaftState.take_write
+    original = RaftState.take_storage_write
 
     def take_write(self: RaftState) -> Any:
         kept, self.ready.installed_snapshot = self.ready.installed_snapshot, None
@@ -166,7 +166,7 @@ def boundary_not_written() -> Patch:
         self.ready.installed_snapshot = kept
         return taken
 
-    return RaftState, "take_write", take_write
+    return RaftState, "take_storage_write", take_write
 
 
 def pieces_of_two() -> Patch:

@@ -11,9 +11,9 @@ from raftkv.server.monitors.disk_space import DiskSpaceMonitor
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import TornWriteMode
-from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.commands.operations import DeleteRange, Put
-from raftkv.storage.discard_marker import DiscardMarker
+from raftkv.storage.discard_marker import LogDiscardMarker
 from raftkv.storage.files import DiskUsage
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
@@ -31,7 +31,7 @@ _MANY_KEYS = 15
 _WINDOW = RaftLimits(max_inflight_bytes=2 * VALUE_BYTES)
 
 
-def execute(cluster: ScriptedCluster, command: UserCommand) -> Any:
+def execute(cluster: ScriptedCluster, command: RequestCommand) -> Any:
     return cluster.call(cluster.leader, lambda db, deadline: db.execute(command, deadline=deadline))
 
 
@@ -96,7 +96,7 @@ def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
         cluster.wait(1_000)
     _delete(cluster, kept_keys=10)
     _recover(cluster)
-    assert not small.durable.discarded_index, f"{small.name} has discarded its log needlessly"
+    assert not small.durable.discarded_through_index, f"{small.name} has discarded its log needlessly"
 
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
@@ -126,7 +126,7 @@ def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
     for number in range(_PATIENCE_MS // 200):
         cluster.leader.put(b"-", b"%d" % number, 1_000)
         cluster.wait(200)
-    assert small.durable.discarded_index, f"{small.name} still has its log"
+    assert small.durable.discarded_through_index, f"{small.name} still has its log"
     _recover(cluster)
 
 
@@ -210,7 +210,7 @@ def too_many_keys_remain(cluster: ScriptedCluster) -> None:
     small, _ = overfill_while_needed(cluster)
     _delete(cluster, kept_keys=2 * _MANY_KEYS)
     cluster.wait(_PATIENCE_MS)
-    assert not small.durable.discarded_index, f"{small.name} has discarded its log in vain"
+    assert not small.durable.discarded_through_index, f"{small.name} has discarded its log in vain"
     assert cluster.leader.machine.store.history.size_bytes > DISK_BYTES, "the history was trimmed in vain"
 
 
@@ -336,12 +336,12 @@ ALL = (
     ),
     Mutant(
         "a start keeps the rest of a discarded log",
-        ((DiscardMarker, "remove_all_but_last_segment", lambda self: None),),
+        ((LogDiscardMarker, "remove_all_but_last_segment", lambda self: None),),
         scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(
         "a start takes a discarded log for damage",
-        ((DiscardMarker, "create", lambda self: None),),
+        ((LogDiscardMarker, "create", lambda self: None),),
         scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(

@@ -21,7 +21,7 @@ def old_terms_obeyed() -> Patch:
 
     def step(self: ConsensusNode, envelope: Envelope) -> None:
         if isinstance(envelope.message, TimeoutNow) and envelope.term < self.current_term:
-            self._election.campaign_now()
+            self._election.campaign_for_transfer()
         original(self, envelope)
 
     return ConsensusNode, "step", step
@@ -36,7 +36,7 @@ def proposals_taken() -> Patch:
 
 def vote_not_awaited() -> Patch:
     """Who is told to stand asks for votes before its own term and vote are on its disk."""
-    original = RaftElection.campaign_now
+    original = RaftElection.campaign_for_transfer
 
     def stand_now(self: RaftElection) -> None:
         core = self._state
@@ -45,7 +45,7 @@ def vote_not_awaited() -> Patch:
         core.messages += core.promises[before:]
         del core.promises[before:]
 
-    return RaftElection, "campaign_now", stand_now
+    return RaftElection, "campaign_for_transfer", stand_now
 
 
 def spent_votes_given() -> Patch:
@@ -62,9 +62,9 @@ def spent_votes_given() -> Patch:
 
 def told_too_early() -> Patch:
     """The target is told to stand whatever its log lacks."""
-    original = LeaderTransferHandler.end_turn
+    original = LeaderTransferHandler.maybe_send_timeout_now
 
-    def end_turn(self: LeaderTransferHandler, leader: Leader) -> None:
+    def maybe_send_timeout_now(self: LeaderTransferHandler, leader: Leader) -> None:
         transfer = leader.transfer
         if transfer is None:
             return
@@ -73,7 +73,7 @@ def told_too_early() -> Patch:
         original(self, leader)
         progress.match_index = kept
 
-    return LeaderTransferHandler, "end_turn", end_turn
+    return LeaderTransferHandler, "maybe_send_timeout_now", maybe_send_timeout_now
 
 
 def every_request_a_transfer() -> Patch:

@@ -134,7 +134,7 @@ def lease_reads_without_lease() -> Iterator[None]:
 
 def max_staleness_ignored() -> AbstractContextManager[object]:
     """Nodes assume that their state is fresh."""
-    return mock.patch.object(Driver, "confirmed_age_ms", return_value=0.0)
+    return mock.patch.object(Driver, "staleness_upper_bound_ms", return_value=0.0)
 
 
 @contextmanager
@@ -174,7 +174,7 @@ def moves_lose_keys() -> AbstractContextManager[object]:
     """A move copies only the changes that are made meanwhile."""
     read_rows = copying.read_rows
 
-    def read_none(state: MachineState, shards: Collection[int], after: bytes) -> copying.ShardChunk:
+    def read_none(state: MachineState, shards: Collection[int], after: bytes) -> copying.ShardRowChunk:
         return read_rows(state, (), after)
 
     return mock.patch.object(copying, "read_rows", read_none)

@@ -21,7 +21,7 @@ from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, play_and_report
 from raftkv.sim.world.internals import disable_coroutine_finalizers
-from raftkv.sim.world.sockets import IdleTimeoutProxy, SocketFaults
+from raftkv.sim.world.sockets import ProxyConfig, SocketFaultRates
 from tools.shared_client.queue_model import LONGEST_DELAY_S, QueueModel
 from tools.shared_client.queue_users import QUEUES, Producer, WorkerProcess
 from tools.shared_client.store import PREFIX, StoreRun
@@ -42,7 +42,7 @@ PROBES = (
 )
 
 _FAULTS = ("power_cut", "kill", "mass_power_cut", "transfer", "pause", "isolate", "snapshot")
-_SOCKET_FAULTS = SocketFaults(lost=0.02, late=0.03, delayed=0.15)
+_SOCKET_FAULTS = SocketFaultRates(lost=0.02, late=0.03, delayed=0.15)
 
 # Jobs arrive in bursts, so that some wait for workers, and workers wait in between.
 _BURSTS, _BURST_S, _PUTS = 8, 1.5, 6
@@ -110,7 +110,7 @@ class QueueRun(StoreRun):
 
         # In one of five seeds, the workers have no WebSockets.
         if self.seed % 5 == 4:
-            self.clusters.sockets.proxy = IdleTimeoutProxy(_WORKERS, 60_000.0, "closes", passes_upgrade=False)
+            self.clusters.sockets.proxy = ProxyConfig(_WORKERS, 60_000.0, "closes", passes_upgrade=False)
         connect = partial(self._connect, token)
         for name, (queues, concurrency) in _WORKERS.items():
             worker = WorkerProcess(
@@ -132,7 +132,7 @@ class QueueRun(StoreRun):
     # -- the faults ----------------------------------------------------------------------------------------
 
     async def _work_with_faults(self, producer: Producer) -> None:
-        random, start_task = self.world.random, self.clusters.start_task
+        random, start_task = self.world.random, self.clusters.start_client_task
         self.clusters.sockets.faults = _SOCKET_FAULTS
         mover = start_task(self._move_shards([f"{{{name}}}".encode() for name in QUEUES], _BURST_S))
         tasks: list[asyncio.Task[None]] = []
@@ -209,7 +209,7 @@ class QueueRun(StoreRun):
 
         # The node may now claim jobs for requests that the workers have given up.
         hanging.resume()
-        await asyncio.wait([self.clusters.start_task(producer.put()) for _ in range(_PUTS)])
+        await asyncio.wait([self.clusters.start_client_task(producer.put()) for _ in range(_PUTS)])
 
         # A put that has timed out may still be applied.
         await asyncio.sleep(_BURST_S)

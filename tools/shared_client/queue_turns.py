@@ -57,8 +57,8 @@ class _TurnsRun(StoreRun):
     async def _separate_queues(self) -> None:
         await self.operators.add_second_group()
         home = self._group_of(b"{mail}")
-        mover = self.clusters.start_task(self._move_shards([b"{images}"], 2.0))
-        while home.serving_flags[shard_of_key(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
+        mover = self.clusters.start_client_task(self._move_shards([b"{images}"], 2.0))
+        while home.served_shard_flags[shard_of_key(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
             await asyncio.sleep(_WORK_S)
         mover.cancel()
 

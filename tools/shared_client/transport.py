@@ -11,10 +11,10 @@ from raftkv.client.async_client import AsyncClient
 from raftkv.client.http.loop_transport import PerLoopTransport
 from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.client.http.websocket.dispatcher import (
-    ClientTransport,
     HandshakeParams,
     RestFallbackRequired,
     WebSocketCall,
+    WebSocketCapableTransport,
 )
 from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
 from raftkv.client.requests import BufferedResponse, Request
@@ -31,7 +31,7 @@ class SimClient(AsyncClient):
         self._probes = probes
         super().__init__(endpoints, **options)
 
-    def _create_runtime_and_transport(self) -> tuple[Runtime, ClientTransport]:
+    def _create_runtime_and_transport(self) -> tuple[Runtime, WebSocketCapableTransport]:
         return EventLoopRuntime(), _ObservedTransport(self._probes)
 
 

@@ -54,7 +54,7 @@ class ActivityReport(ApiDocument, forbid_unknown_fields=False):
 class _RemoteNode(NamedTuple):
     """A node to query. ``group`` is None for a member of this cluster, and ``url`` is None if unknown."""
 
-    name: str
+    display_name: str
     group: str | None
     url: str | None
 
@@ -90,20 +90,22 @@ async def get_activity(request: Request) -> Response:
         # If two URLs lead to the same node, don't count its requests twice.
         is_duplicate = any(result.nodes.keys() & report.nodes.keys() for report in reports)
         reports.append(
-            _build_failure_report(node, "another node answers at its URL") if is_duplicate else result
+            _build_warning_only_report(node, "another node answers at its URL") if is_duplicate else result
         )
     return json_response(_merge_reports(reports))
 
 
 def _build_local_report(request: Request) -> ActivityReport:
     stats = request.context.request_metrics.stats
-    node_id = request.database.service.node_id
+    node_id = request.database.node_interface.node_id
     qualified_name = _qualify_node_name(request, node_id)
-    users, clients, prefixes = map(stats.most_common, DIMENSIONS)
+    users, clients, prefixes = map(stats.get_top_counts, DIMENSIONS)
     slow_requests = [
         msgspec.structs.replace(slow_request, node=qualified_name) for slow_request in stats.slow_requests
     ]
-    disk_warning = request.database.node.brief_status().get("warnings", {}).get(f"{node_id}/disk_slow")
+    disk_warning = (
+        request.database.privileged_node.brief_status().get("warnings", {}).get(f"{node_id}/disk_slow")
+    )
     # The warning reads "Slow disk on NODE: ...". Substitute the qualified name.
     warnings = [disk_warning.replace(f" {node_id}:", f" {qualified_name}:")] if disk_warning else []
     return ActivityReport(
@@ -124,7 +126,7 @@ def _qualify_node_name(request: Request, node_id: str) -> str:
 
 def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
     """Yield the other members of this cluster, and then the nodes of all other groups."""
-    for peer in request.database.node.peers():
+    for peer in request.database.privileged_node.peers():
         url = (peer.status or {}).get("internal_url") or peer.client_url
         yield _RemoteNode(_qualify_node_name(request, peer.node), group=None, url=url)
     table = request.database.sharding.table
@@ -138,25 +140,25 @@ def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
 async def _fetch_report(request: Request, node: _RemoteNode) -> ActivityReport:
     """Fetch a node's local report. On failure, return an empty report with the reason as a warning."""
     if node.url is None:
-        return _build_failure_report(node, "it hasn't connected to this node")
+        return _build_warning_only_report(node, "it hasn't connected to this node")
     if request.http.secure and not node.url.startswith("https:"):
-        return _build_failure_report(node, "it doesn't use TLS, so credentials can't be sent to it")
+        return _build_warning_only_report(node, "it doesn't use TLS, so credentials can't be sent to it")
     try:
         async with asyncio.timeout_at(request.deadline):
             body, _ = await request.context.forwarder.call_group(request, node.group, urls=[node.url])
         return msgspec.convert(body, ActivityReport)
     except TimeoutError:
-        return _build_failure_report(node, "it didn't answer in time")
+        return _build_warning_only_report(node, "it didn't answer in time")
     except msgspec.ValidationError:
-        return _build_failure_report(node, _VERSION_MISMATCH_REASON)
+        return _build_warning_only_report(node, _VERSION_MISMATCH_REASON)
     except RaftkvError as error:
         # Only one node was queried, so strip the forwarder's introduction about the whole group.
         _, _, reason = error.detail.rpartition("no node of the group answers: ")
-        return _build_failure_report(node, reason)
+        return _build_warning_only_report(node, reason)
 
 
-def _build_failure_report(node: _RemoteNode, reason: str) -> ActivityReport:
-    warning = f"The requests of {node.name} are missing: {reason}"
+def _build_warning_only_report(node: _RemoteNode, reason: str) -> ActivityReport:
+    warning = f"The requests of {node.display_name} are missing: {reason}"
     return ActivityReport(nodes={}, users={}, clients={}, prefixes={}, slow=[], warnings=[warning])
 
 

@@ -21,7 +21,7 @@ def select_internal_urls(database: Database, local_status: NodeStatus, host_head
         host_header, local_status["url"], local_status["internal_url"]
     ):
         return {}
-    statuses = {peer.node: peer.status or {} for peer in database.node.peers()}
+    statuses = {peer.node: peer.status or {} for peer in database.privileged_node.peers()}
     statuses[local_status["node"]] = local_status
     return {
         node: url

@@ -21,11 +21,13 @@ from raftkv.state_machine.store.row import to_client_key
 
 routes = RouteTable("nodes", served_by="own_cluster")
 
-_RECENT_EVENTS_S = 5.0
+_MAX_RECENT_EVENT_AGE_S = 5.0
 _FILE = string_param(
     "file", "The file's name", string_schema(pattern=r"^[a-z]+\.(js|css|svg)$"), location="path"
 )
-_ALL_EVENTS = flag_param("all_events", f"Also return events that are older than {_RECENT_EVENTS_S:g} seconds")
+_ALL_EVENTS = flag_param(
+    "all_events", f"Also return events that are older than {_MAX_RECENT_EVENT_AGE_S:g} seconds"
+)
 _GROUPS = flag_param("groups", "Also ask all groups, and return those that don't answer")
 _GROUPS_TIMEOUT_S = 1.0
 _PEER_FIELDS = ("role", "term", "leader", "commit_index", "last_applied", "disk_full", "warnings", "version")
@@ -78,10 +80,10 @@ async def get_overview(request: Request) -> Response:
     For the dashboard: the format may change.
     """
     database = request.database
-    metrics = database.node.metrics
+    metrics = database.privileged_node.metrics
     table = database.sharding.table
     overview = {
-        **database.node.brief_status(),
+        **database.privileged_node.brief_status(),
         "peers": [
             {
                 "node": peer.node,
@@ -90,7 +92,7 @@ async def get_overview(request: Request) -> Response:
                 "age_ms": peer.status_age_ms,
             }
             | {name: (peer.status or {}).get(name) for name in _PEER_FIELDS}
-            for peer in database.node.peers()
+            for peer in database.privileged_node.peers()
         ],
         # The number of commits and their total duration, from the latency histogram.
         "commits": sum(metrics.commit_latency.counts),
@@ -98,7 +100,7 @@ async def get_overview(request: Request) -> Response:
         # In a sharded store, each cluster is a named group, and a versioned table maps shards to groups.
         "group": None if database.sharding.shards is None else database.sharding.shards.group_name,
         "shards_version": 0 if table is None else table.version,
-        **metrics.events.get_recent(float("inf") if request[_ALL_EVENTS] else _RECENT_EVENTS_S),
+        **metrics.events.get_recent(float("inf") if request[_ALL_EVENTS] else _MAX_RECENT_EVENT_AGE_S),
         "user": _describe_user(database.session),
     }
     if request[_GROUPS]:

@@ -97,7 +97,7 @@ _ERRORS: ErrorTypes = (ChangeRefused, *CLUSTER_ERRORS)
 )
 async def list_members(request: Request) -> Response:
     """List the members."""
-    return json_response(request.database.node.members())
+    return json_response(request.database.privileged_node.members())
 
 
 @routes.add(
@@ -151,7 +151,7 @@ async def promote_member(request: Request) -> Response:
 
 
 async def _change_membership(request: Request, change: MembershipChange, *, force: bool) -> Response:
-    node = request.database.node
+    node = request.database.privileged_node
     index = await node.change_members(change, force=force, deadline=request.deadline)
     return json_response({"index": index, **node.members()})
 

@@ -220,10 +220,10 @@ def _parse_permission(requested: PermissionRequest) -> permissions.Permission:
 
 
 def _build_role_response(role: account_rows.Role) -> RoleResponse:
-    return RoleResponse(role.name, list(map(_serialize_permission, role.permissions)))
+    return RoleResponse(role.name, list(map(_build_permission_document, role.permissions)))
 
 
-def _serialize_permission(permission: permissions.Permission) -> Permission:
+def _build_permission_document(permission: permissions.Permission) -> Permission:
     actions = sorted(permission.actions)
     start = permission.start
     end = permission.end

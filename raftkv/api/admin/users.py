@@ -200,7 +200,7 @@ async def put_user(request: Request) -> Response:
             raise TimedOut("hashing the password took longer than the request's timeout: allow more time")
     limits = msgspec.to_builtins(body.limits)
     is_new = await accounts.put_user(
-        name, roles=roles, password=password_hash, limits=limits, deadline=request.deadline
+        name, roles=roles, password_hash=password_hash, limits=limits, deadline=request.deadline
     )
 
     # Another request may have deleted the user by now.
@@ -243,7 +243,7 @@ async def require_credentials(request: Request) -> Response:
     """
     accounts = request.database.accounts
     required = (await request.parse_body(RequireCredentialsRequest)).required
-    await request.database.service.read_barrier(request.deadline)
+    await request.database.node_interface.read_barrier(request.deadline)
     if required and not any(accounts.get_permissions(user.name).is_admin for user in accounts.iter_users()):
         raise BadRequest(
             "the cluster would have no administrator: first create a user with the permission admin"

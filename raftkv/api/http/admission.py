@@ -25,7 +25,7 @@ from typing import Protocol
 
 from raftkv.database import Database
 from raftkv.database.auth.usage import UsageLimiter, check_fair_share
-from raftkv.database.authorized import UserDatabase
+from raftkv.database.authorized import AuthorizedDatabase
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 
@@ -47,7 +47,7 @@ class RequestCredentials(Protocol):
         """
         ...
 
-    async def authenticate(self, deadline: float) -> UserDatabase:
+    async def authenticate(self, deadline: float) -> AuthorizedDatabase:
         """Verify the credentials, and return the user's view of the database.
 
         Also record the user for the audit log, because admission may still reject the request. Raises a
@@ -56,7 +56,7 @@ class RequestCredentials(Protocol):
         ...
 
 
-class UserConnection(Hashable, Protocol):
+class UsageLimitedConnection(Hashable, Protocol):
     """A connection counted in a user's limits. It must call ``usage_limiter.on_disconnect`` when lost."""
 
     # The limiter that currently counts this connection, if any. See ``enforce_user_limits``.
@@ -83,11 +83,11 @@ class AdmissionController:
     async def admit(
         self,
         credentials: RequestCredentials,
-        connection: UserConnection,
+        connection: UsageLimitedConnection,
         timeout_s: float,
         *,
         is_write: bool,
-        shows_state: bool,
+        reports_status: bool,
     ) -> Database:
         """Authenticate a request, and return a view of the database with the user's permissions.
 
@@ -103,7 +103,7 @@ class AdmissionController:
         ``AccountSyncBarrier.catch_up``.
         """
         accounts = self._accounts
-        deadline = asyncio.get_running_loop().time() + (_STATUS_TIMEOUT_S if shows_state else timeout_s)
+        deadline = asyncio.get_running_loop().time() + (_STATUS_TIMEOUT_S if reports_status else timeout_s)
 
         # 1. Bring the accounts up to date, if necessary.
         if accounts.auth_required:
@@ -112,13 +112,13 @@ class AdmissionController:
             )
         else:
             # Just after startup, an entry that isn't applied yet may enable authentication.
-            must_catch_up = not accounts.poll_caught_up()
+            must_catch_up = not accounts.poll_initial_catch_up()
         if must_catch_up:
             try:
                 await self._catch_up_accounts(deadline)
             except RaftkvError:
                 # Only a status request may proceed without catching up, and only if authentication is off.
-                if accounts.may_require_auth or not shows_state:
+                if accounts.may_require_auth or not reports_status:
                     raise
         if not accounts.auth_required:
             return self._database
@@ -156,8 +156,8 @@ class AdmissionController:
         # 3. Require a role, and apply the user's limits, if it has any.
         session = user_database.session
         session.require_any_role()
-        if session.usage is not None:
-            enforce_user_limits(session.usage, connection)
+        if session.usage_limiter is not None:
+            enforce_user_limits(session.usage_limiter, connection)
         return user_database
 
     async def _catch_up_accounts(self, deadline: float) -> None:
@@ -187,7 +187,7 @@ class AdmissionController:
         self._active_requests_by_user.add(user, -1)
 
 
-def enforce_user_limits(limiter: UsageLimiter, connection: UserConnection) -> None:
+def enforce_user_limits(limiter: UsageLimiter, connection: UsageLimitedConnection) -> None:
     """Count a request towards its user's limits. Raises ``UserLimitExceeded``.
 
     A connection belongs to the user who sent the last request on it.

@@ -29,7 +29,7 @@ from raftkv.base.logs import get_logger
 from raftkv.database import Database
 from raftkv.database.auth.permissions import RequiredPermission, format_permission, iter_required_permissions
 from raftkv.errors import RaftkvError
-from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.commands import RequestCommand
 
 logger = get_logger(__name__)
 
@@ -62,12 +62,12 @@ class AuditRecord:
 
     # The user's view of the database, or None if the request has no valid credentials.
     database: Database | None = None
-    commands: list[UserCommand] = field(default_factory=list)
+    commands: list[RequestCommand] = field(default_factory=list)
     # Set for requests that aren't audited, and after logging, so that no request is logged twice.
     skip_audit_log: bool = False
 
     # ``perf_counter`` times: the request's arrival, and a (name, end time) pair for each phase.
-    started_s: float = field(default_factory=perf_counter)
+    started_at_s: float = field(default_factory=perf_counter)
     phase_end_times: tuple[tuple[str, float], ...] = ()
 
     def end_phase(self, name: str) -> None:
@@ -88,7 +88,7 @@ class AuditLog:
 
         # The number of unauthenticated records in the current one-second window.
         self._anonymous_record_count = 0
-        self._window_start_s = 0.0
+        self._window_started_at_s = 0.0
         self._flush_task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
 
@@ -106,7 +106,7 @@ class AuditLog:
         record.skip_audit_log = True
         if record.database is None:
             record.path = record.path[:_MAX_ANONYMOUS_PATH_CHARS]
-            if not self._admit_anonymous_record():
+            if not self._try_admit_anonymous_record():
                 self._lost_record_count += 1
                 return
         session = None if record.database is None else record.database.session
@@ -122,7 +122,7 @@ class AuditLog:
             "status": status,
             "code": None if error is None else error.code,
             "outcome": None if error is None else error.outcome.value,
-            "duration_ms": round((perf_counter() - record.started_s) * 1000, 1),
+            "duration_ms": round((perf_counter() - record.started_at_s) * 1000, 1),
         }
         if record.commands:
             # Each operation is described by the permission that it requires: an action, and keys or a lease.
@@ -136,12 +136,12 @@ class AuditLog:
             fields["more_operations"] = sum(1 for _ in permissions)
         self._buffer_line(msgspec.json.encode(fields) + b"\n")
 
-    def _admit_anonymous_record(self) -> bool:
+    def _try_admit_anonymous_record(self) -> bool:
         """Count an unauthenticated record, and return whether it is within the rate limit."""
         now_s = time.monotonic()
-        if now_s - self._window_start_s >= 1:
+        if now_s - self._window_started_at_s >= 1:
             self._anonymous_record_count = 0
-            self._window_start_s = now_s
+            self._window_started_at_s = now_s
         self._anonymous_record_count += 1
         return self._anonymous_record_count <= _MAX_ANONYMOUS_RECORDS_PER_S
 

@@ -9,7 +9,7 @@ client's address in ``FORWARDED_HEADER``. It carries the user's original ``Autho
 ``CERT_NAME_HEADER``, the name that the forwarding node read from the user's certificate. The forwarding
 node's own certificate grants such a request no permissions.
 
-Authentication yields a ``UserDatabase``, a view of the database with the user's permissions. Views are cached
+Authentication yields a ``AuthorizedDatabase``, a view of the database with the user's permissions. Views are cached
 by header value, so that credentials aren't verified for each request. The cache needs no invalidation,
 because a view's ``Session`` always reflects the current permissions, and detects when its credentials are no
 longer valid.
@@ -37,7 +37,7 @@ from raftkv.database.auth.accounts import ROOT
 from raftkv.database.auth.etcd_logins import ETCD_LOGIN_PREFIX
 from raftkv.database.auth.passwords import LoginSource
 from raftkv.database.auth.sessions import Authenticator, Session, looks_like_token
-from raftkv.database.authorized import UserDatabase
+from raftkv.database.authorized import AuthorizedDatabase
 from raftkv.errors import Unauthenticated
 
 AUTHORIZATION_HEADER = "Authorization"
@@ -48,9 +48,9 @@ _MAX_CACHED_CREDENTIALS = 10_000
 
 # Cache keys for credentials other than an ``Authorization`` header. No header value can contain these
 # characters, so a header can't match such an entry.
-_COMMON_NAME_PREFIX = "\0"
+_COMMON_NAME_KEY_PREFIX = "\0"
 _NODE_CERTIFICATE_KEY = "\0\0"
-_ETCD_LOGIN_PREFIX = "\n"
+_ETCD_TOKEN_KEY_PREFIX = "\n"
 
 
 class RequestAuthenticator:
@@ -63,28 +63,28 @@ class RequestAuthenticator:
         # The key is one of: the ``Authorization`` header value; ``_NODE_CERTIFICATE_KEY``;
         # ``_COMMON_NAME_KEY_PREFIX`` plus a certificate's common name; ``_ETCD_TOKEN_KEY_PREFIX`` plus a
         # token that was sent to etcd's API.
-        self._database_cache: dict[str, UserDatabase] = {}
+        self._database_cache: dict[str, AuthorizedDatabase] = {}
 
-    def _get_cached_database(self, headers: MultiMapping[str]) -> UserDatabase | None:
+    def _get_cached_database(self, headers: MultiMapping[str]) -> AuthorizedDatabase | None:
         """Return the cached database for the ``Authorization`` header, or None if it must be verified."""
         cached = self._database_cache.get(headers.get(AUTHORIZATION_HEADER, ""))
         if cached is None or not cached.session.is_valid or len(headers.getall(AUTHORIZATION_HEADER)) > 1:
             return None
         return cached
 
-    def authenticate_certificate(self, transport: Any) -> UserDatabase | None:
+    def authenticate_certificate(self, transport: Any) -> AuthorizedDatabase | None:
         """Return the database for the user in the client certificate, or None without a certificate.
 
         Raises ``Unauthenticated``.
         """
         return self._authenticate_common_name(get_common_name(transport.get_extra_info("peercert")))
 
-    def _authenticate_common_name(self, name: str) -> UserDatabase | None:
+    def _authenticate_common_name(self, name: str) -> AuthorizedDatabase | None:
         """Return the database for a verified certificate's common name, or None if ``name`` is empty."""
         if not name:
             return None
-        return self._authenticate_cached(
-            _COMMON_NAME_PREFIX + name, self._credential_verifier.authenticate_certificate, name
+        return self._get_or_create_database(
+            _COMMON_NAME_KEY_PREFIX + name, self._credential_verifier.authenticate_certificate, name
         )
 
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
@@ -113,7 +113,7 @@ class RequestAuthenticator:
             return not self._has_root_token(http)
         if CERT_NAME_HEADER in http.headers:
             return True
-        certificate_name = _get_certificate_name(http.transport)
+        certificate_name = _get_encoded_certificate_name(http.transport)
         return certificate_name is not None and certificate_name != NODE_URI
 
     def etcd_call_needs_account_lookup(self, token: str, transport: Any) -> bool:
@@ -129,7 +129,7 @@ class RequestAuthenticator:
             return name == ROOT and self._credential_verifier.is_root_token(password)
         return scheme.lower() == "bearer" and self._credential_verifier.is_root_token(token.strip())
 
-    async def authenticate(self, http: web.BaseRequest) -> UserDatabase:
+    async def authenticate(self, http: web.BaseRequest) -> AuthorizedDatabase:
         """Authenticate a request, and return the user's database.
 
         The first of these credentials that is present decides:
@@ -147,13 +147,13 @@ class RequestAuthenticator:
         if is_forwarded:
             certificate_name = http.headers.get(CERT_NAME_HEADER)
         else:
-            certificate_name = _get_certificate_name(http.transport)
+            certificate_name = _get_encoded_certificate_name(http.transport)
 
         # In an RPC between groups (``SENDER_HEADER`` names the calling group), the node certificate takes
         # precedence, because the token may be valid only in the sender's group.
         is_group_rpc = SENDER_HEADER in http.headers and not is_forwarded
         if certificate_name == NODE_URI and (is_group_rpc or not auth_headers):
-            return self._authenticate_cached(
+            return self._get_or_create_database(
                 _NODE_CERTIFICATE_KEY, self._credential_verifier.create_node_session
             )
         if not auth_headers:
@@ -205,7 +205,7 @@ class RequestAuthenticator:
 
     async def log_in_etcd_user(
         self, source: LoginSource, password: str, timeout_s: float
-    ) -> tuple[str, UserDatabase]:
+    ) -> tuple[str, AuthorizedDatabase]:
         """Log in to etcd's API, and return a token and the user's database.
 
         ``source`` is (client address, user name). If ``password`` is one of the user's access tokens, that
@@ -213,14 +213,14 @@ class RequestAuthenticator:
         """
         _, user = source
         if (session := self._credential_verifier.try_authenticate_user_token(user, password)) is not None:
-            return password, UserDatabase(self.database, session)
+            return password, AuthorizedDatabase(self.database, session)
         session = await self._credential_verifier.authenticate_password(source, password)
         token = await self.database.etcd_tokens.issue_token(
             session, asyncio.get_running_loop().time() + timeout_s
         )
-        return token, UserDatabase(self.database, session)
+        return token, AuthorizedDatabase(self.database, session)
 
-    async def authenticate_etcd_token(self, token: str, deadline: float) -> UserDatabase:
+    async def authenticate_etcd_token(self, token: str, deadline: float) -> AuthorizedDatabase:
         """Return the user's database for a token from ``log_in_etcd_user``, or for any raftkv token.
 
         Raises ``Unauthenticated``.
@@ -233,7 +233,7 @@ class RequestAuthenticator:
             await self.database.accounts.catch_up(deadline)
             if not login_tokens.validate_and_touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        cache_key = _ETCD_LOGIN_PREFIX + token
+        cache_key = _ETCD_TOKEN_KEY_PREFIX + token
         database = self._database_cache.get(cache_key)
         if database is None:
             session = (
@@ -246,19 +246,19 @@ class RequestAuthenticator:
         _ = database.session.permissions
         return database
 
-    def _authenticate_cached(
+    def _get_or_create_database(
         self, cache_key: str, create_session: Callable[..., Session], *args: str
-    ) -> UserDatabase:
+    ) -> AuthorizedDatabase:
         """Return the cached database if its session is valid, or cache one for ``create_session(*args)``."""
         cached = self._database_cache.get(cache_key)
         if cached is not None and cached.session.is_valid:
             return cached
         return self._create_and_cache_database(cache_key, create_session(*args))
 
-    def _create_and_cache_database(self, cache_key: str, session: Session) -> UserDatabase:
+    def _create_and_cache_database(self, cache_key: str, session: Session) -> AuthorizedDatabase:
         if len(self._database_cache) >= _MAX_CACHED_CREDENTIALS:
             self._database_cache.clear()
-        database = self._database_cache[cache_key] = UserDatabase(self.database, session)
+        database = self._database_cache[cache_key] = AuthorizedDatabase(self.database, session)
         return database
 
 
@@ -283,7 +283,7 @@ class HttpCredentials:
             return looks_like_token(token.strip())
         return self.needs_account_lookup()
 
-    async def authenticate(self, deadline: float) -> UserDatabase:
+    async def authenticate(self, deadline: float) -> AuthorizedDatabase:
         """Authenticate the request, and return the user's database.
 
         Raises ``GroupNotInStore``, and the errors of ``RequestAuthenticator.authenticate``.
@@ -300,7 +300,7 @@ class HttpCredentials:
             # be revoked, so the session must keep checking it.
             if CERT_NAME_HEADER in http.headers:
                 session = session.with_validity_check(lambda: authenticator.is_forwarded_by_node(http))
-            database = UserDatabase(authenticator.database, session)
+            database = AuthorizedDatabase(authenticator.database, session)
         self._audit_record.database = database
         if not (database.session.is_root or database.sharding.has_store_wide_accounts):
             # This group isn't a member of its store and no longer receives account changes, so the user may
@@ -314,7 +314,7 @@ def build_identity_headers(connection: HttpConnection, authorization: str | None
     headers = {FORWARDED_HEADER: connection.client}
     if authorization:
         headers[AUTHORIZATION_HEADER] = authorization
-    if (name := _get_certificate_name(connection.transport)) is not None:
+    if (name := _get_encoded_certificate_name(connection.transport)) is not None:
         headers[CERT_NAME_HEADER] = name
     return headers
 
@@ -324,7 +324,7 @@ def _get_connection(http: web.BaseRequest) -> HttpConnection | None:
     return None if http.transport is None else cast(HttpConnection, http.transport.get_protocol())
 
 
-def _get_certificate_name(transport: Any) -> str | None:
+def _get_encoded_certificate_name(transport: Any) -> str | None:
     """Return the percent-encoded name in the client's certificate, or None without a certificate.
 
     The name of a node's certificate is ``NODE_URI``.

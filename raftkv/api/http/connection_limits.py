@@ -59,14 +59,14 @@ _CLEANUP_BACKLOG_DIVISOR = 128
 
 # A connection above the limit *lingers*: it is held open for a 503 response. Only a few may linger, because
 # they use reserved file descriptors.
-_MAX_REJECTED_CONNECTIONS = 32
+_MAX_LINGERING_REJECTIONS = 32
 _REJECTION_LINGER_S = 2.0
 
 # A ``struct linger`` with a timeout of 0, which makes the kernel discard unsent data on close.
-_LINGER_RESET = struct.pack("ii", 1, 0)
+_SO_LINGER_DISCARD_UNSENT = struct.pack("ii", 1, 0)
 
 
-class ClientConnection(Protocol):
+class ManagedConnection(Protocol):
     """What ``ConnectionRegistry`` needs from an HTTP/1 (``connection.HttpConnection``) or gRPC connection."""
 
     has_sent_nothing: bool
@@ -127,20 +127,20 @@ class ConnectionRegistry:
         self.budget = ByteBudget(limits.max_buffer_bytes)
 
         # Maintained by ``OverloadRejectionProtocol``.
-        self.open_rejected_count = 0
+        self.lingering_rejection_count = 0
         self._limits = limits
-        self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
-        self._stalls: dict[ClientConnection, _WriteStall] = {}
+        self._transports: dict[ManagedConnection, asyncio.WriteTransport] = {}
+        self._stalls: dict[ManagedConnection, _WriteStall] = {}
         self._pending_cleanups: deque[Callable[[], None]] = deque()
         self._stall_check_timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._transports)
 
-    def list_connections(self) -> list[ClientConnection]:
+    def list_connections(self) -> list[ManagedConnection]:
         return list(self._transports)
 
-    def register(self, connection: ClientConnection, transport: Any) -> None:
+    def register(self, connection: ManagedConnection, transport: Any) -> None:
         self._transports[connection] = transport
         connection.lacks_certificate = self._limits.client_cert_auth and not has_certificate(transport)
         if self._stall_check_timer is None:
@@ -148,7 +148,7 @@ class ConnectionRegistry:
                 _CHECK_INTERVAL_S, self._check_for_stalls
             )
 
-    def unregister(self, connection: ClientConnection) -> None:
+    def unregister(self, connection: ManagedConnection) -> None:
         self._transports.pop(connection, None)
         self._stalls.pop(connection, None)
         self.set_unread_bytes(connection, 0)
@@ -186,7 +186,7 @@ class ConnectionRegistry:
             self.evict_idle_connections()
         return len(self) < self._limits.max_connections
 
-    def try_reregister(self, connection: ClientConnection, transport: Any) -> bool:
+    def try_reregister(self, connection: ManagedConnection, transport: Any) -> bool:
         """Register a connection again after a possible eviction. Return False if no slot is free.
 
         An evicted connection closes only after a short grace period, during which a request may still arrive.
@@ -207,7 +207,7 @@ class ConnectionRegistry:
     def evict_idle_connections(self) -> None:
         """Close a batch of the longest-idle connections."""
         now_s = asyncio.get_running_loop().time()
-        idle_since_by_connection: dict[ClientConnection, float] = {}
+        idle_since_by_connection: dict[ManagedConnection, float] = {}
         for connection in self._transports:
             idle_since_s = connection.idle_since_s
             if idle_since_s is None:
@@ -228,12 +228,12 @@ class ConnectionRegistry:
 
     # -- unread responses ----------------------------------------------------------------------------------
 
-    def set_unread_bytes(self, connection: ClientConnection, unread_bytes: int) -> None:
+    def set_unread_bytes(self, connection: ManagedConnection, unread_bytes: int) -> None:
         """Record that ``connection`` has ``unread_bytes`` of responses that its client hasn't read."""
         self.budget.adjust_used_bytes(unread_bytes - connection.unread_bytes)
         connection.unread_bytes = unread_bytes
 
-    def record_read_progress(self, connection: ClientConnection) -> None:
+    def record_read_progress(self, connection: ManagedConnection) -> None:
         """Reset the stall timer, because the client has read part of a response.
 
         The buffer size alone can't show progress, because the next write may leave just as many bytes unread.
@@ -247,7 +247,7 @@ class ConnectionRegistry:
         self._stall_check_timer = (
             loop.call_later(_CHECK_INTERVAL_S, self._check_for_stalls) if self._transports else None
         )
-        stalls: dict[ClientConnection, _WriteStall] = {}
+        stalls: dict[ManagedConnection, _WriteStall] = {}
         for connection, transport in self._transports.items():
             unread_bytes = transport.get_write_buffer_size() + connection.queued_bytes
             if unread_bytes:
@@ -267,7 +267,7 @@ class ConnectionRegistry:
     def _disconnect_stalled(self, now_s: float) -> None:
         """Reset the connections that have been stalled for too long, starting with watchers."""
 
-        def watchers_then_oldest(item: tuple[ClientConnection, _WriteStall]) -> tuple[bool, float]:
+        def watchers_then_oldest(item: tuple[ManagedConnection, _WriteStall]) -> tuple[bool, float]:
             connection, stall = item
             return not connection.is_watcher, stall.since_s
 
@@ -285,7 +285,7 @@ class ConnectionRegistry:
                 reset_connection(self._transports[connection])
                 self.unregister(connection)
 
-    def _get_stall_timeout_s(self, connection: ClientConnection, stall: _WriteStall) -> float:
+    def _get_stall_timeout_s(self, connection: ManagedConnection, stall: _WriteStall) -> float:
         limits = self._limits
         timeout_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
         # Above the low-water mark, the response may be blocked while it holds a memory reservation.
@@ -294,7 +294,7 @@ class ConnectionRegistry:
             return min(timeout_s, LOW_MEMORY_STALL_TIMEOUT_S)
         return timeout_s
 
-    def _select_stall_exempt_connections(self) -> set[ClientConnection]:
+    def _select_stall_exempt_connections(self) -> set[ManagedConnection]:
         """Return the stalled connections that may stay open indefinitely.
 
         Connections with the least unread data come first. For example, if paused streams may hold 64 MiB, and
@@ -318,7 +318,7 @@ def reset_connection(transport: Any) -> None:
     """Reset the connection and discard unsent data, including the kernel's send buffer."""
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.family != socket.AF_UNIX:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _SO_LINGER_DISCARD_UNSENT)
     transport.abort()
 
 
@@ -337,8 +337,8 @@ class OverloadRejectionProtocol(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        self._registry.open_rejected_count += 1
-        if self._registry.open_rejected_count <= _MAX_REJECTED_CONNECTIONS:
+        self._registry.lingering_rejection_count += 1
+        if self._registry.lingering_rejection_count <= _MAX_LINGERING_REJECTIONS:
             self._abort_timer = asyncio.get_running_loop().call_later(
                 _REJECTION_LINGER_S, self._transport.abort
             )
@@ -355,6 +355,6 @@ class OverloadRejectionProtocol(asyncio.Protocol):
         self._transport.write_eof()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._registry.open_rejected_count -= 1
+        self._registry.lingering_rejection_count -= 1
         if self._abort_timer is not None:
             self._abort_timer.cancel()

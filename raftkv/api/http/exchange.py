@@ -16,7 +16,7 @@ from multidict import MultiMapping
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.budget import ByteBudget
 from raftkv.api.http.connection import HttpConnection
-from raftkv.api.http.memory_reservation import MemoryReservation
+from raftkv.api.http.memory_reservation import RequestMemoryTracker
 from raftkv.api.http.response import AnyResponse, Headers
 from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.base.packed_headers import (
@@ -62,7 +62,7 @@ class HttpExchange:
         self.path = audit_record.path
         self.connection = connection
         # The request's part of the byte budget, which is the node's limit on memory for clients.
-        self.memory = MemoryReservation(budget, is_forwarded=FORWARDED_HEADER in http.headers)
+        self.memory = RequestMemoryTracker(budget, is_forwarded=FORWARDED_HEADER in http.headers)
 
         # Always collected, but only logged if the audit log is enabled.
         self.audit_record = audit_record
@@ -87,7 +87,7 @@ class HttpExchange:
 
     def cancel_task_on_abandon(self, task: asyncio.Task[Any]) -> None:
         """Cancel ``task`` when the client disconnects, or immediately if the request is abandoned."""
-        tasks_to_cancel = self.connection.tasks_to_cancel
+        tasks_to_cancel = self.connection.tasks_to_cancel_on_disconnect
         tasks_to_cancel.add(task)
         task.add_done_callback(tasks_to_cancel.discard)
         if self.is_abandoned:

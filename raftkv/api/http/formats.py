@@ -239,7 +239,7 @@ def parse_document(headers: MultiMapping[str], body: bytes, document_type: type[
             else msgspec.json.decode(body, type=document_type)
         )
     except msgspec.ValidationError as error:
-        raise _build_validation_error(str(error)[:_MAX_REASON_CHARS], document_type) from None
+        raise _make_invalid_body_error(str(error)[:_MAX_REASON_CHARS], document_type) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         reason = str(error)[:_MAX_REASON_CHARS]
     except RecursionError:
@@ -247,7 +247,7 @@ def parse_document(headers: MultiMapping[str], body: bytes, document_type: type[
     raise BadRequest(f"the body isn't {'msgpack' if is_msgpack else 'JSON'}: {reason}")
 
 
-def _build_validation_error(reason: str, cls: type[Struct]) -> BadRequest:
+def _make_invalid_body_error(reason: str, cls: type[Struct]) -> BadRequest:
     """Turn msgspec's ``reason`` for rejecting a ``cls`` document into an error for the client."""
     # Reword the message for a list that is too short or too long.
     if match := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):

@@ -38,13 +38,13 @@ MAX_UNRESERVED_WEBSOCKET_BYTES = 4 << 10
 # The total size of the keys and values in one page of a listing.
 PAGE_BYTES = 4 << 20
 # The memory overhead per key in a response.
-ITEM_BYTES = 400
+ITEM_OVERHEAD_BYTES = 400
 
 # The fraction of its remaining time that a request saves for execution when it waits for memory.
 _WORK_TIME_SHARE = 0.25
 
 
-class MemoryUnavailable(Exception):
+class MemoryUnavailableError(Exception):
     """Raised when a handler can't reserve ``size_bytes`` of memory without waiting.
 
     The handler has changed nothing, and must be called again once the memory is reserved.
@@ -55,14 +55,14 @@ class MemoryUnavailable(Exception):
         self.size_bytes = size_bytes
 
 
-class MemoryReservation:
+class RequestMemoryTracker:
     """Tracks the memory that one request or stream uses and reserves. The owner must call ``release_all``."""
 
     # Class-level defaults, because most requests never change these counters.
     reserved_bytes = 0
     received_bytes = 0
     response_bytes = 0
-    _charged_bytes = 0
+    _user_charged_bytes = 0
 
     # The user whose share of the budget ``_user_charged_bytes`` counts towards.
     _charged_user = NO_USER
@@ -72,11 +72,11 @@ class MemoryReservation:
         self.budget = budget
         self._pool = budget.forwarded_pool if is_forwarded else budget.client_pool
 
-    def release(self) -> None:
+    def release_all(self) -> None:
         """Release all of the request's memory, reserved or in use, once the response is sent or abandoned."""
         if self.reserved_bytes:
             self.resize_reservation(0)
-        if self._charged_bytes:
+        if self._user_charged_bytes:
             self.release_user_charge()
         if counted_bytes := self.received_bytes + self.response_bytes:
             self.budget.adjust_used_bytes(-counted_bytes)
@@ -92,20 +92,20 @@ class MemoryReservation:
         """
         self.budget.charge_user(user, size_bytes)
         self._charged_user = user
-        self._charged_bytes += size_bytes
+        self._user_charged_bytes += size_bytes
 
     def release_user_charge(self) -> None:
         """Release all bytes charged by ``charge_to_user``."""
-        if self._charged_bytes:
-            self.budget.refund_user(self._charged_user, self._charged_bytes)
-            self._charged_bytes = 0
+        if self._user_charged_bytes:
+            self.budget.refund_user(self._charged_user, self._user_charged_bytes)
+            self._user_charged_bytes = 0
 
-    def add_received_bytes(self, delta_bytes: int) -> None:
+    def adjust_received_bytes(self, delta_bytes: int) -> None:
         """Adjust the memory counted for messages from the client. ``delta_bytes`` may be negative."""
         self.received_bytes += delta_bytes
         self.budget.adjust_used_bytes(delta_bytes)
 
-    def add_response_bytes(self, delta_bytes: int) -> None:
+    def adjust_response_bytes(self, delta_bytes: int) -> None:
         """Adjust the memory counted for the response in progress. ``delta_bytes`` may be negative."""
         self.response_bytes += delta_bytes
         self.budget.adjust_used_bytes(delta_bytes)
@@ -120,7 +120,7 @@ class MemoryReservation:
         ``wait_and_reserve`` instead.
         """
         if size_bytes > MAX_UNRESERVED_BYTES and not self.try_reserve(size_bytes):
-            raise MemoryUnavailable(size_bytes)
+            raise MemoryUnavailableError(size_bytes)
 
     def try_reserve(self, size_bytes: int) -> bool:
         """Reserve memory like ``reserve``, but return False instead of raising."""

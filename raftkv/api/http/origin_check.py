@@ -48,13 +48,13 @@ _ALLOWED_METHODS = "GET, HEAD, PUT, POST, DELETE"
 # How long a browser may cache a preflight response. This is Chrome's maximum.
 _PREFLIGHT_MAX_AGE_S = 7200
 # HOST[:PORT]. Captures the host: an IPv6 address in brackets, or else a name or an IPv4 address.
-_HOST = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[\]]*)(?::[0-9]*)?")
+_HOST_PORT_PATTERN = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[\]]*)(?::[0-9]*)?")
 # Suffixes that don't exist in public DNS: RFC 6761 and 6762, ICANN's private-use domain, and Kubernetes
 # services.
 _PRIVATE_SUFFIXES = (".localhost", ".local", ".internal", ".svc")
 
 
-class OriginCheck:
+class OriginChecker:
     """Validates the host, origin and cluster id of requests, and builds CORS responses.
 
     ``allowed_hosts`` are accepted in addition to the cluster's own host names; ``*.example.com`` matches all
@@ -68,7 +68,7 @@ class OriginCheck:
         allowed_origins: tuple[str, ...] = (),
     ) -> None:
         self._database = database
-        self._service = database.service
+        self._service = database.node_interface
         self._sharding = database.sharding
         self._allowed_hosts = {host for host in allowed_hosts if not host.startswith("*.")}
         self._allowed_host_suffixes = tuple(
@@ -96,7 +96,7 @@ class OriginCheck:
         if is_forbidden_site and not _is_dashboard_navigation(http):
             raise _build_cross_site_error(headers.get("Origin"))
         if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
-            self._check_group_headers(headers, http.path)
+            self._check_sender_and_receiver(headers, http.path)
 
         # The client may name this cluster, or any other group of the same store.
         service = self._service
@@ -114,7 +114,7 @@ class OriginCheck:
                 extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous_ids},
             )
 
-    def _check_group_headers(self, headers: MultiMapping[str], path: str) -> None:
+    def _check_sender_and_receiver(self, headers: MultiMapping[str], path: str) -> None:
         """Check the sender and the receiver of a request from another group.
 
         The sender is checked only for forwarded client requests. The internal calls that move shards carry
@@ -215,8 +215,10 @@ class OriginCheck:
 
 def get_member_origins(database: Database) -> set[str]:
     """Return the origins of the members' dashboards."""
-    local_url = database.service.client_url(database.service.node_id)
-    return _extract_origins_cached((local_url, *(peer.client_url for peer in database.node.peers())))
+    local_url = database.node_interface.client_url(database.node_interface.node_id)
+    return _extract_origins_cached(
+        (local_url, *(peer.client_url for peer in database.privileged_node.peers()))
+    )
 
 
 _extract_origins_cached = lru_cache(maxsize=8)(extract_origins)
@@ -266,7 +268,7 @@ def _build_cross_site_error(origin: str | None) -> CrossSite:
 @lru_cache(maxsize=256)
 def _parse_hostname(host: str) -> str | None:
     """Return the lowercase host name or IP address in ``HOST[:PORT]``, or None if it is invalid."""
-    match = _HOST.fullmatch(host)
+    match = _HOST_PORT_PATTERN.fullmatch(host)
     return None if match is None else match[1].lower().removesuffix(".")
 
 

@@ -52,7 +52,7 @@ _MAX_GAP_S = 1.0
 _UNSAMPLED_WEIGHT = 0
 
 # The number of names reported per ``Dimension``. A bucket holds up to twice as many.
-_TOP_NAMES = 100
+_TOP_NAME_COUNT = 100
 _MAX_NAME_BYTES = 128
 
 # Only the first keys of a transaction or batch are counted, and only the first segments of each key.
@@ -111,8 +111,8 @@ class _TimeBucket:
         """
         counts = self.counts_by_dimension[dimension]
         counts[name] += weight
-        if len(counts) > 2 * _TOP_NAMES:
-            decrement = sorted(counts.values())[-_TOP_NAMES]
+        if len(counts) > 2 * _TOP_NAME_COUNT:
+            decrement = sorted(counts.values())[-_TOP_NAME_COUNT]
             counts -= Counter(dict.fromkeys(counts, decrement))
 
 
@@ -139,7 +139,7 @@ class RequestStats:
 
         # The state of the slow log's rate limit.
         self._rate_limit_second = 0
-        self._slow_durations_s: list[float] = []
+        self._durations_logged_this_second_s: list[float] = []
 
     def sample_request(self, started_at_s: float) -> int | None:
         """Decide whether to sample a finished request. ``started_at_s`` is a ``perf_counter`` time.
@@ -206,7 +206,7 @@ class RequestStats:
                 slow.
         """
         ended_at_s = perf_counter()
-        duration_s = ended_at_s - record.started_s
+        duration_s = ended_at_s - record.started_at_s
         should_log_as_slow = (
             not is_long_running
             and duration_s >= SLOW_THRESHOLD_S
@@ -236,12 +236,12 @@ class RequestStats:
         """Return the number of requests in the last minute."""
         return sum(bucket.reported_requests for bucket in self._get_recent_buckets())
 
-    def most_common(self, dimension: Dimension) -> dict[str, int]:
+    def get_top_counts(self, dimension: Dimension) -> dict[str, int]:
         """Return the most frequent names of the last minute, with their request counts."""
         counts = Counter[str]()
         for bucket in self._get_recent_buckets():
             counts.update(bucket.counts_by_dimension[dimension])
-        return dict(counts.most_common(_TOP_NAMES))
+        return dict(counts.most_common(_TOP_NAME_COUNT))
 
     def _get_recent_buckets(self) -> list[_TimeBucket]:
         return [
@@ -274,11 +274,11 @@ class RequestStats:
         second = int(asyncio.get_running_loop().time())
         if second != self._rate_limit_second:
             self._rate_limit_second = second
-            self._slow_durations_s = []
-        is_at_limit = len(self._slow_durations_s) >= _SLOW_REQUESTS_PER_S
-        if is_at_limit and duration_s < 2 * max(self._slow_durations_s):
+            self._durations_logged_this_second_s = []
+        is_at_limit = len(self._durations_logged_this_second_s) >= _SLOW_REQUESTS_PER_S
+        if is_at_limit and duration_s < 2 * max(self._durations_logged_this_second_s):
             return False
-        self._slow_durations_s.append(duration_s)
+        self._durations_logged_this_second_s.append(duration_s)
         return True
 
     def _compute_phases_ms(self, record: AuditRecord, ended_at_s: float, last_phase: str) -> dict[str, int]:
@@ -288,7 +288,7 @@ class RequestStats:
         separately: a commit of 300 ms that includes a stall of 200 ms gives ``{"busy": 200, "commit": 100}``.
         """
         spent_s_by_phase = defaultdict[str, float](float)
-        phase_started_at_s = record.started_s
+        phase_started_at_s = record.started_at_s
         for phase, phase_ended_at_s in (*record.phase_end_times, (last_phase, ended_at_s)):
             stalled_s = self._measure_stalled_s(phase_started_at_s, phase_ended_at_s)
             spent_s_by_phase["busy"] += stalled_s

@@ -16,8 +16,8 @@ from raftkv.database import ReadFreshness, UnprivilegedNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
 from raftkv.state_machine.store.row import Item
 
-KEY_PATH = "/v1/kv/"
-KEY_ROUTE = "/v1/kv/{key}"
+KEY_PATH_PREFIX = "/v1/kv/"
+KEY_PATH_TEMPLATE = "/v1/kv/{key}"
 PROBLEM_JSON = "application/problem+json"
 
 Headers = dict[str, str]
@@ -84,7 +84,7 @@ def build_store_headers(
 # -- keys and values ---------------------------------------------------------------------------------------
 
 
-def key_not_found_error(node: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
+def build_key_not_found_error(node: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
     """Return the error for a missing key. It carries a read's headers, because a miss can be stale too."""
     headers = build_store_headers(node, revision, "application/json", freshness)
     return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)

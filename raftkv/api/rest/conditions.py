@@ -14,10 +14,10 @@ from raftkv.errors import BadRequest, ConditionFailed
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
 
 # One ETag and the separators around it. Lists may have empty elements (RFC 9110 section 5.6.1).
-_ETAG = re.compile(r'[ \t,]*(?:W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')
+_ETAG_LIST_ELEMENT = re.compile(r'[ \t,]*(?:W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')
 # The text between an ETag's quotes. Captures the revision, and an optional suffix such as ``-json-gzip``.
 _ETAG_REVISION = re.compile(r"([1-9][0-9]{0,17})(-[-a-z]+)?")
-_CODINGS = frozenset({"br", "deflate", "gzip", "zstd"})
+_CONTENT_CODINGS = frozenset({"br", "deflate", "gzip", "zstd"})
 # The syntax of the whole header, for the OpenAPI document only.
 _ETAG_LIST_PATTERN = '^[ \\t]*(\\*|[ \\t,]*(W/)?"[^"]*"[ \\t]*(,[ \\t,]*(W/)?"[^"]*"[ \\t]*)*)[ \\t]*$'
 
@@ -40,8 +40,8 @@ IF_REVISION = integer_param(
     description="Like `If-Match`. 0: the key must not exist",
 )
 IF_ABSENT = flag_param("if_absent", "Like `If-None-Match: *`")
-READ_CONDITIONS = (IF_MATCH, IF_NONE_MATCH)
-WRITE_CONDITIONS = (*READ_CONDITIONS, IF_REVISION, IF_ABSENT)
+READ_CONDITION_PARAMS = (IF_MATCH, IF_NONE_MATCH)
+WRITE_CONDITION_PARAMS = (*READ_CONDITION_PARAMS, IF_REVISION, IF_ABSENT)
 
 
 def parse_read_condition(request: Request, etag_suffix: str) -> Condition | None:
@@ -50,7 +50,7 @@ def parse_read_condition(request: Request, etag_suffix: str) -> Condition | None
     ``etag_suffix`` identifies the response's format in its ETag. ``If-None-Match`` matches only ETags with
     this suffix, because a cache that holds another format doesn't have this response.
     """
-    return _get_single_condition(_parse_conditional_headers(request, etag_suffix))
+    return _require_at_most_one_condition(_parse_conditional_headers(request, etag_suffix))
 
 
 def parse_write_condition(request: Request) -> Condition | None:
@@ -60,10 +60,10 @@ def parse_write_condition(request: Request) -> Condition | None:
         conditions.append(Condition(ConditionKind.REVISION_IN, (revision,)))
     if request[IF_ABSENT]:
         conditions.append(Condition(ConditionKind.ABSENT))
-    return _get_single_condition(conditions)
+    return _require_at_most_one_condition(conditions)
 
 
-def _get_single_condition(conditions: list[Condition]) -> Condition | None:
+def _require_at_most_one_condition(conditions: list[Condition]) -> Condition | None:
     if len(conditions) > 1:
         raise BadRequest("give one condition: If-Match, If-None-Match, if_revision or if_absent")
     return conditions[0] if conditions else None
@@ -95,7 +95,7 @@ def _parse_etag_revisions(etags: str, header_name: str, etag_suffix: str | None 
     position = 0
     # Run at least once, so that an empty header is rejected.
     while position < len(etags) or position == 0:
-        etag_match = _ETAG.match(etags, position)
+        etag_match = _ETAG_LIST_ELEMENT.match(etags, position)
         if etag_match is None:
             raise BadRequest(
                 f'{header_name} must be * or a list of quoted revisions like "42", got {etags!r}'
@@ -113,4 +113,4 @@ def _parse_etag_revisions(etags: str, header_name: str, etag_suffix: str | None 
 
 def _strip_content_codings(suffix: str) -> str:
     """Remove the content codings that proxies add to an ETag suffix: ``-json-gzip`` becomes ``-json``."""
-    return "".join(f"-{word}" for word in suffix.split("-") if word and word not in _CODINGS)
+    return "".join(f"-{word}" for word in suffix.split("-") if word and word not in _CONTENT_CODINGS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.api.http.memory_reservation import ITEM_BYTES, MAX_UNRESERVED_BYTES, PAGE_BYTES
+from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES, MAX_UNRESERVED_BYTES, PAGE_BYTES
 from raftkv.api.http.request import Request
 from raftkv.database.listing import ListingPage, RangeView
 
@@ -20,7 +20,7 @@ async def read_page_with_reservation(
     delimiter. ``options`` are passed to ``view.read_page``.
 
     A small page that is already in memory needs no reservation, so that case is tried first, unless the
-    request already holds a reservation. Any other page may raise ``MemoryUnavailable``.
+    request already holds a reservation. Any other page may raise ``MemoryUnavailableError``.
     """
     if view.is_in_memory and not request.exchange.memory.reserved_bytes:
         small_limit = min(limit or _SMALL_PAGE_ITEMS, _SMALL_PAGE_ITEMS)
@@ -34,5 +34,5 @@ async def read_page_with_reservation(
     # doesn't add to this: it only raises the total if the actual page is larger.
     request.reserve_memory_per_group(PAGE_BYTES)
     page = await view.read_page(limit, max_bytes=max_bytes, **options)
-    request.reserve_memory(page.size_bytes + ITEM_BYTES * (len(page.items) + len(page.folders)))
+    request.reserve_memory(page.size_bytes + ITEM_OVERHEAD_BYTES * (len(page.items) + len(page.folders)))
     return page

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftkv.api.http.documents import ApiDocument
-from raftkv.api.http.memory_reservation import ITEM_BYTES
+from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES
 from raftkv.api.http.parameters import READ_PARAMS, SERVICE_NAME
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse
@@ -32,11 +32,11 @@ routes = RouteTable("services")
 _LABEL_PREFIX = "__meta_raftkv_"
 _INVALID_LABEL_CHARS = re.compile(r"[^A-Za-z0-9_]")
 # Captures the HOST[:PORT] of a URL, without any credentials.
-_URL = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]+)")
+_URL_HOST_PATTERN = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]+)")
 
 # The approximate factor by which metadata with short names and values grows in memory when converted to
 # labels.
-_LABEL_GROWTH = 10
+_LABEL_MEMORY_FACTOR = 10
 
 
 class TargetGroup(ApiDocument):
@@ -49,7 +49,7 @@ class TargetGroup(ApiDocument):
 class _TargetListing(NamedTuple):
     """The target groups that one Raft cluster of the store contributes."""
 
-    targets: list[TargetGroup]
+    target_groups: list[TargetGroup]
     # Set only for the local cluster.
     revision: int = 0
 
@@ -64,7 +64,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
     """List the instances of all services for Prometheus' `http_sd_configs`."""
 
     async def read_local_targets() -> _TargetListing:
-        view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
+        view = request.database.open_range(SERVICE, prefix_end(SERVICE), allow_partial=True)
         page = await read_page_with_reservation(request, view, limit=None)
         rows = [(key, item.value) for key, item in page.items]
         return _TargetListing(await _build_target_groups(request, rows, page.size_bytes), view.revision)
@@ -74,7 +74,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
 
     listings = await gather_from_groups(request, read_local_targets, parse_remote_targets)
     merged = merge(
-        *(listing.targets for listing in listings),
+        *(listing.target_groups for listing in listings),
         key=lambda target: target.labels[f"{_LABEL_PREFIX}service"],
     )
     local_listing = listings[0]
@@ -97,11 +97,11 @@ async def list_targets(request: Request) -> AnyResponse:
 async def _build_target_groups(
     request: Request, rows: list[tuple[bytes, bytes]], size_bytes: int
 ) -> list[TargetGroup]:
-    """Convert stored service instances to target groups. Raises ``MemoryUnavailable``.
+    """Convert stored service instances to target groups. Raises ``MemoryUnavailableError``.
 
     ``rows`` are (key, value) pairs with a total size of ``size_bytes``.
     """
-    request.reserve_memory(_LABEL_GROWTH * size_bytes + ITEM_BYTES * len(rows))
+    request.reserve_memory(_LABEL_MEMORY_FACTOR * size_bytes + ITEM_OVERHEAD_BYTES * len(rows))
     return await TimeSlicer().collect(_build_target_group(key, value) for key, value in rows)
 
 
@@ -112,7 +112,7 @@ def _build_target_group(key: bytes, value: bytes) -> TargetGroup:
     labels = {"service": service, "id": instance_id, "address": instance.address}
     labels.update(_iter_meta_labels(msgspec.json.decode(instance.meta)))
     # A target is HOST:PORT, but an instance may have registered a URL.
-    url_match = _URL.match(instance.address)
+    url_match = _URL_HOST_PATTERN.match(instance.address)
     return TargetGroup(
         [url_match[1] if url_match else instance.address],
         {_LABEL_PREFIX + name: labels[name] for name in labels},
@@ -132,4 +132,4 @@ def _iter_meta_labels(meta: object) -> Iterable[tuple[str, str]]:
 async def _respond_with_targets(
     request: Request, target_groups: list[TargetGroup], revision: int
 ) -> AnyResponse:
-    return await request.respond_large(target_groups, revision, ITEM_BYTES * len(target_groups))
+    return await request.respond_large(target_groups, revision, ITEM_OVERHEAD_BYTES * len(target_groups))

@@ -31,7 +31,7 @@ REPLICATED = replace(
 
 # To have another group confirm all of its earlier writes, a node sends an empty batch to this route.
 _CONFIRMATION_ROUTE = "POST /v1/batch?replicated=all"
-_APPLIED_PREFIX = "the write was applied, but "
+_ERROR_MESSAGE_PREFIX = "the write was applied, but "
 
 
 async def wait_for_replication(request: Request, revision: int) -> None:
@@ -41,7 +41,7 @@ async def wait_for_replication(request: Request, revision: int) -> None:
     """
     if request[REPLICATED] != "all":
         return
-    service = request.database.service
+    service = request.database.node_interface
     shards = request.database.sharding.shards
     if unconfirmed_members := await service.wait_for_members_to_apply(request.deadline):
         members_phrase = (
@@ -77,7 +77,7 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
         group_names, await asyncio.gather(*confirmations, return_exceptions=True), strict=True
     ):
         if isinstance(result, NotReplicated):
-            reasons.append(result.detail.removeprefix(_APPLIED_PREFIX))
+            reasons.append(result.detail.removeprefix(_ERROR_MESSAGE_PREFIX))
             unconfirmed_members += cast(list[str], result.extra["members"])
         elif isinstance(result, RaftkvError):
             reasons.append(f"group {group_name} could not confirm it ({result.title.lower()})")
@@ -97,4 +97,4 @@ def _make_not_replicated_error(
     extra: dict[str, object] = {"members": list(members), "revision": revision}
     if groups:
         extra["groups"] = list(groups)
-    return NotReplicated(_APPLIED_PREFIX + ", and ".join(reasons), outcome=Outcome.APPLIED, extra=extra)
+    return NotReplicated(_ERROR_MESSAGE_PREFIX + ", and ".join(reasons), outcome=Outcome.APPLIED, extra=extra)

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from raftkv.api.http.documents import ApiDocument, DeleteResponse, LeaseId, NonNegativeInt, extra_schema
 from raftkv.api.http.formats import JSON_FORMAT, ResponseFormat
-from raftkv.api.http.memory_reservation import ITEM_BYTES
+from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES
 from raftkv.api.http.parameters import (
     INSTANCE_ID,
     READ_PARAMS,
@@ -130,7 +130,7 @@ async def list_services(request: Request) -> Response:
 
     async def read_local_names() -> tuple[list[bytes], int]:
         # In a sharded store, ``partial`` limits the view to the keys of this node's Raft group.
-        view = request.database.open_range(SERVICE, prefix_end(SERVICE), partial=True)
+        view = request.database.open_range(SERVICE, prefix_end(SERVICE), allow_partial=True)
         # An instance's key starts with ``SERVICE``, the service name and a NUL byte (see
         # ``state_machine/store/locks.py``), so grouping by NUL yields one common prefix (folder) per service.
         page = await read_page_with_reservation(request, view, limit=None, prefix=SERVICE, delimiter=b"\0")
@@ -167,7 +167,7 @@ async def list_instances(request: Request) -> AnyResponse:
 
     if not request[_WATCH]:
         entries_view = request.database.locks.get_entries(service)
-        request.reserve_memory(entries_view.size_bytes + ITEM_BYTES * len(entries_view))
+        request.reserve_memory(entries_view.size_bytes + ITEM_OVERHEAD_BYTES * len(entries_view))
         # Copy the entries, because they may change while they are decoded in time slices.
         entries = list(entries_view)
         revision = request.database.revision
@@ -199,7 +199,7 @@ async def register_instance(request: Request) -> Response:
     service = LockId(SERVICE, request[SERVICE_NAME])
     key = service.entry_key(parse_resource_name(body.id.encode(), request.limits))
     value = msgspec.json.encode(StoredInstance(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
-    request.database.locks.check_service_capacity(service, key, value)
+    request.database.locks.check_service_instance_limits(service, key, value)
     condition = Condition(ConditionKind.ABSENT) if body.if_absent else None
     command = Put(key, value, condition=condition, lease=lease, ttl_ms=ttl_ms)
     result: PutResult = await request.database.execute(command, **request.write_options)

@@ -22,7 +22,7 @@ _CLOSE_TIMEOUT_S = 1.0
 
 # Disables aiohttp's write backpressure. Data that the client hasn't read counts against the node's memory
 # limit for requests and responses (``--max-buffer-bytes``) instead.
-_NO_LIMIT = 1 << 62
+_UNLIMITED_WRITE_BUFFER_BYTES = 1 << 62
 
 
 @routes.add(f"GET {SOCKET_PATH}", returns=ResponseSpec("The connection is a WebSocket now", {}, status=101))
@@ -44,7 +44,7 @@ async def open_socket(request: Request) -> AnyResponse:
         autoping=False,
         compress=False,
         max_msg_size=MAX_MESSAGE_BYTES,
-        writer_limit=_NO_LIMIT,
+        writer_limit=_UNLIMITED_WRITE_BUFFER_BYTES,
     )
 
     # Reject subprotocols here, because aiohttp logs unknown ones, and some clients put their token in them.

@@ -16,7 +16,7 @@ from raftkv.api.http.documents import (
     NonNegativeInt,
     PositiveInt,
     any_of,
-    serialize_items,
+    build_listed_items,
 )
 from raftkv.api.rest.operations import (
     AnyOperation,
@@ -162,7 +162,7 @@ def _serialize_result(
             )
         case RangeResult(items=items, more=more):
             assert isinstance(operation.get, GetOperation)
-            listed_items = serialize_items(items, keys_only=operation.get.keys_only is True)
+            listed_items = build_listed_items(items, keys_only=operation.get.keys_only is True)
             return OperationResponse(get=RangeOpResult(listed_items, more))
         case DeleteResult(deleted=deleted):
             return OperationResponse(delete=DeleteOpResult(deleted))

@@ -46,10 +46,10 @@ async def gather_from_groups(
     backoff = RetryBackoff(request.deadline)
     while True:
         freshness = await request.ensure_fresh()
-        layout_before = sharding.layout
+        layout_before = sharding.visibility
         local_part = await read_local()
         # The local part is valid only if this group's shards didn't change during the read.
-        if layout_before == sharding.layout:
+        if layout_before == sharding.visibility:
             if request.is_forwarded:
                 request.exchange.extra_headers[SERVED_SHARDS_HEADER] = layout_before.serving.hex()
                 return [local_part]

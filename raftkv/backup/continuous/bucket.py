@@ -53,7 +53,9 @@ class BackupBucket:
         """Wrap ``store``. If it is on a local disk, ``directory`` is its path."""
         self.url = url
         self._store = store
-        self._directory = None if directory is None else BackupDirectory(directory, marker=_OWNER_OBJECT)
+        self._directory = (
+            None if directory is None else BackupDirectory(directory, marker_file_name=_OWNER_OBJECT)
+        )
 
     @staticmethod
     def from_url(url: str, *, create: bool = False) -> BackupBucket:
@@ -63,7 +65,7 @@ class BackupBucket:
         """
         with translate_store_errors(url):
             if url.startswith("s3://"):
-                return BackupBucket(url, s3.connect(url))
+                return BackupBucket(url, s3.create_s3_store(url))
             if "://" in url:
                 raise BackupError(f"{url} is neither a directory nor a URL such as s3://BUCKET/PATH")
             directory = Path(url).absolute()
@@ -119,14 +121,14 @@ class BackupBucket:
                 with suppress(FileNotFoundError):
                     self._store.delete(name)
 
-    def read_owner_id(self) -> str | None:
+    def read_owner_cluster_id(self) -> str | None:
         """Return the id of the cluster that has claimed the bucket, or None if the claim can't be read."""
         try:
             return self.read(_OWNER_OBJECT).decode()
         except UnreadableObjectError:
             return None
 
-    def claim_ownership(self, cluster_id: str) -> bool:
+    def try_claim_ownership(self, cluster_id: str) -> bool:
         """Claim the bucket for a cluster unless it is already owned. Return whether this cluster owns it.
 
         Also checks that the store lists new objects and honors conditional puts.

@@ -30,7 +30,7 @@ _UNKNOWN_TIME_MS = 0
 SnapshotId = tuple[int, int]
 
 
-class LogSegment(NamedTuple):
+class LogSegmentInfo(NamedTuple):
     """Describes a stored range of log entries, ``(after_index, last_index]``, which may be empty.
 
     Timestamps are Unix times in milliseconds, from the cluster's clock.
@@ -49,7 +49,7 @@ class LogSegment(NamedTuple):
     size_bytes: int = 0
 
 
-class BackupSnapshot(NamedTuple):
+class StoredSnapshotInfo(NamedTuple):
     """Describes a stored snapshot of the state after applying entry ``last_index``."""
 
     last_index: int
@@ -67,8 +67,8 @@ class BackupSnapshot(NamedTuple):
 class RestoreWindow(NamedTuple):
     """An inclusive time range in which any point in time can be restored."""
 
-    first_ms: int
-    last_ms: int
+    since_ms: int
+    until_ms: int
 
 
 @dataclass
@@ -87,34 +87,34 @@ class BackupChain:
     load the snapshot, and replay A and the first half of B.
     """
 
-    home_id: str
+    home_cluster_id: str
     cluster_id: str
-    segments: list[LogSegment] = field(default_factory=list)
-    snapshots: list[BackupSnapshot] = field(default_factory=list)
+    segments: list[LogSegmentInfo] = field(default_factory=list)
+    snapshots: list[StoredSnapshotInfo] = field(default_factory=list)
     snapshot_ids_by_chunk: dict[str, SnapshotId] = field(default_factory=dict)
 
-    def segment_name(self, segment: LogSegment) -> str:
+    def segment_name(self, segment: LogSegmentInfo) -> str:
         after, last, since_ms, until_ms, _ = segment
-        return f"{self.home_id}-{self.cluster_id}-{after:019}-{last:019}-{since_ms:015}-{until_ms:015}.log"
+        return f"{self.home_cluster_id}-{self.cluster_id}-{after:019}-{last:019}-{since_ms:015}-{until_ms:015}.log"
 
-    def chunk_names(self, snapshot: BackupSnapshot) -> list[str]:
+    def chunk_names(self, snapshot: StoredSnapshotInfo) -> list[str]:
         last_index, taken_at_ms, chunk_count = snapshot
-        stem = f"{self.home_id}-{self.cluster_id}-{last_index:019}-{taken_at_ms:015}"
+        stem = f"{self.home_cluster_id}-{self.cluster_id}-{last_index:019}-{taken_at_ms:015}"
         return [
             f"{stem}-{number:06}.{'snap' if number == chunk_count else 'part'}"
             for number in range(1, chunk_count + 1)
         ]
 
-    def discard_object(self, name: str) -> None:
+    def forget_unreadable_object(self, name: str) -> None:
         """Drop the segment or snapshot that needs the object ``name`` from this chain. Nothing is deleted."""
         self.segments = [segment for segment in self.segments if self.segment_name(segment) != name]
         self.snapshots = [snapshot for snapshot in self.snapshots if name not in self.chunk_names(snapshot)]
 
     @property
-    def newest_segment(self) -> LogSegment | None:
+    def newest_segment(self) -> LogSegmentInfo | None:
         return max(self.segments, key=_segment_end_sort_key, default=None)
 
-    def find_last_segment_starting_by(self, time_ms: int) -> LogSegment | None:
+    def find_last_segment_starting_by(self, time_ms: int) -> LogSegmentInfo | None:
         """Return the last segment that starts at or before ``time_ms``.
 
         All entries before that segment are part of the state at ``time_ms``.
@@ -139,9 +139,9 @@ class BackupChain:
         )
         return None if end_segment is None else (start_segment.after_index, end_segment.last_index)
 
-    def find_covering_segments(self, after_index: int, last_index: int) -> list[LogSegment] | None:
+    def find_covering_segments(self, after_index: int, last_index: int) -> list[LogSegmentInfo] | None:
         """Return segments that cover ``(after_index, last_index]`` in order, or None if there is a gap."""
-        covering: list[LogSegment] = []
+        covering: list[LogSegmentInfo] = []
         covered_index = after_index
         for segment in self.segments:
             has_gap = segment.after_index > covered_index
@@ -155,7 +155,7 @@ class BackupChain:
                 covered_index = segment.last_index
         return covering if covered_index >= last_index else None
 
-    def plan_restore(self, index: int) -> tuple[BackupSnapshot, list[LogSegment]] | None:
+    def plan_restore(self, index: int) -> tuple[StoredSnapshotInfo, list[LogSegmentInfo]] | None:
         """Return the snapshot to load and the segments to replay to restore the state at ``index``.
 
         Returns None if a needed object is missing.
@@ -195,13 +195,13 @@ class BackupChain:
         return windows
 
 
-def _segment_end_sort_key(segment: LogSegment) -> tuple[int, int]:
+def _segment_end_sort_key(segment: LogSegmentInfo) -> tuple[int, int]:
     return segment.last_index, segment.until_ms
 
 
-def split_at_gaps(segments: Iterable[LogSegment]) -> list[list[LogSegment]]:
+def split_at_gaps(segments: Iterable[LogSegmentInfo]) -> list[list[LogSegmentInfo]]:
     """Split sorted segments into contiguous series, in which no entries are missing."""
-    contiguous_series: list[list[LogSegment]] = []
+    contiguous_series: list[list[LogSegmentInfo]] = []
     covered_index = 0
     for segment in segments:
         if not contiguous_series or segment.after_index > covered_index:
@@ -227,12 +227,12 @@ def group_into_chains(sizes_by_name: Mapping[str, int]) -> dict[str, BackupChain
         if match.re is _SEGMENT_PATTERN:
             after_index, last_index, since_ms, until_ms = map(int, fields)
             chain.segments.append(
-                LogSegment(after_index, last_index, since_ms, until_ms, sizes_by_name[name])
+                LogSegmentInfo(after_index, last_index, since_ms, until_ms, sizes_by_name[name])
             )
         else:
             *numbers, extension = fields
             last_index, taken_at_ms, chunk_number = map(int, numbers)
             chain.snapshot_ids_by_chunk[name] = last_index, taken_at_ms
             if extension == "snap":
-                chain.snapshots.append(BackupSnapshot(last_index, taken_at_ms, chunk_count=chunk_number))
+                chain.snapshots.append(StoredSnapshotInfo(last_index, taken_at_ms, chunk_count=chunk_number))
     return chains

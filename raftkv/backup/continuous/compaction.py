@@ -16,7 +16,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
-from raftkv.backup.continuous.catalog import BackupChain, BackupSnapshot, LogSegment, split_at_gaps
+from raftkv.backup.continuous.catalog import BackupChain, LogSegmentInfo, StoredSnapshotInfo, split_at_gaps
 from raftkv.backup.continuous.objects import read_segments, write_segment
 from raftkv.consensus.types import Entry
 from raftkv.replica.excerpt import LogExcerpt
@@ -30,8 +30,8 @@ MIN_RETAINED_SNAPSHOTS = 2
 _MAX_MERGED_BYTES = 4 << 20  # after compression
 
 # The age at which a snapshot without a final chunk counts as an abandoned upload.
-_ABANDONED_MS = 86_400_000
-_ABANDONED_IF_FULL_MS = 600_000
+_ABANDONED_UPLOAD_AGE_MS = 86_400_000
+_ABANDONED_UPLOAD_AGE_IF_FULL_MS = 600_000
 
 
 def find_expired_objects(
@@ -47,11 +47,11 @@ def find_expired_objects(
     restorable_until_ms = 0
     first_needed_segment = None
     if restore_windows:
-        restorable_until_ms = restore_windows[-1].last_ms
+        restorable_until_ms = restore_windows[-1].until_ms
         first_needed_segment = chain.find_last_segment_starting_by(min(cutoff_ms, restorable_until_ms))
 
     retained_snapshots = chain.snapshots
-    expired_segments: list[LogSegment] = []
+    expired_segments: list[LogSegmentInfo] = []
     if (
         not is_cluster_active
         and chain.segments
@@ -70,16 +70,16 @@ def find_expired_objects(
         ]
 
     if is_bucket_full:
-        abandoned_before_ms = max(cutoff_ms, now_ms - _ABANDONED_IF_FULL_MS)
+        abandoned_before_ms = max(cutoff_ms, now_ms - _ABANDONED_UPLOAD_AGE_IF_FULL_MS)
     else:
-        abandoned_before_ms = now_ms - _ABANDONED_MS
+        abandoned_before_ms = now_ms - _ABANDONED_UPLOAD_AGE_MS
     expired_chunks = _find_expired_chunks(chain, retained_snapshots, abandoned_before_ms)
     return [*expired_chunks, *map(chain.segment_name, expired_segments)]
 
 
 def _plan_retention(
-    chain: BackupChain, first_needed: LogSegment, min_snapshots: int
-) -> tuple[list[BackupSnapshot], list[LogSegment]]:
+    chain: BackupChain, first_needed: LogSegmentInfo, min_snapshots: int
+) -> tuple[list[StoredSnapshotInfo], list[LogSegmentInfo]]:
     """Return the snapshots to retain and the segments to delete, keeping ``first_needed`` restorable.
 
     For example, take snapshots at the indexes 100, 200 and 300, and let ``first_needed`` start after 350.
@@ -105,7 +105,7 @@ def _plan_retention(
 
 
 def _find_expired_chunks(
-    chain: BackupChain, retained_snapshots: Sequence[BackupSnapshot], abandoned_before_ms: int
+    chain: BackupChain, retained_snapshots: Sequence[StoredSnapshotInfo], abandoned_before_ms: int
 ) -> list[str]:
     """Return the chunk names of expired snapshots and abandoned uploads, in deletion order."""
     complete_ids = {snapshot.id for snapshot in chain.snapshots}
@@ -129,7 +129,7 @@ def merge_segments(bucket: BackupBucket, chain: BackupChain, now_ms: int) -> lis
     read_errors = []
     for batch in list(_plan_merges(chain.segments, now_ms)):
         try:
-            _merge_batch(bucket, chain, batch)
+            _merge_into_one_segment(bucket, chain, batch)
         except UnreadableObjectError as error:
             read_errors.append(error)
 
@@ -138,11 +138,11 @@ def merge_segments(bucket: BackupBucket, chain: BackupChain, now_ms: int) -> lis
         existing_objects = bucket.list_object_sizes()
         read_errors = [read_error for read_error in read_errors if read_error.name in existing_objects]
     for read_error in read_errors:
-        chain.discard_object(read_error.name)
+        chain.forget_unreadable_object(read_error.name)
     return read_errors
 
 
-def _plan_merges(segments: Sequence[LogSegment], now_ms: int) -> Iterator[list[LogSegment]]:
+def _plan_merges(segments: Sequence[LogSegmentInfo], now_ms: int) -> Iterator[list[LogSegmentInfo]]:
     """Yield gap-free batches of segments, each of which is to be merged into one segment."""
     previous_window = now_ms // MERGE_WINDOW_MS - 1
     for window, window_segments in groupby(segments, lambda segment: segment.until_ms // MERGE_WINDOW_MS):
@@ -157,9 +157,9 @@ def _plan_merges(segments: Sequence[LogSegment], now_ms: int) -> Iterator[list[L
                         yield gap_free_batch
 
 
-def _split_by_size(segments: Sequence[LogSegment]) -> list[list[LogSegment]]:
+def _split_by_size(segments: Sequence[LogSegmentInfo]) -> list[list[LogSegmentInfo]]:
     """Split segments into batches of up to ``_MAX_MERGED_BYTES``. A larger segment gets its own batch."""
-    batches: list[list[LogSegment]] = [[]]
+    batches: list[list[LogSegmentInfo]] = [[]]
     batch_bytes = 0
     for segment in segments:
         batch_bytes += segment.size_bytes
@@ -170,7 +170,9 @@ def _split_by_size(segments: Sequence[LogSegment]) -> list[list[LogSegment]]:
     return batches
 
 
-def _merge_batch(bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSegment]) -> None:
+def _merge_into_one_segment(
+    bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSegmentInfo]
+) -> None:
     """Write the batch's entries as one segment, and then delete the original segments."""
     # An excerpt is a segment's decoded content. Its ``previous`` identifies the entry before its first one.
     excerpts = list(read_segments(bucket, chain, batch))
@@ -185,7 +187,7 @@ def _merge_batch(bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSe
     feature_level = max(excerpt.level for excerpt in excerpts)
     until_ms = max(segment.until_ms for segment in batch)
     since_ms = min(segment.since_ms for segment in batch)
-    merged = LogSegment(preceding_entry.index, preceding_entry.index + len(entries), since_ms, until_ms)
+    merged = LogSegmentInfo(preceding_entry.index, preceding_entry.index + len(entries), since_ms, until_ms)
     write_segment(
         bucket, chain, LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms), since_ms
     )

@@ -37,10 +37,10 @@ from raftkv.storage.snapshot import SnapshotReader
 # While the cluster is idle, an empty segment is stored at this interval to record that nothing changed.
 IDLE_SEGMENT_INTERVAL_S = 5.0
 
-RETRY_SNAPSHOT_S = 10.0
+SNAPSHOT_RETRY_DELAY_S = 10.0
 
 # Take a snapshot early once the log since the last snapshot exceeds both this size and that snapshot's size.
-MIN_LOG_BYTES = 256 << 20
+EARLY_SNAPSHOT_LOG_BYTES = 256 << 20
 
 
 class ClusterSource(Protocol):
@@ -66,17 +66,17 @@ class ClusterCopier:
         chain: BackupChain,
         source: ClusterSource,
         *,
-        every_s: float,
+        snapshot_interval_s: float,
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Prepare to resume copying after the last readable entry in ``chain``. Raises ``BackupError``."""
         self._bucket = bucket
         self._source = source
-        self._snapshot_interval_s = every_s
+        self._snapshot_interval_s = snapshot_interval_s
 
         # Used only to build object names. It stays empty, because a full listing may be large.
-        self._naming_chain = BackupChain(chain.home_id, chain.cluster_id)
+        self._naming_chain = BackupChain(chain.home_cluster_id, chain.cluster_id)
 
         self._warn = warn
         self._clock = clock
@@ -125,7 +125,7 @@ class ClusterCopier:
             snapshot, segments = restore_plan
             # The next snapshot is due one interval after the stored one, but at most one interval from now.
             self._snapshot_due_at_s = clock() + min(
-                every_s, every_s + snapshot.taken_at_ms / 1000 - time.time()
+                snapshot_interval_s, snapshot_interval_s + snapshot.taken_at_ms / 1000 - time.time()
             )
             self._log_bytes_since_snapshot = sum(segment.size_bytes for segment in segments)
             self._last_snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
@@ -136,7 +136,7 @@ class ClusterCopier:
         return self._snapshot_future is not None and not self._snapshot_future.done()
 
     @property
-    def has_failed_snapshot(self) -> bool:
+    def has_last_snapshot_failed(self) -> bool:
         return self._snapshot_retry_at_s is not None
 
     def on_objects_lost(self, intact_chain: BackupChain) -> None:
@@ -148,7 +148,7 @@ class ClusterCopier:
         windows = intact_chain.list_restore_windows()
         with self._restore_point_lock:
             if windows and self.restorable_until_s is not None:
-                age_s = time.time() - windows[-1].last_ms / 1000
+                age_s = time.time() - windows[-1].until_ms / 1000
                 self.restorable_until_s = min(self.restorable_until_s, self._clock() - age_s)
             else:
                 self.restorable_until_s = None
@@ -199,7 +199,7 @@ class ClusterCopier:
         self._snapshot_future = None
 
         # Set the retry time first, because ``result`` raises if the snapshot failed.
-        self._snapshot_retry_at_s = self._clock() + RETRY_SNAPSHOT_S
+        self._snapshot_retry_at_s = self._clock() + SNAPSHOT_RETRY_DELAY_S
         self._last_snapshot_bytes = future.result()
         self.is_restorable = True
         self._log_bytes_since_snapshot = 0
@@ -213,7 +213,9 @@ class ClusterCopier:
             return False
         has_interval_passed = self._clock() >= self._snapshot_due_at_s
         has_new_entries = self._last_copied_position.index > self._last_snapshot_index
-        is_log_too_large = self._log_bytes_since_snapshot > max(MIN_LOG_BYTES, self._last_snapshot_bytes)
+        is_log_too_large = self._log_bytes_since_snapshot > max(
+            EARLY_SNAPSHOT_LOG_BYTES, self._last_snapshot_bytes
+        )
         return (has_interval_passed and has_new_entries) or not self.is_restorable or is_log_too_large
 
     def _copy_next_segment(self, last_copied: SnapshotMeta) -> bool:
@@ -292,5 +294,5 @@ def _trim_to_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> Sn
         with suppress(UnreadableObjectError):
             (excerpt,) = read_segments(bucket, chain, [newest_segment])
             return excerpt.last_position
-        chain.discard_object(chain.segment_name(newest_segment))
+        chain.forget_unreadable_object(chain.segment_name(newest_segment))
     return None

@@ -30,10 +30,10 @@ class BackupDirectory:
     All methods may raise ``OSError``, or ``BackupError`` if the directory is gone.
     """
 
-    def __init__(self, path: Path, marker: str) -> None:
+    def __init__(self, path: Path, marker_file_name: str) -> None:
         """Wrap ``path``. The marker file's presence identifies the directory after a remount."""
         self._path = path
-        self._marker_file_name = marker
+        self._marker_file_name = marker_file_name
         self._known_stat = path.stat()
 
     def check_available(self) -> None:

@@ -19,7 +19,7 @@ from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
 from raftkv.backup.continuous.catalog import BackupChain, group_into_chains, is_backup_object
 from raftkv.backup.continuous.copier import ClusterCopier
 from raftkv.backup.continuous.metrics import BackupMetrics
-from raftkv.backup.continuous.retention import RetentionPolicy
+from raftkv.backup.continuous.retention import RetentionManager
 
 MAINTENANCE_INTERVAL_S = 5.0
 """How often to call ``refresh_listing_if_due``, ``prune_and_merge`` and ``scrub_objects``."""
@@ -30,7 +30,7 @@ _MAX_LISTING_AGE_S = 60.0
 _LISTED_OBJECTS_PER_S = 50
 
 # Limits on all scrubbing, including the first read of each new object.
-_READ_BYTES_PER_S = 1 << 20
+_MAX_SCRUB_BYTES_PER_S = 1 << 20
 _MAX_READS_PER_SCRUB = 25
 
 # These rates determine how often an object is reread. For example, 100 objects with a total of 5,000 KiB
@@ -52,7 +52,7 @@ class BackupMaintenance:
         get_copiers: Callable[[], Mapping[str, ClusterCopier | None]],
         metrics: BackupMetrics,
         *,
-        retention: RetentionPolicy,
+        retention: RetentionManager,
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -93,10 +93,10 @@ class BackupMaintenance:
         interval_s = min(_MAX_LISTING_AGE_S, len(self._listed_sizes) / _LISTED_OBJECTS_PER_S)
         if not force and not self.is_bucket_full and self._clock() < self._listed_at_s + interval_s:
             return
-        sizes = self.replace_lost_restore_points()
+        sizes = self.list_objects_and_report_losses()
         if self._find_missing_objects(sizes):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
-            sizes = self.replace_lost_restore_points()
+            sizes = self.list_objects_and_report_losses()
         if missing := self._find_missing_objects(sizes):
             more = f", and so are {len(missing) - 1:,} more" if len(missing) > 1 else ""
             self._metrics.losses.inc()
@@ -111,7 +111,7 @@ class BackupMaintenance:
         # New objects are due for scrubbing immediately.
         self._scrub_due_at_s = {name: self._scrub_due_at_s.get(name, self._listed_at_s) for name in sizes}
 
-    def replace_lost_restore_points(self) -> dict[str, int]:
+    def list_objects_and_report_losses(self) -> dict[str, int]:
         """List the bucket, and notify each copier whose latest restore point is lost.
 
         Such a copier then takes a new snapshot. Returns the listing, as object sizes by name.
@@ -130,7 +130,7 @@ class BackupMaintenance:
             for cluster_id, (copier, restorable_index) in restore_points.items():
                 if restorable_index is None:
                     continue
-                empty_chain = BackupChain(home_id="", cluster_id=cluster_id)
+                empty_chain = BackupChain(home_cluster_id="", cluster_id=cluster_id)
                 chain = chains.get(cluster_id, empty_chain)
                 if chain.plan_restore(restorable_index) is None:
                     broken.append((copier, chain))
@@ -157,7 +157,7 @@ class BackupMaintenance:
             # unused until it is complete.
             copier = self._get_copiers().get(cluster_id)
             is_taking_snapshot = copier is not None and copier.is_taking_snapshot
-            self._delete_expired(cluster_id, aggressive=is_bucket_full and not is_taking_snapshot)
+            self._delete_expired_objects(cluster_id, aggressive=is_bucket_full and not is_taking_snapshot)
         self._retention.save()
         for chain in self._build_intact_chains(self._listed_sizes).values():
             for error in compaction.merge_segments(
@@ -187,7 +187,7 @@ class BackupMaintenance:
             if self._scrub_throttled_until_s >= now_s:
                 break
             self._scrub_due_at_s[name] = now_s + reread_interval_s
-            self._scrub_throttled_until_s += self._listed_sizes[name] / _READ_BYTES_PER_S
+            self._scrub_throttled_until_s += self._listed_sizes[name] / _MAX_SCRUB_BYTES_PER_S
             self._verify_object(name)
 
     def _get_scrub_priority(self, name: str) -> tuple[float, bool, str]:
@@ -198,7 +198,7 @@ class BackupMaintenance:
     def _list_objects_and_refresh_retention(self) -> dict[str, int]:
         """Return the sizes of all segments and chunks, by name."""
         sizes = self._bucket.list_object_sizes()
-        self._retention.refresh(sizes)
+        self._retention.refresh_from_listing(sizes)
         return {name: size for name, size in sizes.items() if is_backup_object(name)}
 
     def _verify_object(self, name: str) -> bool:
@@ -222,9 +222,9 @@ class BackupMaintenance:
                 f"{self._bucket.url}: the object {name} is corrupt, so some restore points may be lost. "
                 "Check the disk or the server that stores it"
             )
-            self.replace_lost_restore_points()
+            self.list_objects_and_report_losses()
 
-    def _delete_expired(self, cluster_id: str, *, aggressive: bool) -> None:
+    def _delete_expired_objects(self, cluster_id: str, *, aggressive: bool) -> None:
         """Delete a cluster's expired objects. For ``aggressive``, see ``is_bucket_full``.
 
         Before any snapshot is deleted, the oldest retained snapshot is read back. If it is unreadable, the
@@ -236,7 +236,7 @@ class BackupMaintenance:
             intact_chain = compaction.exclude_unusable_objects(
                 listed_chain, self._corrupt_objects | unreadable_chunks
             )
-            expired = self._find_expired(intact_chain, aggressive=aggressive)
+            expired = self._find_expired_objects(intact_chain, aggressive=aggressive)
             unreadable_chunk = self._find_unreadable_retained_chunk(intact_chain, expired)
             if unreadable_chunk is None:
                 break
@@ -280,7 +280,7 @@ class BackupMaintenance:
         ]
         return [name for name in earlier_names if name in self._corrupt_objects]
 
-    def _find_expired(self, chain: BackupChain, *, aggressive: bool) -> dict[str, None]:
+    def _find_expired_objects(self, chain: BackupChain, *, aggressive: bool) -> dict[str, None]:
         """Return the names of expired objects in deletion order, using a dict as an ordered set.
 
         ``aggressive`` applies the rules for a full bucket: the spare snapshot expires too, as do old segments
@@ -318,7 +318,9 @@ class BackupMaintenance:
         missing = []
         # ``combined_chain`` has the objects of both listings, and ``current_chain`` only the current ones.
         for cluster_id, combined_chain in group_into_chains(self._listed_sizes | sizes).items():
-            current_chain = current_chains.get(cluster_id, BackupChain(combined_chain.home_id, cluster_id))
+            current_chain = current_chains.get(
+                cluster_id, BackupChain(combined_chain.home_cluster_id, cluster_id)
+            )
             gone_chunks = [
                 name
                 for snapshot in combined_chain.snapshots
@@ -334,7 +336,7 @@ class BackupMaintenance:
             ]
             # Another backup process may have deleted expired objects, possibly aggressively.
             intact_chain = compaction.exclude_unusable_objects(combined_chain, self._corrupt_objects)
-            expired = self._find_expired(intact_chain, aggressive=True)
+            expired = self._find_expired_objects(intact_chain, aggressive=True)
             missing += [name for name in gone_chunks + gone_segments if name not in expired]
         return [name for name in missing if name not in self._corrupt_objects]
 

@@ -15,7 +15,7 @@ from math import ceil
 from typing import IO
 
 from raftkv.backup.continuous.bucket import BackupBucket
-from raftkv.backup.continuous.catalog import BackupChain, BackupSnapshot, LogSegment
+from raftkv.backup.continuous.catalog import BackupChain, LogSegmentInfo, StoredSnapshotInfo
 from raftkv.backup.errors import BackupError
 from raftkv.replica.excerpt import LogExcerpt
 
@@ -27,12 +27,12 @@ _READER_THREADS = 8
 
 def write_segment(bucket: BackupBucket, chain: BackupChain, excerpt: LogExcerpt, since_ms: int) -> None:
     """Store ``excerpt`` as a segment. ``since_ms`` is a time by which all earlier entries were committed."""
-    segment = LogSegment(excerpt.previous.index, excerpt.last_position.index, since_ms, excerpt.until_ms)
+    segment = LogSegmentInfo(excerpt.previous.index, excerpt.last_position.index, since_ms, excerpt.until_ms)
     bucket.create(chain.segment_name(segment), excerpt.encode())
 
 
 def read_segments(
-    bucket: BackupBucket, chain: BackupChain, segments: Iterable[LogSegment]
+    bucket: BackupBucket, chain: BackupChain, segments: Iterable[LogSegmentInfo]
 ) -> Iterator[LogExcerpt]:
     """Yield the content of each segment, in order. Raises ``UnreadableObjectError``."""
     return map(LogExcerpt.decode, _read_objects(bucket, map(chain.segment_name, segments)))
@@ -46,7 +46,7 @@ def write_snapshot(
     ``last_index`` is the last log entry that the snapshot includes. ``taken_at_ms`` is a Unix time.
     """
     size_bytes = file.seek(0, os.SEEK_END)
-    snapshot = BackupSnapshot(last_index, taken_at_ms, chunk_count=ceil(size_bytes / CHUNK_BYTES))
+    snapshot = StoredSnapshotInfo(last_index, taken_at_ms, chunk_count=ceil(size_bytes / CHUNK_BYTES))
     file.seek(0)
     names = chain.chunk_names(snapshot)
     for position, name in enumerate(names):
@@ -60,7 +60,7 @@ def write_snapshot(
             raise
 
 
-def read_snapshot(bucket: BackupBucket, chain: BackupChain, snapshot: BackupSnapshot) -> Iterator[bytes]:
+def read_snapshot(bucket: BackupBucket, chain: BackupChain, snapshot: StoredSnapshotInfo) -> Iterator[bytes]:
     """Yield the chunks of a snapshot, in order. Raises ``UnreadableObjectError``."""
     return _read_objects(bucket, chain.chunk_names(snapshot))
 

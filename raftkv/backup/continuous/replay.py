@@ -30,9 +30,9 @@ from typing import IO
 from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
 from raftkv.backup.continuous.catalog import (
     BackupChain,
-    BackupSnapshot,
-    LogSegment,
+    LogSegmentInfo,
     RestoreWindow,
+    StoredSnapshotInfo,
     group_into_chains,
 )
 from raftkv.backup.continuous.objects import read_segments, read_snapshot
@@ -44,12 +44,12 @@ from raftkv.replica.excerpt import decode_entry_wall_ms, get_entry_position
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
-from raftkv.state_machine.engine.shards import STATE_KEY, LocalShard, ShardStage
+from raftkv.state_machine.engine.shards import STATE_KEY, LocalShardState, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 
 # Limits both the search for an earlier restore point and the search for parts that cover all shards.
-_MAX_ATTEMPTS = 50
+_MAX_REPLAY_ATTEMPTS = 50
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -72,7 +72,7 @@ class _NotRestorableError(Exception):
 
 
 @dataclass
-class _ReplayedCluster:
+class _ReplayedPart:
     """One part of the backup file: a cluster's snapshot after replay, in ``file``, and its shard state."""
 
     chain: BackupChain
@@ -82,7 +82,7 @@ class _ReplayedCluster:
     group_name: str
 
     # The state of each shard in this group, by shard number.
-    local_shards: Sequence[LocalShard]
+    local_shards: Sequence[LocalShardState]
     # The shard table, or None if the cluster has none, as in an unsharded store.
     shard_table: ShardOwnerTable | None
 
@@ -166,7 +166,7 @@ class _BackupReplayer:
                 for snapshot in chain.snapshots
                 if self._unreadable_objects.keys().isdisjoint(chain.chunk_names(snapshot))
             ]
-        home_ids = sorted({chain.home_id for chain in group_into_chains(sizes).values()})
+        home_ids = sorted({chain.home_cluster_id for chain in group_into_chains(sizes).values()})
         url = self._bucket.url
         if len(home_ids) > 1:
             raise BackupError(f"{url} has backups of several stores: {', '.join(home_ids)}")
@@ -190,8 +190,8 @@ class _BackupReplayer:
             return windows
         # A group's backup may cover less time because the group was added or removed, or because objects are
         # missing. Only the home cluster's shard table distinguishes these cases.
-        start_ms = windows[0].first_ms
-        end_ms = windows[-1].last_ms
+        start_ms = windows[0].since_ms
+        end_ms = windows[-1].until_ms
         ids_at_start = self._find_cluster_ids_at(start_ms)
         ids_at_end = self._find_cluster_ids_at(target_ms=None)
         for cluster_id in self._chains.keys() | ids_at_start | ids_at_end:
@@ -222,7 +222,7 @@ class _BackupReplayer:
             return {self._home_cluster_id}
         return {self._home_cluster_id} | {group.cluster_id for group in table.groups.values()}
 
-    def replay_to_time(self, target_ms: int | None) -> list[_ReplayedCluster]:
+    def replay_to_time(self, target_ms: int | None) -> list[_ReplayedPart]:
         """Replay all clusters to ``target_ms``, and return their parts, with the home cluster's first.
 
         On failure, raises ``BackupError`` with a message that suggests the nearest restore points.
@@ -248,7 +248,7 @@ class _BackupReplayer:
 
     def _suggest_earlier_restore_point(self, candidate_ms: int | None) -> str | None:
         """Replay to ever earlier times until one works. Return advice, or None if no candidate is left."""
-        for _ in range(_MAX_ATTEMPTS):
+        for _ in range(_MAX_REPLAY_ATTEMPTS):
             if candidate_ms is None:
                 return None
             self._temp_files.close()
@@ -273,13 +273,13 @@ class _BackupReplayer:
                 # This group's backup hadn't started by the target time.
                 continue
             remaining_windows = [
-                window for window in chain.list_restore_windows() if window.last_ms >= target_ms
+                window for window in chain.list_restore_windows() if window.until_ms >= target_ms
             ]
-            if remaining_windows and remaining_windows[0].first_ms > target_ms:
-                gap_ends_ms.append(remaining_windows[0].first_ms)
+            if remaining_windows and remaining_windows[0].since_ms > target_ms:
+                gap_ends_ms.append(remaining_windows[0].since_ms)
         return max(gap_ends_ms, default=None)
 
-    def _replay_all_clusters(self, target_ms: int | None) -> list[_ReplayedCluster]:
+    def _replay_all_clusters(self, target_ms: int | None) -> list[_ReplayedPart]:
         """Return parts that together cover all shards, with the home cluster's part first.
 
         If a shard is in no part because it was being moved, the cluster that is furthest ahead in the move is
@@ -290,8 +290,8 @@ class _BackupReplayer:
         """
         # For each cluster that must stop early, the index of the last entry to apply.
         index_limits: dict[str, int] = {}
-        parts: dict[str, _ReplayedCluster] = {}
-        for _ in range(_MAX_ATTEMPTS):
+        parts: dict[str, _ReplayedPart] = {}
+        for _ in range(_MAX_REPLAY_ATTEMPTS):
             if self._home_cluster_id not in parts:
                 parts[self._home_cluster_id] = self._replay_cluster(
                     self._home_cluster_id, "the cluster", target_ms, index_limits
@@ -330,7 +330,7 @@ class _BackupReplayer:
 
     def _replay_cluster(
         self, cluster_id: str, label: str, target_ms: int | None, index_limits: dict[str, int]
-    ) -> _ReplayedCluster:
+    ) -> _ReplayedPart:
         """Replay one cluster up to its index in ``index_limits``, if any, and otherwise to ``target_ms``.
 
         ``label`` identifies the cluster in error messages. Raises ``_NotRestorableError``.
@@ -380,7 +380,7 @@ class _BackupReplayer:
         )
 
     def _read_entries(
-        self, chain: BackupChain, segments: Sequence[LogSegment], after_index: int, last_index: int
+        self, chain: BackupChain, segments: Sequence[LogSegmentInfo], after_index: int, last_index: int
     ) -> Iterator[Entry]:
         """Yield each entry in ``(after_index, last_index]`` once, even if the segments overlap."""
         for excerpt in read_segments(self._bucket, chain, segments):
@@ -392,8 +392,12 @@ class _BackupReplayer:
                     yield entry
 
     def _replay_from_snapshot(
-        self, chain: BackupChain, snapshot: BackupSnapshot, segments: Sequence[LogSegment], last_index: int
-    ) -> _ReplayedCluster:
+        self,
+        chain: BackupChain,
+        snapshot: StoredSnapshotInfo,
+        segments: Sequence[LogSegmentInfo],
+        last_index: int,
+    ) -> _ReplayedPart:
         """Apply the entries up to ``last_index`` to ``snapshot``, and write the result to a temporary file.
 
         Raises ``UnreadableObjectError``.
@@ -401,11 +405,11 @@ class _BackupReplayer:
         machine, reader = self._load_snapshot(chain, snapshot)
         last_applied = reader.meta
         file = self._temp_files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        part = _ReplayedCluster(
+        part = _ReplayedPart(
             chain,
             file,
             group_name="",
-            local_shards=[LocalShard()] * SHARDS,
+            local_shards=[LocalShardState()] * SHARDS,
             shard_table=None,
             shard_change_indexes=[last_applied.index] * SHARDS,
             cluster_added_indexes={},
@@ -419,7 +423,7 @@ class _BackupReplayer:
             current_revisions = machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
             if current_revisions != recorded_revisions:
                 recorded_revisions = current_revisions
-                _record_shard_state(part, machine, index)
+                _copy_shard_state_to_part(part, machine, index)
 
         record_shard_state_if_changed(last_applied.index)
         entry_count = last_index - last_applied.index
@@ -438,7 +442,7 @@ class _BackupReplayer:
         return part
 
     def _load_snapshot(
-        self, chain: BackupChain, snapshot: BackupSnapshot
+        self, chain: BackupChain, snapshot: StoredSnapshotInfo
     ) -> tuple[KvMachine, SnapshotReader]:
         """Load a snapshot into a new state machine. Also return the reader, which has the header fields.
 
@@ -479,7 +483,7 @@ def _intersect_windows(
 ) -> list[RestoreWindow]:
     """Return the intersection of two lists of windows. Adjacent or overlapping results are merged."""
     overlaps = [
-        (max(window.first_ms, other.first_ms), min(window.last_ms, other.last_ms))
+        (max(window.since_ms, other.since_ms), min(window.until_ms, other.until_ms))
         for window in windows
         for other in other_windows
     ]
@@ -487,14 +491,14 @@ def _intersect_windows(
     for first_ms, last_ms in sorted(overlaps):
         if first_ms > last_ms:
             continue
-        if merged and first_ms <= merged[-1].last_ms + 1:
-            merged[-1] = RestoreWindow(merged[-1].first_ms, max(last_ms, merged[-1].last_ms))
+        if merged and first_ms <= merged[-1].until_ms + 1:
+            merged[-1] = RestoreWindow(merged[-1].since_ms, max(last_ms, merged[-1].until_ms))
         else:
             merged.append(RestoreWindow(first_ms, last_ms))
     return merged
 
 
-def _record_shard_state(part: _ReplayedCluster, machine: KvMachine, index: int) -> None:
+def _copy_shard_state_to_part(part: _ReplayedPart, machine: KvMachine, index: int) -> None:
     """Copy the machine's shard state and shard table to ``part``, attributing any changes to ``index``."""
     if machine.shards is not None:
         for shard, (old, new) in enumerate(zip(part.local_shards, machine.shards.local_shards, strict=True)):
@@ -508,7 +512,7 @@ def _record_shard_state(part: _ReplayedCluster, machine: KvMachine, index: int) 
             part.cluster_added_indexes.setdefault(group.cluster_id, index)
 
 
-def _find_replay_cutoffs(parts: Sequence[_ReplayedCluster]) -> dict[str, int]:
+def _find_replay_cutoffs(parts: Sequence[_ReplayedPart]) -> dict[str, int]:
     """Find the clusters that were replayed so far into a shard move that no part has the shard.
 
     Returns a mapping from cluster id to the index of the first entry that must not be applied.
@@ -546,6 +550,6 @@ def _find_last_restore_point(
 
     for time_ms in sorted(candidates_ms, reverse=True):
         is_early_enough = before_ms is None or time_ms < before_ms
-        if is_early_enough and any(window.first_ms <= time_ms <= window.last_ms for window in windows):
+        if is_early_enough and any(window.since_ms <= time_ms <= window.until_ms for window in windows):
             return time_ms
     return None

@@ -34,7 +34,7 @@ class _RetentionSetting(NamedTuple):
         return f"retention-{self.generation}-{self.duration_ms}.raftkv"
 
 
-class RetentionPolicy:
+class RetentionManager:
     """Chooses, stores and tracks a bucket's retention period.
 
     The callbacks ``inform`` and ``warn`` show status messages and warnings to the operator. Only
@@ -89,7 +89,7 @@ class RetentionPolicy:
         self.save()
         self._report_setting(self._current_setting, source)
 
-    def refresh(self, object_names: Iterable[str]) -> None:
+    def refresh_from_listing(self, object_names: Iterable[str]) -> None:
         """Adopt a newer setting if the bucket's listing contains one."""
         with self._lock:
             self._stored_settings = _parse_settings(object_names)

@@ -30,7 +30,7 @@ from raftkv.backup.continuous.catalog import BackupChain, group_into_chains
 from raftkv.backup.continuous.copier import BackupDivergedError, ClusterCopier
 from raftkv.backup.continuous.maintenance import MAINTENANCE_INTERVAL_S, BackupMaintenance
 from raftkv.backup.continuous.metrics import BackupMetrics
-from raftkv.backup.continuous.retention import RetentionPolicy
+from raftkv.backup.continuous.retention import RetentionManager
 from raftkv.backup.continuous.warning_throttle import WarningThrottle
 from raftkv.backup.errors import BackupError, DestinationFull, DestinationUnavailable, translate_node_errors
 from raftkv.backup.group_reader import GroupReader
@@ -44,11 +44,11 @@ from raftkv.storage.files import ReadableFile
 from raftkv.storage.snapshot import SnapshotReader
 
 # The interval between polls of the shard table and of each group's log.
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 # The interval between checks for a stop signal. It also replaces ``POLL_INTERVAL_S`` during shutdown.
-_TICK_S = 0.1
+_STOP_POLL_INTERVAL_S = 0.1
 # The timeout of the request that checks whether the cluster was replaced.
-_PROBE_TIMEOUT_S = 2.0
+_REPLACEMENT_CHECK_TIMEOUT_S = 2.0
 # Warn if the shard table has been unreadable for this long.
 _STALE_TABLE_WARNING_S = 10.0
 # The readiness probe fails if a group's latest restore point is older than this.
@@ -60,7 +60,7 @@ _GENERAL_TOPIC = ""
 T = TypeVar("T")
 
 
-class _RemoteCluster:
+class _RemoteClusterSource:
     """A ``copier.ClusterSource`` that reads from a cluster's nodes. The owner keeps ``urls`` up to date."""
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
@@ -70,15 +70,15 @@ class _RemoteCluster:
         self._reader: GroupReader | None = None
 
     def fetch_shard_table(self) -> ShardTable:
-        return self._call_reader(GroupReader.fetch_shard_table)
+        return self._call_with_cached_reader(GroupReader.fetch_shard_table)
 
     def read_log(self, after: int) -> bytes:
-        return self._call_reader(lambda reader: reader.read_log(after))
+        return self._call_with_cached_reader(lambda reader: reader.read_log(after))
 
     @contextmanager
     def open_snapshot(self) -> Iterator[ReadableFile]:
         with (
-            closing(self._connect()) as reader,
+            closing(self._create_reader()) as reader,
             closing(reader.download_snapshot("linearizable")) as download,
         ):
             yield download
@@ -95,11 +95,11 @@ class _RemoteCluster:
             self._reader.close()
             self._reader = None
 
-    def _connect(self) -> GroupReader:
+    def _create_reader(self) -> GroupReader:
         return GroupReader(self._client, self._cluster_id, self.urls)
 
-    def _call_reader(self, call: Callable[[GroupReader], T]) -> T:
-        self._reader = self._reader or self._connect()
+    def _call_with_cached_reader(self, call: Callable[[GroupReader], T]) -> T:
+        self._reader = self._reader or self._create_reader()
         try:
             return call(self._reader)
         except RaftkvError:
@@ -108,10 +108,10 @@ class _RemoteCluster:
             raise
 
 
-class _GroupBackup:
+class _GroupBackupState:
     """One group's connection, copier and progress, shared by its copy thread and the other threads."""
 
-    def __init__(self, name: str, remote: _RemoteCluster, started_at_s: float) -> None:
+    def __init__(self, name: str, remote: _RemoteClusterSource, started_at_s: float) -> None:
         self.name = name
         self.remote = remote
 
@@ -136,7 +136,7 @@ class _GroupBackup:
         """Return whether all writes that were acknowledged before ``time_s`` can be restored."""
         return (self.restorable_until_s or -inf) >= time_s
 
-    def lag_s(self) -> float:
+    def get_lag_s(self) -> float:
         return time.monotonic() - (self.restorable_until_s or self._started_at_s)
 
 
@@ -148,7 +148,7 @@ class ContinuousBackup:
         client: Client,
         bucket: BackupBucket,
         *,
-        every_s: float,
+        snapshot_interval_s: float,
         retain_s: float | None,
         inform: Callable[[str], None],
         warn: Callable[[str], None],
@@ -169,9 +169,9 @@ class ContinuousBackup:
         self._warning_throttle = WarningThrottle(warn)
         self._client = client
         self._bucket = bucket
-        self._snapshot_interval_s = every_s
+        self._snapshot_interval_s = snapshot_interval_s
         self._retain_s = retain_s
-        self._retention = RetentionPolicy(
+        self._retention = RetentionManager(
             bucket, inform, lambda text: self._warning_throttle.warn(_GENERAL_TOPIC, text)
         )
         self._maintenance = BackupMaintenance(
@@ -181,7 +181,7 @@ class ContinuousBackup:
         self._home_cluster_id = ""
 
         # The groups by cluster id. Several threads read this dict, so it is replaced instead of mutated.
-        self._groups: dict[str, _GroupBackup] = {}
+        self._groups: dict[str, _GroupBackupState] = {}
 
         self._thread_futures: list[Future[None]] = []
 
@@ -219,7 +219,7 @@ class ContinuousBackup:
 
     def _get_group_lags_s(self) -> dict[str, float]:
         """Return the lag by group name. Until the groups are known, return the uptime under the name ""."""
-        lags_s = {group.name: group.lag_s() for group in self._groups.values()}
+        lags_s = {group.name: group.get_lag_s() for group in self._groups.values()}
         return lags_s or {"": time.monotonic() - self._started_at_s}
 
     def _is_ready(self) -> bool:
@@ -231,7 +231,7 @@ class ContinuousBackup:
 
     def _wait_and_raise_thread_errors(self) -> None:
         """Wait briefly, then re-raise the error of any thread that has failed."""
-        self._completion_event.wait(_TICK_S)
+        self._completion_event.wait(_STOP_POLL_INTERVAL_S)
         for finished in [future for future in self._thread_futures if future.done()]:
             self._thread_futures.remove(finished)
             finished.result()
@@ -242,7 +242,7 @@ class ContinuousBackup:
             group for group in self._groups.values() if not group.is_restorable_to(self._stop_requested_at_s)
         ]
         if lagging_groups and all(group.restorable_until_s for group in lagging_groups):
-            lag = format_duration(1000 * max(group.lag_s() for group in lagging_groups))
+            lag = format_duration(1000 * max(group.get_lag_s() for group in lagging_groups))
             consequence = f"may lack the writes of the last {lag}"
         else:
             consequence = "may be out of date, or impossible to restore"
@@ -259,19 +259,19 @@ class ContinuousBackup:
 
     def _run_discovery_loop(self) -> None:
         """Start the backup, then poll the shard table until shutdown has copied the final writes."""
-        initial_table = self._retry_at_startup(self._client.shards.table)
+        initial_table = self._run_startup_step_with_retries(self._client.shards.table)
         home = initial_table.group(initial_table.home)
         self._home_cluster_id = home.cluster_id
-        with closing(_RemoteCluster(self._client, home.cluster_id, home.urls)) as remote:
-            self._retry_at_startup(remote.check_backup_possible)
-            chains = self._retry_at_startup(self._claim_bucket)
-            self._retry_at_startup(lambda: self._retention.initialize(self._retain_s))
-            table = self._retry_at_startup(remote.fetch_shard_table)
+        with closing(_RemoteClusterSource(self._client, home.cluster_id, home.urls)) as remote:
+            self._run_startup_step_with_retries(remote.check_backup_possible)
+            chains = self._run_startup_step_with_retries(self._claim_bucket)
+            self._run_startup_step_with_retries(lambda: self._retention.initialize(self._retain_s))
+            table = self._run_startup_step_with_retries(remote.fetch_shard_table)
             self._reconcile_groups(table, chains)
             self._thread_futures.append(run_in_daemon_thread(self._run_maintenance_loop))
             table_fetched_at_s = time.monotonic()
             while True:
-                self._sleep_between_polls(POLL_S)
+                self._sleep_between_polls(POLL_INTERVAL_S)
                 # Check this before fetching the table, because the final entries may add a group, which must
                 # then be copied too.
                 were_final_writes_copied = self._are_final_writes_copied()
@@ -286,7 +286,7 @@ class ContinuousBackup:
                     table = fetched_table
                     remote.urls = fetched_table.group(fetched_table.home).urls
                     self._reconcile_groups(table, chains)
-                if were_final_writes_copied and self._verify_final_writes():
+                if were_final_writes_copied and self._recheck_final_writes_in_bucket():
                     break
         self._completion_event.set()
 
@@ -298,15 +298,15 @@ class ContinuousBackup:
                 self._diagnose_replaced_cluster() or f"the cluster can't be read: {error}. Trying again"
             )
 
-    def _verify_final_writes(self) -> bool:
+    def _recheck_final_writes_in_bucket(self) -> bool:
         """Return whether the final writes can still be restored after checking the bucket for losses."""
         with self._warn_on_failure("the backup can't be checked"):
-            self._maintenance.replace_lost_restore_points()
+            self._maintenance.list_objects_and_report_losses()
             if self._are_final_writes_copied():
                 return True
         return False
 
-    def _retry_at_startup(self, step: Callable[[], T]) -> T:
+    def _run_startup_step_with_retries(self, step: Callable[[], T]) -> T:
         """Retry ``step`` after transient errors. Other errors suggest a misconfiguration, and raise."""
         while True:
             try:
@@ -315,7 +315,7 @@ class ContinuousBackup:
                 if isinstance(error, RaftkvError) and not is_transient(error):
                     raise
                 self._report_failure(f"the backup can't start: {str(error).rstrip('.')}. Trying again")
-                self._sleep_between_polls(POLL_S)
+                self._sleep_between_polls(POLL_INTERVAL_S)
             else:
                 self._last_general_warning = None
                 return result
@@ -326,7 +326,7 @@ class ContinuousBackup:
     def _sleep_between_polls(self, duration_s: float) -> None:
         """Sleep for ``duration_s``, or only for ``_STOP_POLL_INTERVAL_S`` once a stop signal arrives."""
         if self._stop_event.wait(duration_s):
-            time.sleep(_TICK_S)
+            time.sleep(_STOP_POLL_INTERVAL_S)
 
     def _claim_bucket(self) -> dict[str, BackupChain]:
         """Mark the bucket as owned by this store, and return its existing chains by cluster id.
@@ -334,8 +334,10 @@ class ContinuousBackup:
         Raises ``BackupDivergedError`` if the bucket belongs to another store.
         """
         chains = group_into_chains(self._bucket.list_object_sizes())
-        belongs_to_another_store = any(chain.home_id != self._home_cluster_id for chain in chains.values())
-        if belongs_to_another_store or not self._bucket.claim_ownership(self._home_cluster_id):
+        belongs_to_another_store = any(
+            chain.home_cluster_id != self._home_cluster_id for chain in chains.values()
+        )
+        if belongs_to_another_store or not self._bucket.try_claim_ownership(self._home_cluster_id):
             raise BackupDivergedError(
                 f"{self._bucket.url} has the backup of another cluster, and wasn't changed. "
                 "A cluster that was restored or recreated needs a new path"
@@ -351,8 +353,8 @@ class ContinuousBackup:
         for listed_group in table.groups:
             group = old_groups.get(listed_group.cluster_id)
             if not group:
-                remote = _RemoteCluster(self._client, listed_group.cluster_id, listed_group.urls)
-                group = _GroupBackup(listed_group.name, remote, started_at_s)
+                remote = _RemoteClusterSource(self._client, listed_group.cluster_id, listed_group.urls)
+                group = _GroupBackupState(listed_group.name, remote, started_at_s)
             groups[listed_group.cluster_id] = group
             group.remote.urls = listed_group.urls
         self._groups = groups
@@ -366,7 +368,7 @@ class ContinuousBackup:
     def _get_copiers(self) -> dict[str, ClusterCopier | None]:
         return {cluster_id: group.copier for cluster_id, group in self._groups.items()}
 
-    def _run_copy_loop(self, group: _GroupBackup, chain: BackupChain) -> None:
+    def _run_copy_loop(self, group: _GroupBackupState, chain: BackupChain) -> None:
         """Copy a group until the backup is complete. A removed group is copied one last time."""
         has_reported_up_to_date = False
         is_last_pass = False
@@ -384,7 +386,7 @@ class ContinuousBackup:
                     if not group.is_restorable_to(self._stop_requested_at_s):
                         has_more_work = copier.copy_new_entries(force_segment=self._stop_event.is_set())
                     is_up_to_date = (
-                        group.is_restorable_to(pass_started_at_s) and not copier.has_failed_snapshot
+                        group.is_restorable_to(pass_started_at_s) and not copier.has_last_snapshot_failed
                     )
                     if is_up_to_date and (group.last_warning or not has_reported_up_to_date):
                         capitalized_subject = subject[0].upper() + subject[1:]
@@ -393,20 +395,22 @@ class ContinuousBackup:
                         has_reported_up_to_date = True
                         group.last_warning = None
                 if not has_more_work:
-                    self._sleep_between_polls(pass_started_at_s + POLL_S - time.monotonic())
+                    self._sleep_between_polls(pass_started_at_s + POLL_INTERVAL_S - time.monotonic())
 
-    def _create_copier(self, group: _GroupBackup, chain: BackupChain) -> ClusterCopier:
+    def _create_copier(self, group: _GroupBackupState, chain: BackupChain) -> ClusterCopier:
         def warn(text: str) -> None:
             self._report_failure(f"group {group.name}: {text}" if len(self._groups) > 1 else text, group)
 
-        return ClusterCopier(self._bucket, chain, group.remote, every_s=self._snapshot_interval_s, warn=warn)
+        return ClusterCopier(
+            self._bucket, chain, group.remote, snapshot_interval_s=self._snapshot_interval_s, warn=warn
+        )
 
     def _run_maintenance_loop(self) -> None:
         while not self._stop_event.wait(MAINTENANCE_INTERVAL_S):
             with self._warn_on_failure("the backup can't be checked"):
                 # The owner marker is the object in which ``_claim_bucket`` stores the home cluster's id. If
                 # it is missing or changed, other objects may be gone too.
-                lacks_owner_marker = self._bucket.read_owner_id() != self._home_cluster_id
+                lacks_owner_marker = self._bucket.read_owner_cluster_id() != self._home_cluster_id
                 self._maintenance.refresh_listing_if_due(force=lacks_owner_marker)
                 if lacks_owner_marker:
                     self._claim_bucket()
@@ -416,7 +420,7 @@ class ContinuousBackup:
                 self._maintenance.scrub_objects()
 
     @contextmanager
-    def _warn_on_failure(self, prefix: str, group: _GroupBackup | None = None) -> Iterator[None]:
+    def _warn_on_failure(self, prefix: str, group: _GroupBackupState | None = None) -> Iterator[None]:
         """Turn backup and client errors into warnings, so that the caller's loop retries.
 
         Each warning starts with ``prefix``. ``BackupDivergedError`` is fatal, and propagates.
@@ -444,7 +448,7 @@ class ContinuousBackup:
     def _diagnose_replaced_cluster(self) -> str | None:
         """Return a warning if the endpoints now belong to another store, or else None."""
         with suppress(RaftkvError), self._client.with_endpoints(self._client.endpoints) as client:
-            table = client.shards.table(timeout=_PROBE_TIMEOUT_S)
+            table = client.shards.table(timeout=_REPLACEMENT_CHECK_TIMEOUT_S)
             if table.cluster_id not in self._groups:
                 return (
                     f"{table.endpoint} now belongs to another cluster ({table.cluster_id}, not "
@@ -453,7 +457,7 @@ class ContinuousBackup:
                 )
         return None
 
-    def _report_failure(self, text: str, group: _GroupBackup | None = None) -> None:
+    def _report_failure(self, text: str, group: _GroupBackupState | None = None) -> None:
         """Count a failure, record ``text`` as the last warning, and show it unless it is throttled."""
         self.metrics.failures.inc()
         if group is None:

@@ -68,14 +68,14 @@ def slow(limit: int, client: Client, output: str) -> None:
     columns = ("time", "node", "user", "client", "request", "key", "status", "ms", "spent on")
     print_rows(
         columns,
-        [_format_request_row(request) for request in latest],
+        [_format_slow_request_row(request) for request in latest],
         empty="No slow requests",
         numbers=("ms",),
     )
     _print_warnings(activity)
 
 
-def _format_request_row(request: Mapping[str, Any]) -> list[str]:
+def _format_slow_request_row(request: Mapping[str, Any]) -> list[str]:
     return [
         datetime.fromisoformat(request["time"]).astimezone().strftime("%m-%d %H:%M:%S"),
         *(

@@ -26,7 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftkv.base.certificate_names import NODE_URI
 
-LOOPBACK = ("localhost", "127.0.0.1", "::1")
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 CA_VALIDITY_DAYS = 3650
 DEFAULT_VALIDITY_DAYS = 365
 
@@ -84,7 +84,7 @@ class CertificateAuthority:
 
         ``hosts`` are names or addresses. The certificate's directory is named after the first host.
         """
-        alt_names = [_to_subject_alt_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
+        alt_names = [_to_subject_alt_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK_HOSTS))]
         key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         # ``NODE_URI`` distinguishes a node's certificate from a user's.
         return self._issue_cert(

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 MAX_EVENTS = 200
 
 
-class PeerLink(NamedTuple):
+class PeerLinkStatus(NamedTuple):
     peer_id: str
     is_connected: bool
 
@@ -59,7 +59,7 @@ class ObservedNode:
         return value if isinstance(value, int) else None
 
     @property
-    def peer_links(self) -> tuple[PeerLink, ...]:
+    def peer_links(self) -> tuple[PeerLinkStatus, ...]:
         """The node's connections to its peers, sorted by peer id."""
         links = self.report.get("links") if self.report is not None else None
         if not isinstance(links, Mapping):
@@ -67,10 +67,10 @@ class ObservedNode:
         peer_links = []
         for peer_id, link in sorted(links.items()):
             is_connected = link.get("connected") if isinstance(link, Mapping) else link
-            peer_links.append(PeerLink(str(peer_id), bool(is_connected)))
+            peer_links.append(PeerLinkStatus(str(peer_id), bool(is_connected)))
         return tuple(peer_links)
 
-    def find_disconnected_peer(self, endpoint: str) -> str | None:
+    def find_disconnected_peer_id(self, endpoint: str) -> str | None:
         """Return the id of the peer that advertises ``endpoint``, if this node is disconnected from it."""
         links = self.report.get("links") if self.report is not None else None
         if not isinstance(links, Mapping):
@@ -142,7 +142,7 @@ def compute_apply_lag(node: ObservedNode, leader: ObservedNode | None) -> int | 
     return None if commit_index is None or applied_index is None else max(0, commit_index - applied_index)
 
 
-class _Leader(NamedTuple):
+class _ObservedLeader(NamedTuple):
     name: str
     term: int
 
@@ -167,7 +167,7 @@ class ClusterObserver:
         self.group_outages: Mapping[str, str] = {}
 
         # Remains set while the cluster is leaderless.
-        self._last_known_leader: _Leader | None = None
+        self._last_known_leader: _ObservedLeader | None = None
 
         self._leader_seen_at_s = now_s
         self._is_leaderless = False
@@ -175,21 +175,21 @@ class ClusterObserver:
 
     @property
     def nodes(self) -> tuple[ObservedNode, ...]:
-        return tuple(map(self._fill_in_node_id, self._nodes_by_endpoint.values()))
+        return tuple(map(self._with_inferred_node_id, self._nodes_by_endpoint.values()))
 
-    def _fill_in_node_id(self, node: ObservedNode) -> ObservedNode:
+    def _with_inferred_node_id(self, node: ObservedNode) -> ObservedNode:
         """Return ``node``, taking its id from its peers' reports if it has never responded."""
         if node.node_id:
             return node
         for peer in self._nodes_by_endpoint.values():
-            if node_id := peer.find_disconnected_peer(node.endpoint):
+            if node_id := peer.find_disconnected_peer_id(node.endpoint):
                 return ObservedNode(
                     node.endpoint, node_id, node.report, node.error, node.reachability_changed_at_s
                 )
         return node
 
     @property
-    def has_polled_all(self) -> bool:
+    def has_polled_all_endpoints(self) -> bool:
         """Whether every endpoint has been polled at least once."""
         return len(self._polled_endpoints) == len(self._nodes_by_endpoint)
 
@@ -248,12 +248,12 @@ class ClusterObserver:
         """Update the known leader, and return an event if it has changed, disappeared or come back."""
         leader = find_leader(self.nodes)
         if leader is None:
-            if not self.has_polled_all or self._is_leaderless:
+            if not self.has_polled_all_endpoints or self._is_leaderless:
                 return []
             self._is_leaderless = True
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
         previous = self._last_known_leader
-        current = _Leader(leader.name, leader.term)
+        current = _ObservedLeader(leader.name, leader.term)
         gap_s = now_s - self._leader_seen_at_s
         self._last_known_leader = current
         self._leader_seen_at_s = now_s

@@ -24,7 +24,7 @@ from raftkv.cli.progress import show_progress_bar
 from raftkv.client.http.tls import TlsSettings
 
 if TYPE_CHECKING:
-    from raftkv.etcd.formats.snapshot_file import EtcdSnapshot
+    from raftkv.etcd.formats.snapshot_file import EtcdSnapshotReader
     from raftkv.etcd.importing.importer import EtcdImporter
 
 _EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -61,9 +61,9 @@ def import_etcd_snapshot(*, file: Path, only_users: bool, client: Client, output
         open_snapshot(snapshot_file, str(file)) as snapshot,
     ):
         if only_users:
-            _import_accounts(importer, snapshot, output)
+            _import_accounts_and_report(importer, snapshot, output)
             return
-        importer.load_snapshot(snapshot)
+        importer.import_snapshot(snapshot)
         importer.finish()
     _print_import_summary(importer, output)
     _fail_if_incomplete(importer)
@@ -88,20 +88,20 @@ def import_etcd_cluster(
     Meanwhile raftkv is read-only. To switch over: stop the clients of etcd, press Ctrl-C here, and start
     the clients with raftkv's address.
     """
-    from raftkv.etcd.importing.source import EtcdSource  # noqa: PLC0415 - needs an extra
+    from raftkv.etcd.importing.source import EtcdSourceClient  # noqa: PLC0415 - needs an extra
 
     user, colon, password = (etcd_options["etcd_user"] or "").partition(":")
     if user and not colon:
         password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
     tls = TlsSettings(*(str(etcd_options[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
-    source = EtcdSource(urls, tls, user, password)
+    source = EtcdSourceClient(urls, tls, user, password)
     switchover_requested = threading.Event()
     with _open_importer(client, output) as importer:
         with importer.download_snapshot(source) as snapshot:
             if only_users:
-                _import_accounts(importer, snapshot, output)
+                _import_accounts_and_report(importer, snapshot, output)
                 return
-            importer.load_snapshot(snapshot, source)
+            importer.import_snapshot(snapshot, source)
         if follow:
             for signum in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(signum, lambda *_: switchover_requested.set())
@@ -139,21 +139,21 @@ def _open_importer(client: Client, output: str) -> Iterator[EtcdImporter]:
         with translate_client_errors(client.endpoints, _RETRY_ADVICE, writes=True):
             yield EtcdImporter(
                 client,
-                progress=lambda unit, total: show_progress_bar(unit, total, output),
+                show_progress=lambda unit, total: show_progress_bar(unit, total, output),
                 notify=partial(click.echo, err=True),
             )
     except ImportFailed as error:
         raise CliError(str(error)) from None
 
 
-def _import_accounts(importer: EtcdImporter, snapshot: EtcdSnapshot, output: str) -> None:
+def _import_accounts_and_report(importer: EtcdImporter, snapshot: EtcdSnapshotReader, output: str) -> None:
     """Import only the users and roles, and print the result. Raises ``CliError`` if any were skipped."""
     importer.copy_accounts(snapshot, may_exist=True)
     users = format_count(importer.user_count, "user")
     roles = format_count(importer.role_count, "role")
     text = f"Imported {users} and {roles}."
     print_result(
-        {"users": importer.user_count, "roles": importer.role_count, "missing": importer.skipped},
+        {"users": importer.user_count, "roles": importer.role_count, "missing": importer.skip_messages},
         output,
         text,
     )
@@ -177,14 +177,14 @@ def _print_import_summary(importer: EtcdImporter, output: str) -> None:
             "\nLike etcd, it requires credentials now. The raftkv command takes a token, not a password: "
             'see "Users and TLS" in docs/guide/etcd.md.'
         )
-    text += "".join(f"\nWarning: {warning}." for warning in importer.warnings)
+    text += "".join(f"\nWarning: {warning}." for warning in importer.security_warnings)
     fields = {f"{noun}s": count for noun, count in counts.items()}
     print_result(
         {
             "revision": importer.copied_revision,
             **fields,
-            "missing": importer.skipped,
-            "warnings": importer.warnings,
+            "missing": importer.skip_messages,
+            "warnings": importer.security_warnings,
         },
         output,
         text,
@@ -192,5 +192,5 @@ def _print_import_summary(importer: EtcdImporter, output: str) -> None:
 
 
 def _fail_if_incomplete(importer: EtcdImporter) -> None:
-    if importer.skipped:
-        raise CliError("not everything was imported:\n  " + "\n  ".join(importer.skipped))
+    if importer.skip_messages:
+        raise CliError("not everything was imported:\n  " + "\n  ".join(importer.skip_messages))

@@ -68,12 +68,12 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
 
     Raises ``CliError`` if the file is invalid.
     """
-    entries = _parse_entries(_decode_export(data))
+    entries = _parse_entries(_decode_export_text(data))
     _reject_duplicate_keys(entries)
     return entries
 
 
-def _decode_export(data: bytes) -> str:
+def _decode_export_text(data: bytes) -> str:
     try:
         text = decode_text(data)
     except UnicodeDecodeError:
@@ -181,7 +181,7 @@ def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) 
     written_count = 0
     try:
         with (
-            translate_client_errors(client.endpoints, unknown_advice="Run the import again"),
+            translate_client_errors(client.endpoints, unknown_outcome_advice="Run the import again"),
             show_progress_bar("keys", len(entries), output) as advance,
         ):
             for puts in _split_into_batches(entries):

@@ -65,7 +65,9 @@ def render_live_view(
     """Return the screen of ``status --watch``: the table, a summary, and the latest events."""
     recent = list(events)[-max_events:] if max_events > 0 else []
     lines = [_render_event(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
-    return Group(render_rich_table(nodes, now_s, width), Text(), *render_footer(nodes, now_s), Text(), *lines)
+    return Group(
+        render_rich_table(nodes, now_s, width), Text(), *render_terminal_footer(nodes, now_s), Text(), *lines
+    )
 
 
 def render_rich_table(nodes: Sequence[ObservedNode], now_s: float, width: int) -> Table:
@@ -88,7 +90,7 @@ def render_rich_table(nodes: Sequence[ObservedNode], now_s: float, width: int) -
     return table
 
 
-def render_footer(nodes: Sequence[ObservedNode], now_s: float) -> list[Text]:
+def render_terminal_footer(nodes: Sequence[ObservedNode], now_s: float) -> list[Text]:
     """Return the lines below ``render_rich_table``: the summary, unreachable nodes and warnings.
 
     The reason why a node is unreachable appears here, because it doesn't fit in the table's columns.
@@ -98,10 +100,10 @@ def render_footer(nodes: Sequence[ObservedNode], now_s: float) -> list[Text]:
         for node in _sort_by_name(nodes)
         if not node.is_reachable
     ]
-    return [render_summary(nodes), *reasons, *render_warnings(nodes)]
+    return [render_quorum_summary(nodes), *reasons, *render_warnings(nodes)]
 
 
-def render_summary(nodes: Sequence[ObservedNode]) -> Text:
+def render_quorum_summary(nodes: Sequence[ObservedNode]) -> Text:
     """Return a line with the leader, how many nodes are up, and how many more failures are tolerated."""
     leader = find_leader(nodes)
     responding_count = sum(1 for node in nodes if node.is_reachable)
@@ -144,7 +146,7 @@ def render_plain_footer(nodes: Sequence[ObservedNode]) -> list[Text]:
     """
     leader = find_leader(nodes)
     is_node_down = leader is not None and not all(link.is_connected for link in leader.peer_links)
-    return [render_summary(nodes), *render_warnings(nodes)] if is_node_down else render_warnings(nodes)
+    return [render_quorum_summary(nodes), *render_warnings(nodes)] if is_node_down else render_warnings(nodes)
 
 
 def render_warnings(nodes: Sequence[ObservedNode]) -> list[Text]:

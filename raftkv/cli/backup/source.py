@@ -43,9 +43,9 @@ source_options = combine_options(
 
 def check_restore_time_supported(source: str, moment: datetime | None) -> None:
     """Raise a usage error if ``--to`` is given but ``source`` isn't a continuous backup."""
-    from raftkv.backup.source import may_be_continuous  # noqa: PLC0415 - slow to import
+    from raftkv.backup.source import may_be_continuous_backup  # noqa: PLC0415 - slow to import
 
-    if moment is not None and not may_be_continuous(source):
+    if moment is not None and not may_be_continuous_backup(source):
         raise click.UsageError(
             f"--to needs a continuous backup, but {source} is a file, with a single moment"
         )

@@ -76,7 +76,7 @@ _PASS_THROUGH_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.S
 _TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 
 
-class Watchdog:
+class WatchdogHandle:
     """A handle to the watchdog process, which stops a process group on lease expiry or if this process dies.
 
     The watchdog sends SIGTERM ``sigterm_lead_s`` before the lease deadline, and SIGKILL ``sigkill_lead_s``
@@ -128,7 +128,7 @@ class Watchdog:
         """
         # Send the first deadline from here. If the child sent it, it could arrive late and overwrite a newer
         # deadline.
-        self._watchdog_stdin.write(_encode_deadline(lease_deadline_s))
+        self._watchdog_stdin.write(_encode_deadline_message(lease_deadline_s))
         fds = self._watchdog_stdin.fileno(), self._liveness_reader, self._start_error_writer
         argv = [*_WATCHDOG_COMMAND, "start", *map(str, fds), *command]
         return spawn_tracked_process(
@@ -145,9 +145,9 @@ class Watchdog:
         except BlockingIOError:
             return None
 
-    def set_deadline(self, group_id: int, lease_deadline_s: float) -> None:
+    def set_lease_deadline(self, group_id: int, lease_deadline_s: float) -> None:
         """Allow the process group to run until the deadline, restarting the watchdog if it has exited."""
-        message = f"group {group_id}\n".encode() + _encode_deadline(lease_deadline_s)
+        message = f"group {group_id}\n".encode() + _encode_deadline_message(lease_deadline_s)
         try:
             self._watchdog_stdin.write(message)
         except BrokenPipeError:
@@ -195,7 +195,7 @@ def _open_pipe() -> Iterator[tuple[int, int]]:
         os.close(writer)
 
 
-def _encode_deadline(lease_deadline_s: float) -> bytes:
+def _encode_deadline_message(lease_deadline_s: float) -> bytes:
     """Encode a ``time.monotonic()`` deadline as a watchdog input line, converted to the watchdog's clock."""
     clock_offset_s = watchdog.time_since_boot_s() - time.monotonic()
     return f"until {lease_deadline_s + clock_offset_s!r}\n".encode()
@@ -205,17 +205,17 @@ class ProcessGroup:
     """A handle to poll and signal a command's process group. ``SupervisedCommand`` decides when to signal."""
 
     def __init__(
-        self, group_leader: subprocess.Popen[bytes], watchdog: Watchdog, lease_deadline_s: float
+        self, group_leader: subprocess.Popen[bytes], watchdog: WatchdogHandle, lease_deadline_s: float
     ) -> None:
         self._group_leader = group_leader
         self._watchdog = watchdog
         self._job_control = TerminalJobControl(group_leader.pid)
         self._lease_deadline_s = lease_deadline_s
 
-    def set_deadline(self, lease_deadline_s: float) -> None:
+    def set_lease_deadline(self, lease_deadline_s: float) -> None:
         if lease_deadline_s != self._lease_deadline_s:
             self._lease_deadline_s = lease_deadline_s
-            self._watchdog.set_deadline(self._group_leader.pid, lease_deadline_s)
+            self._watchdog.set_lease_deadline(self._group_leader.pid, lease_deadline_s)
 
     def has_lost_lease(self) -> bool:
         """Return whether the watchdog has started to stop the group because its lease is ending."""
@@ -282,7 +282,7 @@ class ProcessGroup:
         watchdog.signal_group(self._group_leader.pid, signum)
 
 
-class ChildProcess:
+class SupervisedCommand:
     """A running command, and the policy for stopping it. See ``supervise_command`` for the arguments.
 
     The command is a *job*, which may finish its work after SIGTERM, if ``on_stop`` isn't None.
@@ -330,12 +330,12 @@ class ChildProcess:
         """Whether SIGKILL is scheduled, because the command was told to stop or its group leader exited."""
         return self._kill_at_s < inf
 
-    def set_deadline(self, lease_deadline_s: float) -> None:
+    def set_lease_deadline(self, lease_deadline_s: float) -> None:
         """Report that the lease is guaranteed to be valid until ``lease_deadline_s``.
 
         The call is cheap if the deadline hasn't changed.
         """
-        self._group.set_deadline(lease_deadline_s)
+        self._group.set_lease_deadline(lease_deadline_s)
 
     def wait(self, timeout_s: float) -> int | None:
         """Wait for the whole group to exit. Return ``exit_code``, or None if ``timeout_s`` elapses first."""
@@ -391,7 +391,7 @@ class ChildProcess:
 
     def _signal_and_schedule_kill(self, signum: int, grace_s: float) -> None:
         self._schedule_kill(grace_s)
-        self._send_signal(signum)
+        self._signal_leader_or_group(signum)
 
         # Resume the group, because a suspended process can't handle the signal.
         self._group.signal_all(signal.SIGCONT)
@@ -413,7 +413,7 @@ class ChildProcess:
         if signum in _STOP_SIGNALS:
             self._handle_stop_signal(signum)
             return
-        self._send_signal(signum)
+        self._signal_leader_or_group(signum)
         if signum in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
             # These signals would kill this process between jobs, so it must also exit after the current job.
             self._on_stop()
@@ -439,7 +439,7 @@ class ChildProcess:
         signal.signal(signum, previous_handler)
         self._group.signal_all(signal.SIGCONT)
 
-    def _send_signal(self, signum: int) -> None:
+    def _signal_leader_or_group(self, signum: int) -> None:
         # Signal the whole group, as a terminal does for Ctrl-C. Shells rely on this, because they only wait
         # for their current command.
         if signum in _TERMINAL_SIGNALS and is_in_foreground():
@@ -458,7 +458,7 @@ def supervise_command(
     lease: tuple[float, float] | None = None,
     on_stop: Callable[[], object] | None = None,
     stdin: IO[bytes] | None = None,
-) -> Iterator[ChildProcess]:
+) -> Iterator[SupervisedCommand]:
     """Run ``command`` under supervision for the duration of the ``with`` block.
 
     Leaving the block stops the command if necessary, and waits for its process group to exit. A command that
@@ -480,7 +480,7 @@ def supervise_command(
         _buffer_signals() as (handled_signals, buffered_signals),
         spawn_process_group(command, variables, grace_s, lease, stdin) as group,
     ):
-        child = ChildProcess(group, grace_s, time_limit_s, on_stop)
+        child = SupervisedCommand(group, grace_s, time_limit_s, on_stop)
         try:
             for signum in handled_signals:
                 signal.signal(
@@ -506,11 +506,11 @@ def spawn_process_group(
     if lease is None:
         # Without a lease, the watchdog acts only if this process dies. It then waits ``grace_s`` between
         # SIGTERM and SIGKILL.
-        group_watchdog = Watchdog(sigterm_lead_s=grace_s, sigkill_lead_s=0)
+        group_watchdog = WatchdogHandle(sigterm_lead_s=grace_s, sigkill_lead_s=0)
         lease_deadline_s = inf
     else:
         ttl_s, lease_deadline_s = lease
-        group_watchdog = Watchdog(
+        group_watchdog = WatchdogHandle(
             sigterm_lead_s=ttl_s * SIGTERM_TTL_FRACTION, sigkill_lead_s=ttl_s * SIGKILL_TTL_FRACTION
         )
     try:

@@ -17,7 +17,7 @@ from raftkv.base.text import format_over_limit
 from raftkv.cli.client_log import print_to_stderr, show_client_warnings
 from raftkv.cli.coordination.supervision import SupervisionLimits, init_supervisor, supervision_options
 from raftkv.cli.data.changes import is_sync_message
-from raftkv.cli.options import SubprocessCommand, parse_wait_time, read_options
+from raftkv.cli.options import ProgramRunnerCommand, parse_duration_or_infinity, read_options
 from raftkv.cli.output import CliError
 from raftkv.cli.prefixes import warn_about_wildcard
 from raftkv.client.encoding import to_directory_prefix
@@ -33,7 +33,7 @@ _POINTER_BYTES = 8
 _MAX_DELAY_FACTOR = 10
 
 
-@click.command("exec", cls=SubprocessCommand)
+@click.command("exec", cls=ProgramRunnerCommand)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
     "--prefix",
@@ -46,7 +46,7 @@ _MAX_DELAY_FACTOR = 10
 @click.option(
     "--settle",
     "settle_s",
-    callback=parse_wait_time,
+    callback=parse_duration_or_infinity,
     default="1s",
     metavar="DURATION",
     help="Restart COMMAND once the keys have been unchanged for this long. If they keep changing, restart "
@@ -156,7 +156,7 @@ class _DebouncedEnvironment:
     def _build_variables(self) -> dict[str, str]:
         values: dict[str, bytes] = {}
         for watched_prefix in self._prefixes:
-            values |= _keys_to_variables(watched_prefix.items, watched_prefix.prefix)
+            values |= _keys_to_env_vars(watched_prefix.items, watched_prefix.prefix)
 
         # Leave half of ARG_MAX for the arguments and the inherited variables.
         max_bytes = os.sysconf("SC_ARG_MAX") // 2
@@ -168,7 +168,7 @@ class _DebouncedEnvironment:
         return {name: os.fsdecode(value) for name, value in values.items()}
 
 
-def _keys_to_variables(items: Mapping[str, Item], prefix: str) -> dict[str, bytes]:
+def _keys_to_env_vars(items: Mapping[str, Item], prefix: str) -> dict[str, bytes]:
     """Map variable names to the keys' values. Raises ``CliError`` if a key can't be converted."""
     keys_by_name: dict[str, str] = {}
     for key in sorted(items.keys() - {prefix}):

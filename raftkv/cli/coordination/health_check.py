@@ -26,7 +26,7 @@ HealthProbe = Callable[[float], None]
 """A function that checks the instance once, given a timeout in seconds. It raises if the check fails."""
 
 
-class HealthCheck:
+class BackgroundHealthChecker:
     """Runs a probe periodically in a thread that starts immediately, and reports changes on stderr.
 
     ``on_result`` is called from that thread after each probe.

@@ -14,7 +14,7 @@ from urllib.parse import unquote
 
 from raftkv import DeadLetter, DeadLetterGroup, JobInfo
 from raftkv.cli.output import escape_bytes, format_columns
-from raftkv.client.encoding import encode_field
+from raftkv.client.encoding import encode_bytes_field
 
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
 DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
@@ -41,7 +41,7 @@ def job_to_json(job: JobInfo | DeadLetter) -> dict[str, object]:
         name: value.isoformat() if isinstance(value, datetime) else value
         for name, value in asdict(job).items()
         if name != "value"
-    } | encode_field("value", job.value)
+    } | encode_bytes_field("value", job.value)
 
 
 def format_job_row(job: JobInfo) -> list[str]:

@@ -9,19 +9,19 @@ import click
 from raftkv import Client
 from raftkv.cli.coordination.lock_runner import LockTarget, lock_options, run_under_lock, show_holder
 from raftkv.cli.coordination.supervision import SupervisionLimits
-from raftkv.cli.options import SubprocessCommand, parse_name, write_options
+from raftkv.cli.options import ProgramRunnerCommand, parse_resource_name, write_options
 from raftkv.cli.output import translate_client_errors
 from raftkv.client.recipes.locks import describe_process
-from raftkv.state_machine.store.locks import MAX_LIMIT
+from raftkv.state_machine.store.locks import MAX_SEMAPHORE_SIZE
 
 
-@click.command(cls=SubprocessCommand)
-@click.argument("name", callback=parse_name)
+@click.command(cls=ProgramRunnerCommand)
+@click.argument("name", callback=parse_resource_name)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Show the holder, and how many are waiting.")
 @click.option(
     "--limit",
-    type=click.IntRange(1, MAX_LIMIT),
+    type=click.IntRange(1, MAX_SEMAPHORE_SIZE),
     metavar="N",
     help="Let up to N processes hold the lock together.",
 )

@@ -23,14 +23,14 @@ from raftkv.cli.client_log import print_to_stderr, show_client_warnings
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandAborted,
-    CommandNotStarted,
+    CommandAbortedBeforeStart,
     CommandSpawnFailed,
     SupervisionLimits,
     init_supervisor,
     run_under_lease,
     supervision_options,
 )
-from raftkv.cli.options import combine_options, parse_wait_time, ttl_option
+from raftkv.cli.options import combine_options, parse_duration_or_infinity, ttl_option
 from raftkv.cli.output import CliError, escape_bytes, print_json, print_rows
 from raftkv.cli.signals import exit_on_sigterm
 from raftkv.client.encoding import encode_key
@@ -60,9 +60,9 @@ class LockTarget:
     name: str
     max_holders: int | None = None
 
-    def acquire(self, lease: int, value: bytes, wait_s: float) -> Holder:
+    def acquire(self, lease_id: int, value: bytes, wait_s: float) -> Holder:
         timeout_s = None if wait_s == inf else wait_s
-        return self.api.acquire(self.name, lease, value=value, wait=timeout_s, limit=self.max_holders)
+        return self.api.acquire(self.name, lease_id, value=value, wait=timeout_s, limit=self.max_holders)
 
     def __str__(self) -> str:
         return f"the {self.label} {escape_bytes(encode_key(self.name))}"
@@ -97,7 +97,7 @@ lock_options = combine_options(
     click.option(
         "--wait",
         "wait_s",
-        callback=parse_wait_time,
+        callback=parse_duration_or_infinity,
         metavar="DURATION",
         help="How long to wait for the lock or leadership. 0s: don't wait. Default: no limit.",
     ),
@@ -122,7 +122,7 @@ def run_under_lock(
     is lost while the command runs.
     """
     init_supervisor()
-    acquirer = _LockWaiter(target, value, wait_s)
+    acquirer = _RetryingLockAcquirer(target, value, wait_s)
     while True:
         # This lease is renewed in the background. In a sharded store, ``key`` puts it in the lock's shard.
         lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=target.name)
@@ -150,7 +150,7 @@ def run_under_lock(
             raise
         except CommandSpawnFailed as error:
             raise CliError(str(error)) from None
-        except CommandNotStarted as aborted:
+        except CommandAbortedBeforeStart as aborted:
             # ``aborted`` reads "the command was not started" here, and "the command was stopped" below.
             retry_error: RaftkvError = LockLost(f"{target} was lost, so {aborted}: {lease.why_lost}")
         except CommandAborted as aborted:
@@ -167,7 +167,7 @@ def run_under_lock(
             except RaftkvError as error:
                 if not lost_while_running:
                     print_to_stderr(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
-        acquirer.wait_for_retry_or_raise(retry_error)
+        acquirer.sleep_before_retry_or_raise(retry_error)
 
 
 def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float, value: bytes) -> Holder:
@@ -188,7 +188,7 @@ def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float
         raise
 
 
-class _LockWaiter:
+class _RetryingLockAcquirer:
     """Acquires a lock in several attempts, each with a new lease, within a total time of ``max_wait_s``.
 
     An early error usually means a misconfiguration, so retries become more tolerant in three stages:
@@ -228,7 +228,7 @@ class _LockWaiter:
                 raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
         return future.result()
 
-    def wait_for_retry_or_raise(self, error: RaftkvError) -> None:
+    def sleep_before_retry_or_raise(self, error: RaftkvError) -> None:
         """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
         # Enter retry stage 3: the cluster accepted an earlier request, so the configuration is valid.
         if isinstance(error, LockLost | NoSuchLease):

@@ -20,7 +20,7 @@ from raftkv.cli.client_log import show_client_warnings
 from raftkv.cli.options import limit_option, parse_raw_bytes, read_options
 from raftkv.cli.output import CliError, escape_bytes, print_json, print_result_rows, print_rows
 from raftkv.cli.signals import stop_quietly_on_interrupt
-from raftkv.client.encoding import encode_field
+from raftkv.client.encoding import encode_bytes_field
 from raftkv.client.recipes.base import build_recipe_prefix
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.results import Holder
@@ -113,7 +113,7 @@ def _table_to_json(table: PartitionTable) -> dict[str, Any]:
     owners = table.owners
     return {
         "workers": [
-            {"lease": int(lease_id), **encode_field("value", value)}
+            {"lease": int(lease_id), **encode_bytes_field("value", value)}
             for lease_id, value in table.workers.items()
         ],
         "partitions": [
@@ -128,7 +128,7 @@ def _partition_to_json(partition: int, owner: Holder | None) -> dict[str, Any]:
     owner_json = {
         "lease": owner.lease,
         "fencing_token": owner.fencing_token,
-        **encode_field("value", owner.value),
+        **encode_bytes_field("value", owner.value),
     }
     return {"partition": partition, "owner": owner_json}
 
@@ -148,11 +148,11 @@ def _watch_partitions(client: Client, name: str, limit: int | None, output: str)
             for document in islice(map(_table_to_json, tables), limit):
                 print_json(document)
         else:
-            for line in islice(_format_owner_changes(tables), limit):
+            for line in islice(_iter_owner_change_lines(tables), limit):
                 click.echo(line)
 
 
-def _format_owner_changes(tables: Iterator[PartitionTable]) -> Iterator[str]:
+def _iter_owner_change_lines(tables: Iterator[PartitionTable]) -> Iterator[str]:
     """Yield a line for each ownership change between consecutive tables, with losses before gains."""
     previous: dict[int, Holder] = {}
     for table in tables:

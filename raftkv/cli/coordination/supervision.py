@@ -20,10 +20,10 @@ from raftkv.base.gc_threshold import restore_gc_threshold
 from raftkv.base.platforms import require_unix
 from raftkv.cli.coordination.orphans import start_orphan_reaper
 from raftkv.cli.options import combine_options, parse_time_limit
-from raftkv.cli.signals import SigtermHandler, exit_on_sigterm, has_seen_sigterm
+from raftkv.cli.signals import RecordingSigtermHandler, exit_on_sigterm, has_seen_sigterm
 
 if TYPE_CHECKING:
-    from raftkv.cli.coordination.child import ChildProcess
+    from raftkv.cli.coordination.child import SupervisedCommand
 
 # The shortest TTL that a lease may have.
 MIN_TTL_S = 0.1
@@ -72,7 +72,7 @@ def init_supervisor(on_sigterm: Callable[[], object] | None = None) -> None:
     if on_sigterm is None:
         exit_on_sigterm()
     else:
-        signal.signal(signal.SIGTERM, SigtermHandler(on_sigterm))
+        signal.signal(signal.SIGTERM, RecordingSigtermHandler(on_sigterm))
     start_orphan_reaper()
     # The CLI starts with a raised garbage collection threshold, which only suits short-lived processes.
     restore_gc_threshold()
@@ -97,7 +97,7 @@ class CommandAborted(Exception):
     """A command couldn't finish for an external reason: a lost lease or a stop request."""
 
 
-class CommandNotStarted(CommandAborted):
+class CommandAbortedBeforeStart(CommandAborted):
     """A command wasn't started, because its lease was lost or a stop request came while awaiting renewal."""
 
 
@@ -125,7 +125,7 @@ def run_under_lease(
     ttl_s: float,
     on_stop: Callable[[], object] | None = None,
     stdin: IO[bytes] | None = None,
-) -> ChildProcess:
+) -> SupervisedCommand:
     """Run ``command`` while ``lease`` is valid, and return once its whole process group has exited.
 
     ``env_vars`` are added to the command's environment, and ``ttl_s`` is the lease's TTL. Passing ``on_stop``
@@ -140,7 +140,7 @@ def run_under_lease(
     # case, wait for a renewal. Stop waiting if the lease is lost, or if a job's worker has received SIGTERM.
     while lease.valid_until - time.monotonic() <= ttl_s * SIGTERM_TTL_FRACTION:
         if lease.lost or (on_stop is not None and has_seen_sigterm(signal.getsignal(signal.SIGTERM))):
-            raise CommandNotStarted("the command was not started")
+            raise CommandAbortedBeforeStart("the command was not started")
         time.sleep(POLL_S)
     supervisor = supervise_command(
         command,
@@ -157,7 +157,7 @@ def run_under_lease(
         except OSError as error:
             raise CommandSpawnFailed(command, error) from None
         while child.wait(POLL_S) is None:
-            child.set_deadline(lease.valid_until)
+            child.set_lease_deadline(lease.valid_until)
         # ``has_lost_lease`` is also true if the lease was renewed, but too late for the command.
         if child.has_lost_lease or lease.lost:
             raise CommandAborted("the command was stopped")

@@ -13,7 +13,7 @@ import signal
 from contextlib import suppress
 
 # For ``os.killpg``, 0 means the caller's process group.
-_OWN_GROUP = 0
+_OWN_PGID = 0
 
 
 def is_in_foreground() -> bool:
@@ -38,11 +38,11 @@ class TerminalJobControl:
             self._is_command_in_foreground = self._try_transfer_terminal(os.getpgrp(), self._command_pgid)
             if not self._is_command_in_foreground:
                 # This process is in the background, so suspend its group too, until the user runs ``fg``.
-                os.killpg(_OWN_GROUP, signum)
+                os.killpg(_OWN_PGID, signum)
         elif self._is_command_in_foreground and signum == signal.SIGTSTP:
             # The user pressed Ctrl-Z. Suspend the whole shell job, as the terminal would.
             self.reclaim_terminal()
-            os.killpg(_OWN_GROUP, signum)
+            os.killpg(_OWN_PGID, signum)
         else:
             # Another process suspended the command, and is responsible for resuming it.
             return

@@ -55,7 +55,7 @@ READ_BYTES = 65536
 NULL_SIGNAL = 0
 
 # The process group id until the first ``group`` line arrives.
-NO_GROUP = 0
+NO_PGID = 0
 
 
 def time_since_boot_s() -> float:
@@ -72,7 +72,7 @@ def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
     SIGTERM is sent at 95 s and SIGKILL at 99 s. If the parent dies at 80 s, the deadline becomes 85 s, so
     SIGTERM is sent immediately and SIGKILL at 84 s.
     """
-    pgid = NO_GROUP
+    pgid = NO_PGID
     lease_deadline_s = float("inf")
     leader_got_sigterm = False
     group_got_sigterm = False
@@ -80,20 +80,20 @@ def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
     partial_line = b""
     while True:
         now_s = time_since_boot_s()
-        has_command = pgid != NO_GROUP
+        has_command = pgid != NO_PGID
         sigterm_at_s = lease_deadline_s - sigterm_lead_s
         sigkill_at_s = lease_deadline_s - sigkill_lead_s
 
         # Send the signals that are due.
         if has_command and now_s >= sigkill_at_s:
-            report_stopping()
+            report_stopping_to_parent()
             give_up_at_s = now_s + KILL_TIMEOUT_S
             while signal_group(pgid, signal.SIGKILL) and time_since_boot_s() < give_up_at_s:
                 time.sleep(POLL_S)
             return
         if has_command and not leader_got_sigterm and now_s >= sigterm_at_s:
             leader_got_sigterm = True
-            report_stopping()
+            report_stopping_to_parent()
             signal_group_leader(pgid, signal.SIGTERM)
 
             # Resume the group, because a suspended process can't handle SIGTERM.
@@ -130,7 +130,7 @@ def watch_process_group(sigterm_lead_s: float, sigkill_lead_s: float) -> None:
             return
 
 
-def report_stopping() -> None:
+def report_stopping_to_parent() -> None:
     """Notify the parent that the group is being stopped, so that it isn't mistaken for a normal exit."""
     try:  # noqa: SIM105  (contextlib takes long to import)
         os.write(STDOUT_FD, b"stopping\n")

@@ -16,7 +16,7 @@ from itertools import dropwhile, islice, takewhile
 from typing import Any, NamedTuple
 
 from raftkv import Client, Difference, GetRange, Item, KeyVersion, Txn
-from raftkv.client.encoding import encode_field, encode_key
+from raftkv.client.encoding import encode_bytes_field, encode_key
 from raftkv.errors import CrossShard, PermissionDenied
 
 SYNC_MESSAGE_TYPE = "text/x-sync-message"
@@ -40,7 +40,7 @@ def is_sync_message(item: Item | None) -> bool:
     return item is not None and item.content_type == SYNC_MESSAGE_TYPE
 
 
-def is_in_one_shard(client: Client, prefix: bytes) -> bool:
+def is_prefix_in_one_shard(client: Client, prefix: bytes) -> bool:
     """Return whether a single transaction can cover the prefix. Always true in an unsharded store."""
     # Probe with a read-only transaction.
     try:
@@ -62,9 +62,11 @@ class AnnotatedChange:
     def document(self) -> dict[str, Any]:
         """The change as a JSON object."""
         message = (
-            {"message": None} if self.sync_message is None else encode_field("message", self.sync_message)
+            {"message": None}
+            if self.sync_message is None
+            else encode_bytes_field("message", self.sync_message)
         )
-        return {**encode_field("key", encode_key(self.key)), **self.version.document, **message}
+        return {**encode_bytes_field("key", encode_key(self.key)), **self.version.document, **message}
 
 
 class ChangeHistoryReader:
@@ -92,7 +94,7 @@ class ChangeHistoryReader:
         last_revisions = self._read_last_revisions(prefix)
 
         # Revisions of different Raft groups aren't comparable, so sort by time if the prefix spans shards.
-        revisions_are_comparable = is_in_one_shard(self._client, prefix)
+        revisions_are_comparable = is_prefix_in_one_shard(self._client, prefix)
 
         def newest_first(change: _KeyChange) -> tuple[float, int, str]:
             version = change.version

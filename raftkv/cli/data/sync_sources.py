@@ -3,9 +3,9 @@
 A source is flattened into a mapping from names such as ``db/port`` to ``StoredSetting`` values: bytes with an
 optional content type, which tells ``raftkv.settings`` how to read them.
 
-- ``LITERAL_TYPE``: a number, a date, a time or JSON.
-- ``TEXT_TYPE``: text that could be mistaken for a JSON list or mapping.
-- ``BYTES_TYPE``: bytes that could be mistaken for text.
+- ``LITERAL_CONTENT_TYPE``: a number, a date, a time or JSON.
+- ``TEXT_CONTENT_TYPE``: text that could be mistaken for a JSON list or mapping.
+- ``BYTES_CONTENT_TYPE``: bytes that could be mistaken for text.
 - No content type: other text or bytes, and the contents of a directory's files.
 
 Ambiguous input raises an error instead of being skipped, because ``--prune`` would delete the skipped keys.
@@ -35,7 +35,12 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, ScalarNode
 from ruamel.yaml.representer import SafeRepresenter
 
-from raftkv.base.setting_types import BYTES_TYPE, LITERAL_TYPE, TEXT_TYPE, StoredSetting
+from raftkv.base.setting_types import (
+    BYTES_CONTENT_TYPE,
+    LITERAL_CONTENT_TYPE,
+    TEXT_CONTENT_TYPE,
+    StoredSetting,
+)
 from raftkv.base.text_files import decode_text
 from raftkv.cli.output import CliError, escape_bytes
 from raftkv.client.encoding import decode_key, encode_value
@@ -66,13 +71,13 @@ def read_sync_source(path: Path) -> dict[bytes, StoredSetting]:
     return values
 
 
-def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
+def settings_to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
     """Return a YAML source that ``read_sync_source`` would parse into exactly ``values``.
 
     Raises ``CliError`` if a name can't be represented in a source.
     """
     for name in values:
-        if is_hidden(name) or b"" in name.split(b"/") or not _is_utf8(name):
+        if is_hidden_name(name) or b"" in name.split(b"/") or not _is_utf8(name):
             raise CliError(
                 f"raftkv sync can't read the name {escape_bytes(name)}: it must be UTF-8, and no part may be "
                 "empty or begin with a dot. Nothing was exported. --format jsonl supports all keys"
@@ -80,7 +85,7 @@ def to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
     return _dump_yaml({name.decode(): _to_yaml_value(values[name]) for name in sorted(values)})
 
 
-def is_hidden(name: bytes) -> bool:
+def is_hidden_name(name: bytes) -> bool:
     """Return whether any path segment of ``name`` starts with a dot."""
     return any(segment.startswith(b".") for segment in name.split(b"/"))
 
@@ -110,7 +115,7 @@ def _read_directory(
     """
     for path in sorted(directory.iterdir()):
         name = name_prefix + os.fsencode(path.name)
-        if is_hidden(name):
+        if is_hidden_name(name):
             continue
         target = path.resolve(strict=True)
         if not target.is_relative_to(ancestors[0]):
@@ -178,7 +183,7 @@ def _parse_file(path: Path) -> Any:
 def _load_yaml(text: str) -> Any:
     # Only the pure-Python parser follows YAML 1.2, in which "no" and "12:30" are strings.
     yaml = YAML(typ="safe", pure=True)
-    yaml.Constructor = _YamlConstructor
+    yaml.Constructor = _SourcePreservingYamlConstructor
     try:
         # The parser's warnings and errors quote the file, which may contain secrets. Suppress the warnings,
         # and rebuild the error messages without the quotations.
@@ -204,7 +209,7 @@ def _flatten_settings(mapping: Any, name_prefix: str = "") -> Iterator[tuple[byt
         raise ValueError("it must be a mapping of names to values")
     for part, value in _stringify_keys(mapping).items():
         name = name_prefix + part
-        if is_hidden(name.encode()):
+        if is_hidden_name(name.encode()):
             continue
         if "" in part.split("/"):
             raise ValueError(f"the name {name!r} has an empty part")
@@ -245,16 +250,18 @@ def _encode_setting(value: Any) -> StoredSetting:
     """Encode a value for storage. Strings and bytes get a content type only if they could be misread."""
     match value:
         case _NumberLiteral() | _VerbatimScalar():
-            return StoredSetting(str(value).encode(), LITERAL_TYPE)
+            return StoredSetting(str(value).encode(), LITERAL_CONTENT_TYPE)
         case bytes():
-            return StoredSetting(value, BYTES_TYPE if _is_utf8(value) else None)
+            return StoredSetting(value, BYTES_CONTENT_TYPE if _is_utf8(value) else None)
         case str():
-            return StoredSetting(encode_value(value), TEXT_TYPE if _is_json_container(value) else None)
+            return StoredSetting(
+                encode_value(value), TEXT_CONTENT_TYPE if _is_json_container(value) else None
+            )
     json_value = _to_json_value(value)
     if not isinstance(json_value, str | list | dict):
         # ``encode_value`` serializes lists and dicts, but None, booleans and integers need converting first.
         json_value = json.dumps(json_value)
-    return StoredSetting(encode_value(json_value), LITERAL_TYPE)
+    return StoredSetting(encode_value(json_value), LITERAL_CONTENT_TYPE)
 
 
 def _is_json_container(text: str) -> bool:
@@ -284,7 +291,7 @@ def _to_json_value(value: Any) -> Any:
 # -- YAML ----------------------------------------------------------------------------------------------------
 
 
-class _YamlConstructor(SafeConstructor):
+class _SourcePreservingYamlConstructor(SafeConstructor):
     """A YAML constructor that preserves the source text of numbers and dates, and rejects duplicate keys."""
 
     def flatten_mapping(self, node: MappingNode) -> None:
@@ -301,34 +308,40 @@ class _YamlConstructor(SafeConstructor):
             return _NumberLiteral(node.value, self.construct_yaml_int(node))
         return _NumberLiteral(node.value, self.construct_yaml_float(node))
 
-    def construct_literal(self, node: ScalarNode) -> _VerbatimScalar:
+    def construct_verbatim_scalar(self, node: ScalarNode) -> _VerbatimScalar:
         return _VerbatimScalar(self.construct_scalar(node))
 
 
 for _tag in ("int", "float"):
-    _YamlConstructor.add_constructor(f"tag:yaml.org,2002:{_tag}", _YamlConstructor.construct_number)
+    _SourcePreservingYamlConstructor.add_constructor(
+        f"tag:yaml.org,2002:{_tag}", _SourcePreservingYamlConstructor.construct_number
+    )
 for _tag in ("tag:yaml.org,2002:timestamp", "!literal"):
-    _YamlConstructor.add_constructor(_tag, _YamlConstructor.construct_literal)
+    _SourcePreservingYamlConstructor.add_constructor(
+        _tag, _SourcePreservingYamlConstructor.construct_verbatim_scalar
+    )
 # The parser gives this tag to a bare "=". Read it as ordinary text.
-_YamlConstructor.add_constructor("tag:yaml.org,2002:value", _YamlConstructor.construct_yaml_str)
+_SourcePreservingYamlConstructor.add_constructor(
+    "tag:yaml.org,2002:value", _SourcePreservingYamlConstructor.construct_yaml_str
+)
 
 
-class _YamlRepresenter(SafeRepresenter):
+class _QuotingYamlRepresenter(SafeRepresenter):
     """A YAML representer that double-quotes text with line breaks or control characters to preserve it."""
 
     def represent_text(self, text: str) -> ScalarNode:
         return self.represent_scalar("tag:yaml.org,2002:str", text, None if text.isprintable() else '"')
 
 
-_YamlRepresenter.add_representer(str, _YamlRepresenter.represent_text)
+_QuotingYamlRepresenter.add_representer(str, _QuotingYamlRepresenter.represent_text)
 # Emit the nodes that ``_to_yaml_value`` builds unchanged.
-_YamlRepresenter.add_representer(ScalarNode, lambda _, node: node)
+_QuotingYamlRepresenter.add_representer(ScalarNode, lambda _, node: node)
 
 
 def _dump_yaml(document: dict[str, Any]) -> str:
     yaml = YAML(typ="safe", pure=True)
     out = StringIO()
-    yaml.Representer = _YamlRepresenter
+    yaml.Representer = _QuotingYamlRepresenter
     yaml.default_flow_style = False
     yaml.width = 1 << 30  # never wrap lines
     yaml.representer.sort_base_mapping_type_on_output = False
@@ -338,10 +351,10 @@ def _dump_yaml(document: dict[str, Any]) -> str:
 
 def _to_yaml_value(setting: StoredSetting) -> Any:
     """Return a YAML value that parses back to the same bytes and content type as ``setting``."""
-    if setting.content_type == BYTES_TYPE or not _is_utf8(setting.value):
+    if setting.content_type == BYTES_CONTENT_TYPE or not _is_utf8(setting.value):
         return setting.value
     text = setting.value.decode()
-    if setting.content_type != LITERAL_TYPE:
+    if setting.content_type != LITERAL_CONTENT_TYPE:
         return text
     with suppress(ValueError, YAMLError):
         value = setting.parse_value()

@@ -11,7 +11,7 @@ from raftkv import Client, ResultsNotKept
 from raftkv.cli.options import idempotency_key_option, replicated_option, write_options
 from raftkv.cli.output import ExitCode, escape_bytes, print_json
 from raftkv.cli.text_input import read_text
-from raftkv.client.encoding import decode_field
+from raftkv.client.encoding import decode_bytes_field
 from raftkv.client.results import Result
 
 
@@ -81,8 +81,8 @@ def _print_results(response: Mapping[str, Any], indent: str = "") -> None:
         for operation_name, result in operation.items():
             click.echo(indent + _format_result(operation_name, result))
             for item in _get_result_items(result):
-                key = decode_field(item, "key")
-                value = decode_field(item, "value")
+                key = decode_bytes_field(item, "key")
+                value = decode_bytes_field(item, "value")
                 click.echo(f"{indent}  {escape_bytes(key)}\t{escape_bytes(value)}")
             if operation_name == "txn":
                 _print_results(result, indent + "  ")

@@ -11,7 +11,7 @@ from raftkv.cli.options import parse_raw_bytes, point_in_time_option, read_optio
 from raftkv.cli.output import escape_bytes, print_result_rows
 from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
 from raftkv.cli.progress import show_progress_bar
-from raftkv.client.encoding import encode_field, encode_key
+from raftkv.client.encoding import encode_bytes_field, encode_key
 
 
 @click.command("du", cls=KeyPrefixCommand)
@@ -57,7 +57,8 @@ def show_usage_by_prefix(
     usage = [(directory, key_counts[directory], size_bytes) for directory, size_bytes in sizes.most_common()]
     document = {
         "prefixes": [
-            {**encode_field("prefix", name), "keys": count, "bytes": size} for name, count, size in usage
+            {**encode_bytes_field("prefix", name), "keys": count, "bytes": size}
+            for name, count, size in usage
         ],
         "keys": key_counts.total(),
         "bytes": sizes.total(),

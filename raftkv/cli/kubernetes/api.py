@@ -30,7 +30,7 @@ class KubernetesClient(Protocol):
         ...
 
 
-class InClusterClient:
+class InClusterKubernetesClient:
     """A ``KubernetesClient`` that uses the current pod's service account and namespace.
 
     The constructor raises ``CliError`` outside a pod.

@@ -12,8 +12,8 @@ from raftkv import RaftkvError, backup
 from raftkv.backup.errors import BackupError
 from raftkv.base.restore_fingerprint import compute_restore_fingerprint
 from raftkv.base.timestamps import parse_time_or_age
-from raftkv.cli.kubernetes.api import InClusterClient
-from raftkv.cli.kubernetes.release import HelmRelease, ReleaseChange
+from raftkv.cli.kubernetes.api import InClusterKubernetesClient
+from raftkv.cli.kubernetes.release import HelmReleasePreparer, ReleaseChange
 from raftkv.cli.options import combine_options, connect, parse_endpoints
 from raftkv.cli.output import CliError, translate_client_errors
 
@@ -71,7 +71,9 @@ def prepare(
     """
     hosts = certificate_for.split(",") if certificate_for else []
     with translate_client_errors(endpoints, "It is safe to run the upgrade again"):
-        preparer = HelmRelease(release, InClusterClient(), partial(connect, endpoints, _TIMEOUT_S))
+        preparer = HelmReleasePreparer(
+            release, InClusterKubernetesClient(), partial(connect, endpoints, _TIMEOUT_S)
+        )
         change = ReleaseChange(
             replicas, may_scale=scale, restore_digest=restore, is_rollback=rollback, certificate_hosts=hosts
         )

@@ -53,7 +53,7 @@ class ReleaseChange:
     """Host names for a new cluster's certificate. If empty, no certificate is created."""
 
 
-class HelmRelease:
+class HelmReleasePreparer:
     """Prepares the Helm release ``name`` for a change. ``connect`` opens a client for its raftkv cluster."""
 
     def __init__(
@@ -78,11 +78,11 @@ class HelmRelease:
         resize_reason = f"it would change the number of members from {current_replicas} to {change.replicas}"
         if change.is_rollback:
             if is_restore:
-                raise self._make_rollback_error(
+                raise self._make_rollback_refused_error(
                     "that revision has different restore values, and would replace the data"
                 )
             if change.replicas != current_replicas:
-                raise self._make_rollback_error(resize_reason)
+                raise self._make_rollback_refused_error(resize_reason)
         elif change.replicas != current_replicas and not change.may_scale:
             raise CliError(
                 f"Upgrade refused: {resize_reason}. {_NOTHING_CHANGED}. Add --set members={current_replicas}"
@@ -96,7 +96,7 @@ class HelmRelease:
         else:
             self._prepare_upgrade(change, current_replicas)
 
-    def _make_rollback_error(self, reason: str) -> CliError:
+    def _make_rollback_refused_error(self, reason: str) -> CliError:
         # Helm 4.2 leaves the release pending if this hook fails, and then rejects all upgrades.
         return CliError(
             f"Rollback refused: {reason}. {_NOTHING_CHANGED}. Helm keeps this rollback pending: end it with "
@@ -105,7 +105,7 @@ class HelmRelease:
 
     def _prepare_installation(self, change: ReleaseChange) -> None:
         # An earlier installation may have left volumes behind, and each of their members needs a pod.
-        claims_by_ordinal = self._list_member_resources("persistentvolumeclaims")
+        claims_by_ordinal = self._fetch_resources_by_ordinal("persistentvolumeclaims")
         min_replicas = max(claims_by_ordinal) + 1 if claims_by_ordinal else 0
         if min_replicas > change.replicas:
             raise CliError(
@@ -140,7 +140,7 @@ class HelmRelease:
             try:
                 membership = client.members()
             except RaftkvError as error:
-                raise _make_upgrade_error([f"the cluster doesn't respond ({error})"]) from error
+                raise _make_upgrade_refused_error([f"the cluster doesn't respond ({error})"]) from error
             # A member's id is its pod's name.
             ordinals = {member.id: self._parse_ordinal(member.id) for member in membership.members}
             if change.may_scale:
@@ -162,12 +162,12 @@ class HelmRelease:
                 click.echo(f"Removed the member {node}")
         if change.may_scale:
             # Kubernetes defers deleting each volume until its pod is gone.
-            claims_by_ordinal = self._list_member_resources("persistentvolumeclaims")
+            claims_by_ordinal = self._fetch_resources_by_ordinal("persistentvolumeclaims")
             for ordinal in sorted(claims_by_ordinal.keys() - range(change.replicas)):
                 self._kubernetes.request("DELETE", f"persistentvolumeclaims/data-{self._name}-{ordinal}")
 
     def _describe_unready_pods(self, ordinals: range) -> Iterator[str]:
-        pods_by_ordinal = self._list_member_resources("pods")
+        pods_by_ordinal = self._fetch_resources_by_ordinal("pods")
         for ordinal in ordinals:
             conditions = pods_by_ordinal.get(ordinal, {}).get("status", {}).get("conditions", [])
             if not any(
@@ -175,7 +175,7 @@ class HelmRelease:
             ):
                 yield f"the pod {self._name}-{ordinal} isn't ready"
 
-    def _list_member_resources(self, kind: str) -> dict[int, dict[str, Any]]:
+    def _fetch_resources_by_ordinal(self, kind: str) -> dict[int, dict[str, Any]]:
         """Return the members' pods or volume claims by ordinal, excluding any that are being deleted."""
         labels = f"app.kubernetes.io/instance={self._name},app.kubernetes.io/component=member"
         response = self._kubernetes.request("GET", f"{kind}?{urlencode({'labelSelector': labels})}") or {}
@@ -209,10 +209,10 @@ def _describe_unready_members(membership: Members, must_be_healthy: Sequence[str
 
 def _require_no_upgrade_blockers(blockers: Sequence[str]) -> None:
     if blockers:
-        raise _make_upgrade_error(blockers)
+        raise _make_upgrade_refused_error(blockers)
 
 
-def _make_upgrade_error(blockers: Sequence[str]) -> CliError:
+def _make_upgrade_refused_error(blockers: Sequence[str]) -> CliError:
     return CliError(
         f"Upgrade refused: {', and '.join(blockers)}. Restarting another member could stop the store. "
         f"{_NOTHING_CHANGED}. Try again when all members are healthy, or force the upgrade with --no-hooks"

@@ -31,7 +31,7 @@ from raftkv.errors import RaftkvError
 
 
 @dataclass(slots=True)
-class BenchWorkload:
+class LoadGenerator:
     """Sends the requests of all clients, and collects latencies by operation and errors by code."""
 
     prefix: str
@@ -121,7 +121,7 @@ def bench(
     The keys begin with raftkv-bench/. They are created first, and deleted at the end. Like all changes, these
     stay in the history.
     """
-    generator = BenchWorkload(
+    generator = LoadGenerator(
         prefix=f"raftkv-bench/{secrets.token_hex(4)}/",
         read_percent=reads,
         key_count=keys,
@@ -150,7 +150,7 @@ def bench(
 
 
 async def _run_benchmark(
-    generator: BenchWorkload,
+    generator: LoadGenerator,
     endpoint_rotations: Sequence[Sequence[str]],
     timeout_s: float,
     concurrency: int,

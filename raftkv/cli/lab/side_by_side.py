@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftkv.sim.explain.compare import ComparisonScenario
-from raftkv.sim.explain.diagram import SequenceDiagram
+from raftkv.sim.explain.diagram import SequenceDiagramRenderer
 from raftkv.sim.explain.recording import ProtocolRecording
 
 MAX_PROSE_WIDTH = 100  # characters in a line of prose
@@ -73,7 +73,7 @@ def _render_diagrams(recordings: Mapping[str, ProtocolRecording], width: int) ->
         for algorithm in recordings
     ]
     diagrams = [
-        SequenceDiagram(recording, (width - _DIVIDER_WIDTH) // 2 if is_wide else width).render()
+        SequenceDiagramRenderer(recording, (width - _DIVIDER_WIDTH) // 2 if is_wide else width).render()
         for recording in recordings.values()
     ]
     if is_wide:

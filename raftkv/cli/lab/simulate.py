@@ -92,18 +92,18 @@ def simulate(
     totals = _simulate_seeds(
         first,
         seeds,
-        jobs=jobs,
-        only=fault_numbers,
+        process_count=jobs,
+        fault_numbers=fault_numbers,
         consensus=consensus,
         groups=groups,
         history=history,
-        trace=trace,
+        show_all_traces=trace,
     )
     elapsed_s = time.perf_counter() - started_at_s
     click.echo(
         f"{seeds} seeds, {len(totals.failed_seeds)} failed; {totals.event_count} events, "
         f"{totals.virtual_ms / 1000:.0f} virtual s in {elapsed_s:.1f} s "
-        f"({totals.event_count / elapsed_s:.0f} events/s); hash {totals.digest.hexdigest()}"
+        f"({totals.event_count / elapsed_s:.0f} events/s); hash {totals.combined_hash.hexdigest()}"
     )
     if probes:
         for name in PROBES:
@@ -134,13 +134,13 @@ class _SimulationTotals:
     probe_hits: Counter[str] = field(default_factory=Counter)
     failed_seeds: list[int] = field(default_factory=list)
 
-    digest: blake2b = field(default_factory=partial(blake2b, digest_size=8))
+    combined_hash: blake2b = field(default_factory=partial(blake2b, digest_size=8))
 
     def add(self, report: SimulationReport) -> None:
         self.event_count += report.event_count
         self.virtual_ms += report.virtual_ms
         self.probe_hits.update(report.probes)
-        self.digest.update(report.digest.encode())
+        self.combined_hash.update(report.digest.encode())
         if report.failure is not None:
             self.failed_seeds.append(report.seed)
 
@@ -149,12 +149,12 @@ def _simulate_seeds(
     first_seed: int,
     seed_count: int,
     *,
-    jobs: int | None,
-    only: frozenset[int] | None,
+    process_count: int | None,
+    fault_numbers: frozenset[int] | None,
     consensus: str,
     groups: int,
     history: bool | None,
-    trace: bool,
+    show_all_traces: bool,
 ) -> _SimulationTotals:
     """Run the seeds with a progress bar, print the first few failures, and return the totals.
 
@@ -182,24 +182,24 @@ def _simulate_seeds(
         echo = partial(progress.console.print, markup=False, highlight=False, soft_wrap=True)
         task = progress.add_task("simulating", total=seed_count)
         for report in play_seeds(
-            range(first_seed, first_seed + seed_count), partial(play_seed, only=only), jobs
+            range(first_seed, first_seed + seed_count), partial(play_seed, only=fault_numbers), process_count
         ):
             progress.advance(task)
             totals.add(report)
             if report.failure is not None:
                 progress.update(task, description=f"simulating, {len(totals.failed_seeds)} failed")
-                if len(totals.failed_seeds) == 1 and only is None:
-                    _show_minimized_failure(
+                if len(totals.failed_seeds) == 1 and fault_numbers is None:
+                    _show_shrunk_failure(
                         shrink(report, play_only=play_seed), len(report.faults), repeat_options, echo
                     )
             is_shown_failure = report.failure is not None and len(totals.failed_seeds) <= MAX_SHOWN_FAILURES
-            if is_shown_failure or trace:
+            if is_shown_failure or show_all_traces:
                 echo(report.trace)
                 echo(f"seed {report.seed} ({report.node_count} nodes): {report.failure or 'passed'}")
     return totals
 
 
-def _show_minimized_failure(
+def _show_shrunk_failure(
     report: SimulationReport, original_fault_count: int, repeat_options: str, echo: Callable[[str], None]
 ) -> None:
     """Print a failing run that was shrunk, and the command to reproduce it.

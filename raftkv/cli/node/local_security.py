@@ -14,7 +14,7 @@ from raftkv.client.http.tls import CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE
 from raftkv.launcher import HOST
 
 
-class SecuritySetup(NamedTuple):
+class LocalSecuritySettings(NamedTuple):
     """The files and options that the nodes and the clients of a local cluster need."""
 
     # Paths of the certificate, private key and CA certificate, which all nodes share.
@@ -33,10 +33,10 @@ class SecuritySetup(NamedTuple):
     env_assignments: str = ""
 
 
-NOT_SECURED = SecuritySetup()
+NOT_SECURED = LocalSecuritySettings()
 
 
-def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup:
+def set_up_security(directory: Path, *, client_cert_auth: bool) -> LocalSecuritySettings:
     """Create certificates and a root token in ``directory``, reusing an existing CA and token.
 
     With ``client_cert_auth``, the nodes also require a client certificate, so one is issued. The paths that
@@ -63,7 +63,7 @@ def set_up_security(directory: Path, *, client_cert_auth: bool) -> SecuritySetup
         cli_options += f" --cert {_quote_absolute_path(certificate)} --cert-key {_quote_absolute_path(key)}"
     os.environ.update({name: str(path) for name, path in env_paths.items()})
     env_assignments = " ".join(f"{name}={_quote_absolute_path(path)}" for name, path in env_paths.items())
-    return SecuritySetup(
+    return LocalSecuritySettings(
         tls_paths=(node_cert.certificate, node_cert.key, node_cert.ca),
         serve_options=tuple(serve_options),
         curl_options=curl_options,

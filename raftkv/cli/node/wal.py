@@ -34,7 +34,7 @@ def dump(directory: Path, output: str) -> None:
     It starts after the oldest snapshot, and stops at the first damaged record. If the node is running, the
     last records may be missing.
     """
-    from raftkv.cli.node.wal_formatting import format_record, record_to_json  # noqa: PLC0415
+    from raftkv.cli.node.wal_formatting import format_record_detail, record_to_json  # noqa: PLC0415
     from raftkv.storage import inspect  # noqa: PLC0415 - no other command needs the storage
 
     is_empty = True
@@ -49,7 +49,7 @@ def dump(directory: Path, output: str) -> None:
                 current_file = record.file
                 click.secho(current_file, bold=True)
             position = f"{record.offset:>10}  {record.size_bytes:>7}  batch {record.batch:<6}"
-            click.echo(f"{position}  {record.type.name:<10} {format_record(record.detail)}")
+            click.echo(f"{position}  {record.type.name:<10} {format_record_detail(record.detail)}")
     if is_empty:
         raise _make_missing_log_error(directory)
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from raftkv.base.text import format_count
 from raftkv.cli.output import escape_bytes
-from raftkv.client.encoding import decode_field, encode_field
+from raftkv.client.encoding import decode_bytes_field, encode_bytes_field
 from raftkv.consensus.membership import decode_membership, encode_membership
 from raftkv.state_machine.commands.commands import decode, decode_batch
 
@@ -53,7 +53,7 @@ def record_to_json(record: Any) -> dict[str, Any]:
     return document
 
 
-def format_record(detail: Mapping[str, Any]) -> str:
+def format_record_detail(detail: Mapping[str, Any]) -> str:
     """Format a record's fields and a summary of its payload as one line of text."""
     words = [f"{key}={value}" for key, value in detail.items() if key != "data" and value is not None]
     data = detail.get("data")
@@ -105,7 +105,7 @@ def _bytes_fields_to_json(fields: Mapping[str, Any]) -> dict[str, Any]:
     converted: dict[str, Any] = {}
     for name, value in fields.items():
         if isinstance(value, bytes):
-            converted |= encode_field(name, value)
+            converted |= encode_bytes_field(name, value)
         elif isinstance(value, list):
             converted[name] = [
                 _bytes_fields_to_json(item) if isinstance(item, dict) else item for item in value
@@ -142,9 +142,9 @@ def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
     yield op.replace("_", " ")
     for name in ("key", "start", "end"):
         if name in command or f"{name}_base64" in command:
-            yield ("to " if name == "end" else "") + escape_bytes(decode_field(command, name))
+            yield ("to " if name == "end" else "") + escape_bytes(decode_bytes_field(command, name))
     if op == "put":
-        yield f"({len(decode_field(command, 'value'))} B)"
+        yield f"({len(decode_bytes_field(command, 'value'))} B)"
     if condition := command.get("condition"):
         yield f"if {condition['kind']} {','.join(map(str, condition['revisions']))}".rstrip()
     # An import from etcd is split into parts, and each command wraps one of them.

@@ -45,11 +45,11 @@ _REJECTION_RETRIES_PER_TTL = 10
 _CLUSTER_SWITCH_REASON = "the cluster was restored from a backup or recovered"
 
 
-class LeaseClient(Protocol):
+class LeaseClientProtocol(Protocol):
     """The part of ``AsyncClient`` that ``AsyncKeptLease`` uses, including some of its private members."""
 
     @property
-    def _known_cluster(self) -> ClusterIdTracker:
+    def _cluster_tracker(self) -> ClusterIdTracker:
         """The tracker of the current cluster id, which is "" until the first response."""
 
     async def grant(
@@ -60,7 +60,7 @@ class LeaseClient(Protocol):
 
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult: ...
 
-    def _limit_release_time(self) -> AbstractAsyncContextManager[None]:
+    def _timeout_on_shutdown(self) -> AbstractAsyncContextManager[None]:
         """Return a context manager that applies a short timeout once the client is shutting down."""
 
     def _new_retry_state(self, description: str) -> RetryState: ...
@@ -86,7 +86,7 @@ class AsyncKeptLease(BackgroundService):
     def __init__(
         self,
         runtime: Runtime,
-        client: LeaseClient,
+        client: LeaseClientProtocol,
         ttl: Duration,
         # A key that will be attached to the lease. In a sharded store, it selects the lease's group.
         key: Key | None = None,
@@ -166,7 +166,7 @@ class AsyncKeptLease(BackgroundService):
         """Whether the client now uses a different cluster than the one that granted the lease."""
         if not self._granting_cluster_id:
             return False
-        current_cluster_id = self._client._known_cluster.id
+        current_cluster_id = self._client._cluster_tracker.id
         return bool(current_cluster_id) and current_cluster_id != self._granting_cluster_id
 
     def check(self) -> None:
@@ -223,7 +223,7 @@ class AsyncKeptLease(BackgroundService):
         self._tracked_fencing_tokens = frozenset()
 
         # Retry after a cluster switch during the request, because either cluster may have granted the lease.
-        cluster_tracker = self._client._known_cluster
+        cluster_tracker = self._client._cluster_tracker
         while True:
             cluster_id_before_grant = cluster_tracker.id
             is_first_contact = not cluster_id_before_grant
@@ -281,7 +281,7 @@ class AsyncKeptLease(BackgroundService):
 
             # An earlier attempt may have revoked the lease already.
             with suppress(NoSuchLease):
-                async with self._client._limit_release_time():
+                async with self._client._timeout_on_shutdown():
                     await self._revoke(self._lease_id, timeout)
 
     def _mark_ended(self) -> None:
@@ -303,7 +303,7 @@ class AsyncKeptLease(BackgroundService):
         self._last_rejection = None
         task = self._runtime.spawn_periodic(renew, self._next_renewal_delay())
         self._task = task
-        listeners = self._client._known_cluster.switch_listeners
+        listeners = self._client._cluster_tracker.switch_listeners
 
         def mark_lost_if_switched() -> None:
             # Waiters in another event loop or in the parent process can't be woken from here.

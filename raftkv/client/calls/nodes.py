@@ -14,7 +14,7 @@ from raftkv.client.http.endpoints import EndpointPool, parse_endpoint
 from raftkv.client.http.executor import ApiNamespace
 from raftkv.client.http.retries import parse_positive_timeout_s
 from raftkv.client.http.transport import NoResponse, RequestNotSent, TlsHandshakeFailed
-from raftkv.client.requests import Request, parse_error
+from raftkv.client.requests import Request, parse_error_response
 from raftkv.client.results import Document
 from raftkv.errors import RaftkvError
 
@@ -119,7 +119,7 @@ class AsyncNodes(ApiNamespace):
         except (RequestNotSent, NoResponse) as failure:
             return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsHandshakeFailed))
         if 400 <= response.status < 500:
-            error = parse_error(response)
+            error = parse_error_response(response)
             return Probe(endpoint, report=None, reason=error.detail, rejection=error)
         report = parse_json_object(response.body)
         if response.status == 200:

@@ -25,7 +25,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
 from raftkv.base.durations import Duration, to_timeout_s
-from raftkv.client.encoding import decode_field, decode_key, encode_key
+from raftkv.client.encoding import decode_bytes_field, decode_key, encode_key
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.http.streams import EventGroup, ServerSentEvent, StreamOptions, stream_events
 from raftkv.client.requests import QueryParams, build_query
@@ -35,7 +35,7 @@ from raftkv.client.runtime.interface import Task, wait_for_task
 T = TypeVar("T")
 
 # Turns a function that fetches the next item into an iterator that ends when the client's ``stop`` is called.
-IteratorFactory = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
+StoppableIteratorFactory = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
 
 PUT = "put"
 DELETE = "delete"
@@ -58,7 +58,7 @@ class AsyncWatch:
     def __init__(
         self,
         executor: RequestExecutor,
-        iterate_until_stopped: IteratorFactory,
+        iterate_until_stopped: StoppableIteratorFactory,
         query: QueryParams,
         from_revision: int | None,
         **options: Unpack[StreamOptions],
@@ -89,7 +89,7 @@ class AsyncWatch:
         self._events = self._iter_events()
 
         # Like ``_batches``, but calls ``_mark_delivered`` itself.
-        self._tracked_batches = self._iter_and_mark_delivered(self._batches)
+        self._delivered_batches = self._iter_and_mark_delivered(self._batches)
 
         # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost. Its
         # result is None if the stream has ended.
@@ -220,7 +220,7 @@ class AsyncWatch:
             An endless iterator that yields a tuple of changes for each revision. An empty tuple reports that
             the watch has reached its ``revision``. The first one arrives immediately.
         """
-        return self._iterate_until_stopped(self._tracked_batches.__anext__)
+        return self._iterate_until_stopped(self._delivered_batches.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
@@ -237,7 +237,7 @@ class AsyncWatch:
         await self._close_stream()
 
     async def _close_stream(self) -> None:
-        for generator in (self._tracked_batches, self._events, self._batches, self._decoded_batches):
+        for generator in (self._delivered_batches, self._events, self._batches, self._decoded_batches):
             await generator.aclose()
 
     async def __aenter__(self) -> Self:
@@ -259,7 +259,7 @@ def _parse_event(raw_event: ServerSentEvent) -> Event:
     return Event(
         document={"event": raw_event.name, **({} if raw_event.id is None else {"id": raw_event.id}), **data},
         kind="put" if raw_event.name == PUT else "delete",
-        key=decode_key(decode_field(data, "key")),
+        key=decode_key(decode_bytes_field(data, "key")),
         revision=int(data["revision"]),
         item=parse_item(data) if raw_event.name == PUT else None,
         previous=None if previous is None else parse_item(previous),

@@ -9,10 +9,10 @@ import os
 
 from raftkv.client.http.transport import BadEndpoint
 
-ENV_VARIABLE = "RAFTKV_TEST_ENDPOINTS"
+ALLOWLIST_VARIABLE = "RAFTKV_TEST_ENDPOINTS"
 
 # The comma-separated allowlist. Outside of tests it is None, which allows all endpoints.
-current = os.environ.get(ENV_VARIABLE)
+current = os.environ.get(ALLOWLIST_VARIABLE)
 
 
 def is_allowed(endpoint: str) -> bool:

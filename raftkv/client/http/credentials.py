@@ -14,7 +14,7 @@ from raftkv.errors import BadRequest
 TOKEN_VARIABLE = "RAFTKV_TOKEN"  # noqa: S105 - the name of a variable, not a secret
 TOKEN_FILE_VARIABLE = "RAFTKV_TOKEN_FILE"  # noqa: S105
 
-HEADER = "Authorization"
+AUTHORIZATION_HEADER = "Authorization"
 
 FileSignature = tuple[int, ...]
 
@@ -56,7 +56,9 @@ class Credentials:
             token_file = os.environ.get(TOKEN_FILE_VARIABLE, "")
             token = os.environ.get(TOKEN_VARIABLE) or (Path(token_file) if token_file else "")
         if user is not None:
-            self._static_headers = {HEADER: f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
+            self._static_headers = {
+                AUTHORIZATION_HEADER: f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"
+            }
         elif isinstance(token, os.PathLike):
             self._token_source = _TokenFile(Path(token)).load_tokens
         elif callable(token):
@@ -126,4 +128,4 @@ def read_file_signature(path: str | Path) -> FileSignature:
 
 
 def _build_bearer_header(token: str) -> Mapping[str, str]:
-    return {HEADER: f"Bearer {token}"}
+    return {AUTHORIZATION_HEADER: f"Bearer {token}"}

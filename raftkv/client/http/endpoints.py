@@ -11,7 +11,7 @@ from urllib.parse import quote, urlsplit
 
 from raftkv.client.http.transport import (
     BadEndpoint,
-    NonNodeResponse,
+    NonNodeResponseError,
     NoResponse,
     RequestNotSent,
     TlsHandshakeFailed,
@@ -55,7 +55,7 @@ def split_origin_and_prefix(endpoint: str) -> tuple[str, str]:
     return origin, endpoint[len(origin) :].rstrip("/")
 
 
-class _Failure(NamedTuple):
+class _EndpointFailure(NamedTuple):
     """A summary of an endpoint's last error, whose traceback would keep the request alive if stored."""
 
     reason: str
@@ -79,7 +79,7 @@ class EndpointPool:
         self.current = self.all[0]
         # The endpoints at which a node has ever responded.
         self._ever_responded: set[str] = set()
-        self._failures: dict[str, _Failure] = {}
+        self._failures: dict[str, _EndpointFailure] = {}
 
     def __len__(self) -> int:
         return len(self.all)
@@ -89,7 +89,7 @@ class EndpointPool:
         self._failures.pop(endpoint, None)
 
     def record_failure(self, endpoint: str, error: RequestNotSent | NoResponse) -> None:
-        self._failures[endpoint] = _Failure(str(error), type(error))
+        self._failures[endpoint] = _EndpointFailure(str(error), type(error))
 
     def is_confirmed_node(self, endpoint: str) -> bool:
         """Return whether a raftkv node responded to the last request to ``endpoint``."""
@@ -98,7 +98,7 @@ class EndpointPool:
     def is_non_raftkv_server(self, endpoint: str) -> bool:
         """Return whether the last response from ``endpoint`` came from a server other than a raftkv node."""
         failure = self._failures.get(endpoint)
-        return failure is not None and failure.error_type is NonNodeResponse
+        return failure is not None and failure.error_type is NonNodeResponseError
 
     def fail_over_from(self, endpoint: str) -> None:
         """Advance ``current`` past ``endpoint``, unless another task has already done so."""
@@ -129,7 +129,7 @@ class EndpointPool:
 
         TLS errors come first, because they show that a node is running.
         """
-        endpoints_by_failure: dict[_Failure, list[str]] = {}
+        endpoints_by_failure: dict[_EndpointFailure, list[str]] = {}
         for endpoint in self.all:
             if failure := self._failures.get(endpoint):
                 endpoints_by_failure.setdefault(failure, []).append(endpoint)

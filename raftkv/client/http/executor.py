@@ -21,7 +21,7 @@ from raftkv.base.cluster_id import ClusterIdTracker
 from raftkv.base.durations import Duration
 from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE, Unreachable
 from raftkv.client.forks import reset_if_forked
-from raftkv.client.http.admission import AdmissionController
+from raftkv.client.http.admission import AdaptiveLimiterRegistry
 from raftkv.client.http.attempts import RequestAttempt, SendAttempt
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.endpoints import EndpointPool
@@ -30,7 +30,7 @@ from raftkv.client.http.retries import RetryingCall, parse_positive_timeout_s, s
 from raftkv.client.http.sender import RequestSender
 from raftkv.client.http.tls import TlsSettings
 from raftkv.client.http.transport import StreamingResponse
-from raftkv.client.http.websocket.dispatcher import ClientTransport
+from raftkv.client.http.websocket.dispatcher import WebSocketCapableTransport
 from raftkv.client.requests import BufferedResponse, QueryParams, Request
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Runtime
@@ -60,11 +60,11 @@ class RequestExecutor:
     def __init__(
         self,
         runtime: Runtime,
-        transport: ClientTransport,
+        transport: WebSocketCapableTransport,
         endpoints: EndpointPool,
         timeout: Duration,
         *,
-        learn: bool,
+        discover: bool,
         idempotent: bool,
         websocket: bool,
         tls: TlsSettings,
@@ -83,7 +83,7 @@ class RequestExecutor:
             runtime,
             transport,
             endpoints,
-            discover=learn,
+            discover=discover,
             websocket=websocket,
             tls=tls,
             credentials=credentials,
@@ -92,7 +92,9 @@ class RequestExecutor:
         self.discovery = self.sender.discovery
         self.limits = self.sender.limits
         self.websockets = self.sender.websockets
-        self._admission = AdmissionController(runtime, self.discovery.get_group_name, websocket=websocket)
+        self._admission_limiters = AdaptiveLimiterRegistry(
+            runtime, self.discovery.get_group_name, websocket=websocket
+        )
         self._key_generator = _create_key_generator() if idempotent else None
 
     def reopen(self) -> None:
@@ -125,7 +127,7 @@ class RequestExecutor:
         """
         reset_if_forked()
         timeout_s = self.timeout_s if timeout is None else parse_positive_timeout_s(timeout)
-        limiter = self._admission.get_limiter(request)
+        limiter = self._admission_limiters.get_limiter(request)
         # Identifies this call to the limiter.
         ticket = object()
         try:

@@ -62,7 +62,7 @@ _RANK_OTHER_SERVER = 1
 _RANK_THIS_CLUSTER = 2
 
 
-class FailureTracker:
+class CallErrorTracker:
     """The errors collected from the attempts of one call.
 
     Pass each error to ``record_outcome_or_raise_if_applied``, and then to ``record_or_raise_if_final`` unless
@@ -80,7 +80,7 @@ class FailureTracker:
         # The non-retryable statuses returned by servers that aren't raftkv nodes, by endpoint.
         self._non_node_statuses: dict[str, int] = {}
 
-    def normalize_and_record_outcome(self, error: RaftkvError) -> RaftkvError:
+    def record_outcome_or_raise_if_applied(self, error: RaftkvError) -> RaftkvError:
         """Record an attempt's outcome, and return the error as the application should see it.
 
         The error is raised instead if the write was applied.

@@ -128,7 +128,7 @@ class IdempotencyKeyGenerator:
             self._pending_numbers[number] = None
             oldest_pending = next(iter(self._pending_numbers))
             key = format_numbered_key(client_id, number, oldest_pending)
-            return _PendingKey(key, self, client_id, number)
+            return _KeyReservation(key, self, client_id, number)
 
     def release_key(self, client_id: str, number: int, *, is_id_shared: bool) -> None:
         """Record that a write will never be resent.
@@ -142,7 +142,7 @@ class IdempotencyKeyGenerator:
                     self._last_used_at_s = _INFINITELY_LONG_AGO
 
 
-class _PendingKey:
+class _KeyReservation:
     """A context manager that releases a key on exit. ``@contextmanager`` would slow down every write."""
 
     __slots__ = ("_client_id", "_generator", "_key", "_number")

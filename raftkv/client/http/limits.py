@@ -32,10 +32,10 @@ RequestKind = Literal["ordinary", "urgent", "release", "poll", "slow"]
 MAX_LONG_POLLS = 64
 
 # The upper bound for the adaptive limit in ``admission``, for calls that each need their own connection.
-MAX_CALLS = 64
+MAX_HTTP_CALLS = 64
 
 # The "poll" limit leaves spare capacity for short polls.
-MAX_REQUESTS: dict[RequestKind, int] = {
+MAX_REQUESTS_PER_ENDPOINT: dict[RequestKind, int] = {
     "ordinary": 32,
     "urgent": 8,
     "release": 32,
@@ -48,8 +48,8 @@ MAX_REQUESTS: dict[RequestKind, int] = {
 MAX_HEDGED_CALLS = 16
 
 # The interval between a call's short polls. It is extended if the total rate would exceed the maximum.
-_POLL_INTERVAL_S = 1.0
-_MAX_POLLS_PER_S = 200
+_SHORT_POLL_INTERVAL_S = 1.0
+_MAX_SHORT_POLLS_PER_S = 200
 
 
 def classify_request(request: Request) -> RequestKind:
@@ -141,13 +141,13 @@ class LongPollPermit(Permit):
             return request
         return request._replace(query=(*request.query, ("wait", "1ms")), is_long_poll=False)
 
-    async def wait_for_next_poll(self, remaining_s: float) -> None:
+    async def pause_after_short_poll(self, remaining_s: float) -> None:
         """Wait until the next short poll is due or the permit is admitted, for up to ``remaining_s``.
 
         After a long poll, this returns immediately.
         """
         if self._is_short_poll:
-            interval_s = max(_POLL_INTERVAL_S, len(self._semaphore.permits) / _MAX_POLLS_PER_S)
+            interval_s = max(_SHORT_POLL_INTERVAL_S, len(self._semaphore.permits) / _MAX_SHORT_POLLS_PER_S)
             await self.wait(min(remaining_s, interval_s))
 
 
@@ -166,7 +166,9 @@ class ConcurrencyLimits:
     def new_request_permit(self, request: Request, endpoint: str) -> Permit:
         kind = classify_request(request)
         return Permit(
-            self._get_semaphore((endpoint, self._get_group_name(request), kind), MAX_REQUESTS[kind])
+            self._get_semaphore(
+                (endpoint, self._get_group_name(request), kind), MAX_REQUESTS_PER_ENDPOINT[kind]
+            )
         )
 
     def new_hedge_permit(self, request: Request) -> Permit:

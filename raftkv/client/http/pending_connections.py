@@ -21,7 +21,7 @@ from raftkv.client.runtime.interface import Runtime, Task, wait_for_task
 T = TypeVar("T")
 
 # The maximum number of concurrent connection attempts per endpoint and request kind.
-MAX_ATTEMPTS = 8
+MAX_CONCURRENT_CONNECTS = 8
 
 # Longer than a node's 10 s handshake timeout, because the node may be slow to accept the connection.
 CONNECT_TIMEOUT_S = 20.0
@@ -36,13 +36,13 @@ class PendingConnections(Generic[T]):
     """The connection attempts to one endpoint, each running in its own task. Thread-safe."""
 
     def __init__(
-        self, runtime: Runtime, *, is_usable: Callable[[T], bool], close: Callable[[T], object]
+        self, runtime: Runtime, *, is_usable: Callable[[T], bool], close_connection: Callable[[T], object]
     ) -> None:
         """``is_usable`` checks whether the connection from an abandoned attempt can still be used."""
         self._runtime = runtime
         self._is_usable = is_usable
-        self._close_connection = close
-        self._semaphore = FifoSemaphore(runtime, MAX_ATTEMPTS)
+        self._close_connection = close_connection
+        self._semaphore = FifoSemaphore(runtime, MAX_CONCURRENT_CONNECTS)
         self._running_attempts: set[Task[T]] = set()
         self._abandoned_attempts: deque[Task[T]] = deque()
         self._is_closed = False

@@ -12,7 +12,12 @@ from functools import partial
 
 from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, MEMBERS_HEADER, ClusterIdTracker
 from raftkv.base.packed_headers import PACKED_PREFERENCE, PREFER_HEADER, unpack_headers
-from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE, StaleConnection, Unreachable, make_non_node_error
+from raftkv.client.errors import (
+    UNKNOWN_OUTCOME_MESSAGE,
+    StaleConnection,
+    Unreachable,
+    make_non_node_response_error,
+)
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.availability import AvailabilityTracker
@@ -26,19 +31,19 @@ from raftkv.client.http.transport import (
     CONNECT_TIMEOUT_MESSAGE,
     RESPONSE_TIMEOUT_MESSAGE,
     IdleConnectionClosed,
-    NonNodeResponse,
+    NonNodeResponseError,
     NoResponse,
     RequestNotSent,
     StreamingResponse,
 )
 from raftkv.client.http.websocket.dispatcher import (
     IDEMPOTENCY_KEY_HEADER,
-    ClientTransport,
     RestFallbackRequired,
     WebSocketCall,
+    WebSocketCapableTransport,
     WebSocketDispatcher,
 )
-from raftkv.client.requests import BufferedResponse, Request, parse_error
+from raftkv.client.requests import BufferedResponse, Request, parse_error_response
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, WrongCluster
 
@@ -64,7 +69,7 @@ class RequestSender:
     def __init__(
         self,
         runtime: Runtime,
-        transport: ClientTransport,
+        transport: WebSocketCapableTransport,
         endpoints: EndpointPool,
         *,
         discover: bool,
@@ -81,7 +86,9 @@ class RequestSender:
         self.limits = ConcurrencyLimits(runtime, self.discovery.get_group_name)
         get_tls_context = TlsContextLoader(tls).get_context
         self.websockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)
-        self._session = HttpSession(runtime, transport, get_tls_context, only_nodes=True, limits=self.limits)
+        self._session = HttpSession(
+            runtime, transport, get_tls_context, requires_node_response=True, limits=self.limits
+        )
 
     def reopen(self) -> None:
         """Accept calls again after ``close``.
@@ -106,10 +113,10 @@ class RequestSender:
         request = attempt.request
         endpoint = attempt.endpoint
         expected_cluster_id = self.cluster_tracker.id
-        if not request.repeatable and (error := await self._probe_if_unconfirmed(attempt)):
+        if not request.repeatable and (error := await self._probe_endpoint_if_unconfirmed(attempt)):
             return error
         started_at_s = self.runtime.time()
-        attempt.after_permit_wait = partial(self._try_switch_to_websocket, request, endpoint)
+        attempt.after_permit_wait = partial(self._divert_to_websocket_if_ready, request, endpoint)
         try:
             response = await self.send_once(request, endpoint, attempt.timeout_s, attempt)
         except _SwitchedToWebSocket as switched:
@@ -129,14 +136,14 @@ class RequestSender:
                 f"{endpoint} belongs to a different cluster than the first node that responded",
                 outcome=outcome,
             )
-        if not self.record_and_check_success(request, response):
-            return parse_error(response)
+        if not self.record_response_and_check_success(request, response):
+            return parse_error_response(response)
         self.discovery.ensure_started()
         # The response may offer a WebSocket for later requests.
-        self.websockets.on_rest_response(request, response)
+        self.websockets.record_socket_offer(request, response)
         return response
 
-    def _try_switch_to_websocket(self, request: Request, endpoint: str) -> None:
+    def _divert_to_websocket_if_ready(self, request: Request, endpoint: str) -> None:
         """If a WebSocket has become ready, send the request on it and raise ``_SwitchedToWebSocket``."""
         if not self.websockets.should_try_websocket(request):
             return
@@ -176,14 +183,14 @@ class RequestSender:
         if not isinstance(result, BufferedResponse):
             self.endpoints.record_failure(endpoint, result)
             return _to_client_error(result, request, endpoint)
-        if self.record_and_check_success(request, result):
+        if self.record_response_and_check_success(request, result):
             return result
-        if isinstance(error := parse_error(result), NoQuorum | TimedOut):
+        if isinstance(error := parse_error_response(result), NoQuorum | TimedOut):
             # Stop using this node's WebSockets, so that a load balancer can pick a healthier node.
             self.websockets.retire_and_back_off(endpoint)
         return error
 
-    def record_and_check_success(self, request: Request, response: BufferedResponse) -> bool:
+    def record_response_and_check_success(self, request: Request, response: BufferedResponse) -> bool:
         """Update the endpoint and discovery state from a response, and return whether it is a success."""
         endpoint, status, headers, _ = response
         self.endpoints.record_response(endpoint)
@@ -195,7 +202,7 @@ class RequestSender:
             return True
         return False
 
-    async def _probe_if_unconfirmed(self, attempt: RequestAttempt) -> RaftkvError | None:
+    async def _probe_endpoint_if_unconfirmed(self, attempt: RequestAttempt) -> RaftkvError | None:
         """Check that a node responds at the attempt's endpoint, and return an error if not.
 
         This protects requests that aren't safe to send twice. If one reached a hung node, or a server that
@@ -221,7 +228,7 @@ class RequestSender:
     ) -> BufferedResponse:
         """Send a request once over REST, and return the node's response, whatever its status.
 
-        Raises ``RequestNotSent`` or ``NoResponse``, which includes ``NonNodeResponse``.
+        Raises ``RequestNotSent`` or ``NoResponse``, which includes ``NonNodeResponseError``.
         """
         try:
             status, headers, body = await self._session.fetch(
@@ -277,7 +284,7 @@ class RequestSender:
             self.discovery.on_request_forwarded()
         if response.status >= 300:
             with closing(response):
-                raise parse_error(
+                raise parse_error_response(
                     BufferedResponse(endpoint, response.status, response.headers, await response.read())
                 )
         if self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
@@ -295,8 +302,8 @@ class RequestSender:
 
 def _to_client_error(failure: RequestNotSent | NoResponse, request: Request, endpoint: str) -> RaftkvError:
     """Convert a transport failure, in which no node responded, to the error that the client reports."""
-    if isinstance(failure, NonNodeResponse):
-        return make_non_node_error(endpoint, failure.status)
+    if isinstance(failure, NonNodeResponseError):
+        return make_non_node_response_error(endpoint, failure.status)
     error_type = StaleConnection if isinstance(failure, IdleConnectionClosed) else Unreachable
     if isinstance(failure, RequestNotSent) or request.method == "GET":
         return error_type(f"{endpoint}: {failure}")

@@ -17,7 +17,7 @@ from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
 from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
-from raftkv.client.http.credentials import HEADER as AUTHORIZATION_HEADER
+from raftkv.client.http.credentials import AUTHORIZATION_HEADER as AUTHORIZATION_HEADER
 from raftkv.client.http.endpoints import split_origin_and_prefix
 from raftkv.client.http.limits import ConcurrencyLimits
 from raftkv.client.http.tls import TlsContextProvider
@@ -27,7 +27,7 @@ from raftkv.client.http.transport import (
     CertificateRejected,
     ConnectionClosed,
     IdleConnectionClosed,
-    NonNodeResponse,
+    NonNodeResponseError,
     NoResponse,
     RequestNotSent,
     SendProgress,
@@ -69,7 +69,7 @@ class HttpSession:
         transport: Transport,
         get_tls_context: TlsContextProvider,
         *,
-        only_nodes: bool = False,
+        requires_node_response: bool = False,
         limits: ConcurrencyLimits | None = None,
     ) -> None:
         """Create a session.
@@ -79,7 +79,7 @@ class HttpSession:
         *permit*, and that wait counts against its connect timeout.
         """
         self._limits = limits
-        self._requires_node_response = only_nodes
+        self._requires_node_response = requires_node_response
         self._runtime = runtime
         self._transport = transport
         self._get_tls_context = get_tls_context
@@ -113,7 +113,12 @@ class HttpSession:
         connect_timeout_s = inf if attempt is None else attempt.connect_timeout_s
         after_permit_wait = None if attempt is None else attempt.after_permit_wait
         return await self._request(
-            request, endpoint, read_response, timeout_s, connect_timeout_s, after_wait=after_permit_wait
+            request,
+            endpoint,
+            read_response,
+            timeout_s,
+            connect_timeout_s,
+            after_permit_wait=after_permit_wait,
         )
 
     async def open_stream(
@@ -122,7 +127,7 @@ class HttpSession:
         endpoint: str,
         *,
         headers_timeout_s: float,
-        connect_s: float = inf,
+        connect_timeout_s: float = inf,
         stall_s: float = inf,
     ) -> StreamingResponse:
         """Send a request, and return the response as soon as its headers arrive.
@@ -137,7 +142,7 @@ class HttpSession:
                 return response
             return response._replace(chunks=self._iter_with_stall_timeout(response, stall_s))
 
-        return await self._request(request, endpoint, add_stall_timeout, headers_timeout_s, connect_s)
+        return await self._request(request, endpoint, add_stall_timeout, headers_timeout_s, connect_timeout_s)
 
     def reopen(self) -> None:
         self._is_closed = False
@@ -154,7 +159,7 @@ class HttpSession:
         timeout_s: float,
         connect_timeout_s: float,
         *,
-        after_wait: Callable[[], None] | None = None,
+        after_permit_wait: Callable[[], None] | None = None,
     ) -> T:
         """Send a request and return the result of ``handle_response``, all within ``timeout_s``.
 
@@ -190,10 +195,10 @@ class HttpSession:
                     if permit is not None and not permit.is_admitted:
                         await permit.wait()
                         self._check_open()
-                        if after_wait is not None:
-                            after_wait()
+                        if after_permit_wait is not None:
+                            after_permit_wait()
                     if endpoint.startswith("https:"):
-                        response = await self._send_with_tls(request, endpoint, progress)
+                        response = await self._send_with_cert_fallback(request, endpoint, progress)
                     else:
                         response = await self._transport.send(request, endpoint, None, progress)
                     needs_body_check = (
@@ -220,7 +225,7 @@ class HttpSession:
         if self._is_closed:
             raise RuntimeError("this client is closed")
 
-    async def _send_with_tls(
+    async def _send_with_cert_fallback(
         self, request: Request, endpoint: str, progress: SendProgress
     ) -> StreamingResponse:
         """Send a request over TLS, falling back to the previous certificate if the node rejects a new one.
@@ -279,9 +284,9 @@ async def _require_node_response(response: StreamingResponse) -> StreamingRespon
             async for chunk in response.chunks:
                 body += chunk
                 if len(body) > _MAX_SNIFFED_BYTES:
-                    raise NonNodeResponse(response.status)
+                    raise NonNodeResponseError(response.status)
     if _NODE_BODY_PATTERN.match(body) is None:
-        raise NonNodeResponse(response.status)
+        raise NonNodeResponseError(response.status)
 
     async def replay_body() -> AsyncGenerator[bytes]:
         yield body

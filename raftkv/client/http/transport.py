@@ -76,7 +76,7 @@ class IdleConnectionClosed(ConnectionClosed):
     """
 
 
-class NonNodeResponse(NoResponse):
+class NonNodeResponseError(NoResponse):
     """The response isn't from a node. If it is from a proxy, a node may have executed the request."""
 
     def __init__(self, status: int) -> None:

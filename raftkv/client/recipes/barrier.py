@@ -85,12 +85,12 @@ class _BarrierSnapshot(NamedTuple):
 
     state: _BarrierState
     # The revision of the state's key, or 0 if that key doesn't exist.
-    revision: int
-    live_leases: frozenset[int]
+    state_revision: int
+    live_lease_ids: frozenset[int]
 
     @property
     def has_dead_member(self) -> bool:
-        return not self.live_leases.issuperset(self.state.members)
+        return not self.live_lease_ids.issuperset(self.state.members)
 
 
 class AsyncBarrier:
@@ -267,7 +267,7 @@ class AsyncBarrier:
         state_item = items.pop(self._state_key, None)
         live_leases = frozenset(item.lease or 0 for item in items.values())
         if state_item is None:
-            return _BarrierSnapshot(_BarrierState(self.parties), revision=0, live_leases=live_leases)
+            return _BarrierSnapshot(_BarrierState(self.parties), state_revision=0, live_lease_ids=live_leases)
         return _BarrierSnapshot(_BarrierState.parse(state_item.value), state_item.mod_revision, live_leases)
 
     async def _compare_and_set_state(
@@ -276,7 +276,9 @@ class AsyncBarrier:
         """Write ``state``, or return False if another party has changed it since ``expected`` was read."""
         put = Put(self._state_key, json.dumps(asdict(state)), "application/json")
         result = await self._client.commit(
-            Txn(when=(ModRevision(self._state_key) == expected.revision,), then=(put, *extra_operations))
+            Txn(
+                when=(ModRevision(self._state_key) == expected.state_revision,), then=(put, *extra_operations)
+            )
         )
         return result.succeeded
 

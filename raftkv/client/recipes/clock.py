@@ -38,7 +38,7 @@ class ClusterClock:
         self._refreshed_at_s = -inf
         self._has_warned_of_skew = False
 
-    async def read(self, timeout: Duration | None = None) -> float:
+    async def refresh_and_read(self, timeout: Duration | None = None) -> float:
         """Return the current time, querying a node if ``REFRESH_INTERVAL_S`` has passed.
 
         During an outage, the time is extrapolated from the last response. If there has been no response yet,

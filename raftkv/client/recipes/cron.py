@@ -42,7 +42,7 @@ _ALIASES = {
 }
 
 
-class _Occurrences(NamedTuple):
+class _LocalTimeOccurrences(NamedTuple):
     """The instants at which a local time occurs. They are equal except at a DST transition."""
 
     first: int
@@ -125,11 +125,11 @@ class CronExpression:
                 return occurrences.last
         raise ValueError(f"the cron expression {self.expression!r} is never due")
 
-    def _find_occurrences(self, local_time: datetime) -> _Occurrences:
+    def _find_occurrences(self, local_time: datetime) -> _LocalTimeOccurrences:
         # ``fold`` selects the UTC offset from before (0) or after (1) a transition (PEP 495).
         first = local_time.replace(tzinfo=self._zone, fold=0).timestamp()
         last = local_time.replace(tzinfo=self._zone, fold=1).timestamp()
-        return _Occurrences(int(first), int(last))
+        return _LocalTimeOccurrences(int(first), int(last))
 
     def _find_dst_transition(self, before: int, after: int) -> int:
         """Return the first second after the DST transition that lies between two instants."""

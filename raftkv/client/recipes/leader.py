@@ -19,7 +19,7 @@ from raftkv.client.recipes.lifecycle import (
     ActivityStopped,
     ClientLifecycle,
     StoppableActivity,
-    parse_time_limit,
+    parse_time_limit_s,
 )
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.retry_state import RetryState, compute_backoff_s
@@ -28,8 +28,8 @@ from raftkv.errors import RaftkvError
 
 LeaderWork = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | None]]
 
-_RETRY_DELAY_S = 1.0
-_INITIAL_FAILURE_BACKOFF_S = 2 * _RETRY_DELAY_S
+_MIN_CAMPAIGN_DELAY_S = 1.0
+_INITIAL_FAILURE_BACKOFF_S = 2 * _MIN_CAMPAIGN_DELAY_S
 
 # A function that has run for this long resets the failure count, and with it the backoff.
 _HEALTHY_AFTER_S = 60.0
@@ -80,7 +80,7 @@ async def _run_campaign_loop(
                 failure = await work(leadership, retry_state)
                 if runtime.time() - started_at_s > _HEALTHY_AFTER_S or failure is None:
                     failure_count = 0
-                delay_s = _RETRY_DELAY_S
+                delay_s = _MIN_CAMPAIGN_DELAY_S
                 if isinstance(failure, ActivityStopped):
                     raise failure
                 if failure is not None:
@@ -92,7 +92,7 @@ async def _run_campaign_loop(
                 # The sleep below raises ``ActivityStopped``.
                 delay_s = 0.0
             else:
-                delay_s = max(_RETRY_DELAY_S, retry_state.backoff_or_raise(error))
+                delay_s = max(_MIN_CAMPAIGN_DELAY_S, retry_state.backoff_or_raise(error))
         await activity.sleep(delay_s)
 
 
@@ -111,7 +111,7 @@ async def run_as_leader(
     coroutine is cancelled, but a blocking function can only be signaled through the event.
     """
     runtime = lifecycle.runtime
-    time_limit_s = parse_time_limit(time_limit)
+    time_limit_s = parse_time_limit_s(time_limit)
 
     async def work(
         activity: StoppableActivity, leadership: AsyncLeadership, retry_state: RetryState
@@ -142,7 +142,7 @@ async def run_as_leader(
         await campaign_until_stopped(runtime, activity, leadership, partial(work, activity))
 
 
-def check_not_coroutine(result: object) -> None:
+def reject_coroutine_result(result: object) -> None:
     """Raise ``TypeError`` if a blocking function returned a coroutine, which would never be run."""
     if inspect.iscoroutine(result):
         result.close()

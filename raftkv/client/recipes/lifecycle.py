@@ -53,7 +53,7 @@ T = TypeVar("T")
 DEFAULT_GRACE_S = 25.0
 
 # When closing, the client waits this much longer than the grace period for an activity to finish.
-_EXIT_TIMEOUT_S = 5.0
+_EXTRA_WAIT_AFTER_GRACE_S = 5.0
 
 # How many activities one task may start after a stop. A pool thread may legitimately start several, but only
 # an infinite loop starts this many.
@@ -87,7 +87,7 @@ class ClientLifecycle:
         # For each task, how many activities it has started after a stop.
         self._starts_after_stop = Counter[object]()
         # During shutdown, limits how long cleanup requests, such as lease revocations, may take.
-        self.release_timeout = ReleaseTimeoutPolicy(runtime)
+        self.release_timeout_policy = ReleaseTimeoutPolicy(runtime)
         register_fork_listener(self)
 
     @contextmanager
@@ -102,9 +102,11 @@ class ClientLifecycle:
         Raises ``RuntimeError`` if the caller keeps starting activities after a stop.
         """
         if self._is_stop_requested(is_main_loop):
-            self._limit_starts_after_stop()
+            self._guard_against_restart_loop()
         grace_s = to_timeout_s(grace)
-        activity = StoppableActivity(self.runtime, self.release_timeout, inf if grace_s is None else grace_s)
+        activity = StoppableActivity(
+            self.runtime, self.release_timeout_policy, inf if grace_s is None else grace_s
+        )
         sigterm_context = self.stop_on_sigterm() if is_main_loop else nullcontext()
         self._activities[activity] = is_main_loop
         try:
@@ -124,7 +126,7 @@ class ClientLifecycle:
     def _is_stop_requested(self, is_main_loop: bool) -> bool:
         return self.is_stopping if is_main_loop else self._is_stopping_all
 
-    def _limit_starts_after_stop(self) -> None:
+    def _guard_against_restart_loop(self) -> None:
         """Count an activity that starts after a stop, and raise if the current task has started too many."""
         task = self.runtime.current_task()
         self._starts_after_stop[task] += 1
@@ -141,7 +143,8 @@ class ClientLifecycle:
         activity's user function is part of the work in progress, so it continues even after ``stop``.
         """
         in_user_function = any(
-            self.runtime.current_task() in activity.worker_tasks for activity in self._activities.copy()
+            self.runtime.current_task() in activity.user_function_tasks
+            for activity in self._activities.copy()
         )
         with suppress(StopAsyncIteration):
             if in_user_function:
@@ -175,7 +178,7 @@ class ClientLifecycle:
         for activity, is_main_loop in self._activities.copy().items():
             if is_main_loop:
                 activity.stop()
-        self.release_timeout.begin_shutdown()
+        self.release_timeout_policy.begin_shutdown()
 
     @property
     def has_running_activities(self) -> bool:
@@ -197,7 +200,9 @@ class ClientLifecycle:
         if without_limit:
             timeout_s = inf
         else:
-            timeout_s = max((activity.grace_s for activity in others), default=0.0) + _EXIT_TIMEOUT_S
+            timeout_s = (
+                max((activity.grace_s for activity in others), default=0.0) + _EXTRA_WAIT_AFTER_GRACE_S
+            )
         return await self._activity_ended.wait_until(
             lambda: not any(activity in self._activities for activity in others), timeout_s
         )
@@ -207,13 +212,13 @@ class ClientLifecycle:
         self.is_stopping = self._is_stopping_all = False
         self._activities = {}
         self._starts_after_stop.clear()
-        self.release_timeout = ReleaseTimeoutPolicy(self.runtime)
+        self.release_timeout_policy = ReleaseTimeoutPolicy(self.runtime)
 
     def after_fork(self) -> None:
         self._activities = {}
 
 
-class _MonitoredBlock:
+class _MonitoredWork:
     """The state of the uncancellable work in one ``StoppableActivity.monitor_deadline`` block.
 
     Two tasks race to call ``try_claim_outcome``: the working task when it leaves the block, and the
@@ -224,11 +229,11 @@ class _MonitoredBlock:
     def __init__(self, on_overdue: OverdueCallback | None, time_limit_s: float | None, now: float) -> None:
         self.on_overdue = on_overdue
         self.time_limit_s = inf if time_limit_s is None else time_limit_s
-        self.deadline = now + self.time_limit_s
+        self.time_limit_deadline = now + self.time_limit_s
         self.overdue_reason: OverdueReason | None = None
 
         # Set by the monitor task after the deadline, once any call to ``on_overdue`` has ended.
-        self.is_handled = False
+        self.is_monitoring_done = False
         self._outcome_claims_left = AtomicCounter(1)
 
     def try_claim_outcome(self) -> bool:
@@ -246,7 +251,7 @@ class StoppableActivity:
         self.is_stopping = False
         # Notified of every state change that a task of this activity may be waiting for.
         self.changed = Notifier(runtime)
-        self.worker_tasks: set[object] = set()
+        self.user_function_tasks: set[object] = set()
         self._owner_task = runtime.current_task()
         self._runtime = runtime
         self._release_timeout_policy = release_timeout_policy
@@ -259,8 +264,8 @@ class StoppableActivity:
         # example, with a time limit of 60 s and many short jobs, it wakes about once a minute, and then
         # sleeps until the latest job's deadline.
         self._monitor_task: Task[None] | None = None
-        self._latest_block: _MonitoredBlock | None = None
-        self._monitor_wakes_at = inf
+        self._latest_work: _MonitoredWork | None = None
+        self._monitor_wakes_at_s = inf
 
     def stop(self) -> None:
         """Stop accepting work, and start the grace period. This is non-blocking and idempotent."""
@@ -275,7 +280,7 @@ class StoppableActivity:
 
     def is_run_by(self, task: object) -> bool:
         """Return whether ``task`` runs this activity or its user function."""
-        return task == self._owner_task or task in self.worker_tasks
+        return task == self._owner_task or task in self.user_function_tasks
 
     def _start_grace_period(self) -> None:
         self._grace_deadline = self._runtime.time() + self.grace_s
@@ -335,15 +340,15 @@ class StoppableActivity:
 
         # Use a separate task, because a CancelledError from the function would otherwise be indistinguishable
         # from the cancellation of the activity.
-        task = runtime.spawn(_capture_error_or_exit(function))
+        task = runtime.spawn(_capture_error_or_system_exit(function))
         task.add_done_callback(self.changed.notify)
-        self.worker_tasks.add(task)
+        self.user_function_tasks.add(task)
         try:
             overdue_reason = await self._wait_done_or_overdue(task.done, time_limit_s)
         finally:
             if not task.done():
                 await runtime.cancel_and_wait(task)
-            self.worker_tasks.discard(task)
+            self.user_function_tasks.discard(task)
         error = None if task.cancelled() else task.result()
         if error is not None and not is_user_function_failure(error):
             raise error
@@ -355,62 +360,66 @@ class StoppableActivity:
     @asynccontextmanager
     async def monitor_deadline(
         self, on_overdue: OverdueCallback | None, time_limit_s: float | None = None
-    ) -> AsyncIterator[_MonitoredBlock]:
+    ) -> AsyncIterator[_MonitoredWork]:
         """Monitor work that can't be cancelled. An activity runs only one such ``with`` block at a time.
 
         If the work exceeds its time limit or the grace period, its ``overdue_reason`` is set, and
         ``on_overdue`` is called in another task. A normal exit from the block waits for that call.
         """
-        work = _MonitoredBlock(on_overdue, time_limit_s, self._runtime.time())
+        work = _MonitoredWork(on_overdue, time_limit_s, self._runtime.time())
         if on_overdue is not None or time_limit_s is not None:
             self._start_monitoring(work)
         working_task = self._runtime.current_task()
-        self.worker_tasks.add(working_task)
+        self.user_function_tasks.add(working_task)
         try:
             yield work
         finally:
-            self.worker_tasks.discard(working_task)
+            self.user_function_tasks.discard(working_task)
             finished_in_time = work.try_claim_outcome()
         if not finished_in_time:
-            await self.changed.wait_until(lambda: work.is_handled)
+            await self.changed.wait_until(lambda: work.is_monitoring_done)
 
-    def _start_monitoring(self, work: _MonitoredBlock) -> None:
+    def _start_monitoring(self, work: _MonitoredWork) -> None:
         # Publish the work before reading ``_monitor_wakes_at_s``. Then either the monitor sees the new work,
         # or this method sees the monitor's wake-up time.
-        self._latest_block = work
+        self._latest_work = work
         monitor = self._monitor_task
         if monitor is None or monitor.done() or not self._runtime.owns_task(monitor):
             self._monitor_task = self._runtime.spawn(self._run_monitor())
-        elif self._get_deadline(work) < self._monitor_wakes_at:
+        elif self._get_overdue_at_s(work) < self._monitor_wakes_at_s:
             self.changed.notify()
 
-    def _get_deadline(self, work: _MonitoredBlock | None) -> float:
+    def _get_overdue_at_s(self, work: _MonitoredWork | None) -> float:
         """Return when ``work`` becomes overdue, or ``inf`` if there is nothing to monitor."""
-        return inf if work is None or work.is_handled else min(work.deadline, self._grace_deadline)
+        return (
+            inf
+            if work is None or work.is_monitoring_done
+            else min(work.time_limit_deadline, self._grace_deadline)
+        )
 
     async def _run_monitor(self) -> None:
         """Repeatedly sleep until the latest work's deadline and check it, until the activity finishes."""
 
         def should_wake_early() -> bool:
-            return self._is_finished or self._get_deadline(self._latest_block) < self._monitor_wakes_at
+            return self._is_finished or self._get_overdue_at_s(self._latest_work) < self._monitor_wakes_at_s
 
         while not self._is_finished:
-            work = self._latest_block
-            self._monitor_wakes_at = self._get_deadline(work)
-            sleep_s = max(0.0, self._monitor_wakes_at - self._runtime.time())
+            work = self._latest_work
+            self._monitor_wakes_at_s = self._get_overdue_at_s(work)
+            sleep_s = max(0.0, self._monitor_wakes_at_s - self._runtime.time())
             woke_early = await self.changed.wait_until(should_wake_early, sleep_s)
             if work is not None and not woke_early:
-                await self._on_block_deadline(work)
+                await self._report_overdue_unless_finished(work)
 
-    async def _on_block_deadline(self, work: _MonitoredBlock) -> None:
+    async def _report_overdue_unless_finished(self, work: _MonitoredWork) -> None:
         try:
             if work.try_claim_outcome():
-                reason = self._make_overdue_error(work.deadline, work.time_limit_s)
+                reason = self._make_overdue_error(work.time_limit_deadline, work.time_limit_s)
                 work.overdue_reason = reason
                 if work.on_overdue is not None:
                     await work.on_overdue(reason)
         finally:
-            work.is_handled = True
+            work.is_monitoring_done = True
             self.changed.notify()
 
     async def _wait_done_or_overdue(
@@ -433,7 +442,7 @@ class StoppableActivity:
         return TimeLimitExceeded(f"the time limit of {time_limit_s:g} s is exceeded")
 
 
-def parse_time_limit(time_limit: Duration | None) -> float | None:
+def parse_time_limit_s(time_limit: Duration | None) -> float | None:
     """Convert a user's ``time_limit`` to seconds. Raises ``ValueError`` if it is zero or invalid."""
     if (limit_s := to_timeout_s(time_limit)) == 0:
         raise ValueError("time_limit must be above zero, or None for no limit")
@@ -454,7 +463,7 @@ def is_user_function_failure(error: BaseException) -> bool:
     return isinstance(error, (Exception, cancelled_type, timeout_type))
 
 
-async def _capture_error_or_exit(function: Callable[[], Awaitable[object]]) -> BaseException | None:
+async def _capture_error_or_system_exit(function: Callable[[], Awaitable[object]]) -> BaseException | None:
     """Run ``function`` like ``_capture_error``, but also return ``SystemExit`` instead of raising it.
 
     If raised in a task, ``SystemExit`` would stop the event loop immediately, and the activity would only see

@@ -21,9 +21,9 @@ from types import TracebackType
 from typing import Self
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, run_unless_lease_lost
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClientProtocol, run_unless_lease_lost
 from raftkv.client.calls.locks import build_proclaim_request, poll_until_acquired
-from raftkv.client.encoding import Data, build_path, decode_field, encode_field, encode_value
+from raftkv.client.encoding import Data, build_path, decode_bytes_field, encode_bytes_field, encode_value
 from raftkv.client.errors import LockLost
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.operations import Compare
@@ -43,7 +43,7 @@ class BaseLock:
     def __init__(
         self,
         executor: RequestExecutor,
-        lease_client: LeaseClient,
+        lease_client: LeaseClientProtocol,
         spare_pool: SpareLeasePool,
         name: str,
         *,
@@ -63,7 +63,7 @@ class BaseLock:
         self._lease_client = lease_client
         # Using a spare lease appends a random suffix to the entry's value. A value that the user supplied
         # must stay unchanged, so such a lock uses no spare leases.
-        self._spare_leases = spare_pool if value is None else None
+        self._spare_pool = spare_pool if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
         # None stands for the default value, ``describe_process()``.
@@ -209,8 +209,8 @@ class BaseLock:
     ) -> int:
         """Acquire the lock with a spare lease (see ``spare_leases``) if possible, or else a new lease."""
         spare = None
-        if self._spare_leases is not None:
-            spare = self._spare_leases.pop_usable(self.name, to_seconds(self._ttl))
+        if self._spare_pool is not None:
+            spare = self._spare_pool.pop_usable(self.name, to_seconds(self._ttl))
         if spare is not None:
             started_at_s = self._executor.runtime.time()
             try:
@@ -233,7 +233,7 @@ class BaseLock:
     ) -> int:
         """Queue for the lock with ``spare``, or with a new lease if it is None. Return the fencing token."""
         lease = self._kept_lease = LockLease(
-            self._executor, self._lease_client, self._spare_leases, self.name, self._ttl, spare=spare
+            self._executor, self._lease_client, self._spare_pool, self.name, self._ttl, spare=spare
         )
         try:
             await lease.start(timeout=timeout)
@@ -245,7 +245,7 @@ class BaseLock:
                 # random suffix identifies which process created the entry.
                 value += f" ({secrets.token_hex(6)})".encode()
             path = build_path(self._resource_path, self.name)
-            fields = {**encode_field("value", value), **self._sharing_fields}
+            fields = {**encode_bytes_field("value", value), **self._sharing_fields}
             entry = await run_unless_lease_lost(
                 lease,
                 lambda: poll_until_acquired(
@@ -254,10 +254,13 @@ class BaseLock:
             )
             if entry is None:
                 raise LockLost(f"the place in the queue for {self} was lost: {lease.why_lost}")
-            if spare is not None and decode_field(entry, "value") != value:
+            if spare is not None and decode_bytes_field(entry, "value") != value:
                 lease.is_held_by_clone = True
                 raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
-            self._entry_key, self._fencing_token = decode_field(entry, "key"), int(entry["fencing_token"])
+            self._entry_key, self._fencing_token = (
+                decode_bytes_field(entry, "key"),
+                int(entry["fencing_token"]),
+            )
             # Let renewals detect if someone else releases the lock.
             lease.track_lock(self._fencing_token)
         except BaseException:
@@ -285,7 +288,7 @@ class BaseLock:
         if not runtime.has_threads:
             cancel_scope = self._cancel_scope = runtime.timeout(None)
             cancel_trigger = await cancel_scope.__aenter__()
-            runtime.spawn(self._cancel_if_lost(cancel_scope, cancel_trigger))
+            runtime.spawn(self._cancel_block_when_lost(cancel_scope, cancel_trigger))
         return self
 
     async def __aexit__(
@@ -308,7 +311,7 @@ class BaseLock:
         if was_lost and not has_block_failed:
             raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
-    async def _cancel_if_lost(
+    async def _cancel_block_when_lost(
         self, cancel_scope: AbstractAsyncContextManager[Timeout], cancel_trigger: Timeout
     ) -> None:
         await self.wait_lost()

@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from raftkv.base.durations import Duration
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient, start_lease_and_stop_on_error
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClientProtocol, start_lease_and_stop_on_error
 from raftkv.client.encoding import Key, build_path
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.logs import logger
@@ -38,7 +38,7 @@ def build_register_request(service: Key, document: Mapping[str, Any]) -> Request
     return build_json_request("POST", build_path(SERVICES_PATH, service), document)
 
 
-class AsyncInstanceEntry:
+class InstanceRegistrar:
     """Creates an instance's entry in a service's list of instances, and recreates it if necessary.
 
     An entry goes *missing* if someone removes it, or replaces it by registering the same id. It is then
@@ -51,7 +51,7 @@ class AsyncInstanceEntry:
     def __init__(self, executor: RequestExecutor, service: str) -> None:
         self._executor = executor
         self._service = service
-        self.is_missing = False
+        self.is_entry_missing = False
 
     async def register(
         self, lease: AsyncKeptLease, instance: Mapping[str, Any], timeout: Duration | None = None
@@ -61,7 +61,7 @@ class AsyncInstanceEntry:
         The lease must be started, and must not be used for any other instance or lock.
         """
         document = {**instance, "lease": lease.id}
-        if self.is_missing:
+        if self.is_entry_missing:
             await self._register_if_id_free(document, timeout)
         else:
             await self._executor.call(build_register_request(self._service, document), timeout)
@@ -83,15 +83,15 @@ class AsyncInstanceEntry:
         if renewal.fencing_tokens is None:
             return
         if renewal.fencing_tokens:
-            self.is_missing = False
+            self.is_entry_missing = False
             retry_state.record_success()
             return
-        if not self.is_missing:
+        if not self.is_entry_missing:
             logger.warning(
                 "Registering %s again once its id is free: it was removed or replaced",
                 retry_state.description,
             )
-            self.is_missing = True
+            self.is_entry_missing = True
         try:
             # Limit the request to a third of the TTL, to leave time for the next renewal, which tries again.
             await self._register_if_id_free(document, timeout=renewal.ttl_s / 3)
@@ -108,7 +108,7 @@ class AsyncInstanceEntry:
             await self._executor.call(
                 build_register_request(self._service, {**document, "if_absent": True}), timeout
             )
-            self.is_missing = False
+            self.is_entry_missing = False
 
 
 class AsyncRegistration(BackgroundService):
@@ -121,7 +121,7 @@ class AsyncRegistration(BackgroundService):
     def __init__(
         self,
         executor: RequestExecutor,
-        lease_client: LeaseClient,
+        lease_client: LeaseClientProtocol,
         service: str,
         address: str,
         *,
@@ -137,7 +137,7 @@ class AsyncRegistration(BackgroundService):
         self._executor = executor
         self._lease_client = lease_client
         self._ttl = ttl
-        self._entry = AsyncInstanceEntry(executor, service)
+        self._registrar = InstanceRegistrar(executor, service)
         self._kept_lease: AsyncKeptLease | None = None
 
     @cached_property
@@ -149,7 +149,7 @@ class AsyncRegistration(BackgroundService):
     def listed(self) -> bool:
         """Whether the instance is registered, as far as this process can know."""
         lease = self._kept_lease
-        return lease is not None and not lease.lost and not self._entry.is_missing
+        return lease is not None and not lease.lost and not self._registrar.is_entry_missing
 
     async def start(self, *, timeout: Duration | None = None) -> None:
         """Register the instance and keep it registered. Entering its block calls this.
@@ -161,7 +161,7 @@ class AsyncRegistration(BackgroundService):
             WorkBudgetExceeded: The service has too many instances, or too much data.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        self._entry = AsyncInstanceEntry(self._executor, self.service)
+        self._registrar = InstanceRegistrar(self._executor, self.service)
         await self._register_with_new_lease(timeout)
         self._task = self._runtime.spawn(self._maintain_registration())
 
@@ -183,7 +183,7 @@ class AsyncRegistration(BackgroundService):
         lease = AsyncKeptLease(self._runtime, self._lease_client, self._ttl, key=self.service)
         async with start_lease_and_stop_on_error(lease, timeout):
             instance = {"id": self.id, "address": self.address, "meta": self.meta}
-            await self._entry.register(lease, instance, timeout)
+            await self._registrar.register(lease, instance, timeout)
         self._kept_lease = lease
 
     async def _maintain_registration(self) -> None:

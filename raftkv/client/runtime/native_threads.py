@@ -33,7 +33,7 @@ _EXIT_TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.001
 
 
-class TaskOwner(Protocol):
+class StoppableRuntime(Protocol):
     """The ``ThreadRuntime`` methods that the exit handler uses."""
 
     def interrupt_tasks(self) -> None: ...
@@ -41,7 +41,7 @@ class TaskOwner(Protocol):
     def join(self) -> None: ...
 
 
-_runtimes: WeakSet[TaskOwner] = WeakSet()
+_runtimes: WeakSet[StoppableRuntime] = WeakSet()
 
 # The work queues of the threads that were told to exit, but haven't destroyed their event loops yet.
 _exiting_thread_queues: set[object] = set()
@@ -168,7 +168,7 @@ def poll_until(condition: Callable[[], bool], deadline: float) -> None:
         time.sleep(_POLL_INTERVAL_S)
 
 
-def register_exit_cleanup(runtime: TaskOwner) -> None:
+def register_runtime_for_exit_cleanup(runtime: StoppableRuntime) -> None:
     """Have the tasks of ``runtime`` stopped at exit under gevent. Only a weak reference is kept."""
     _runtimes.add(runtime)
 

@@ -29,7 +29,7 @@ from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_
 
 MAX_THREADS_PER_POOL = 16
 
-_OVERDUE_POOL = object()
+_OVERDUE_POOL_KEY = object()
 
 # Scans are rate-limited, because there may be thousands of tasks.
 _MIN_SCAN_INTERVAL_S = 0.01
@@ -43,15 +43,15 @@ class PeriodicTask(Protocol):
 class _ScheduledStep(NamedTuple):
     """When and in which pool a task's next step runs. Times are ``time_since_boot_s`` values."""
 
-    due_at: float
-    overdue_at: float
+    due_at_s: float
+    overdue_at_s: float
     pool_key: Hashable
 
 
 def _get_urgency_key(scheduled: tuple[PeriodicTask, _ScheduledStep]) -> tuple[float, float]:
     """Return a sort key that is smallest for the most urgent step."""
     _, step = scheduled
-    return step.overdue_at, step.due_at
+    return step.overdue_at_s, step.due_at_s
 
 
 class PeriodicScheduler:
@@ -69,7 +69,7 @@ class PeriodicScheduler:
         # Tokens of the timer threads. A race may start a second timer thread, which is harmless.
         self._timer_thread_tokens: set[object] = set()
         # When the timer thread will next scan the tasks, and whether a step was added that is due earlier.
-        self._next_scan_at = inf
+        self._next_scan_at_s = inf
         self._is_early_scan_needed = False
         self._scan_notifier = Notifier(runtime)
 
@@ -83,7 +83,7 @@ class PeriodicScheduler:
         now_s = time_since_boot_s()
         step = _ScheduledStep(now_s + delay.delay_s, now_s + delay.max_delay_s, delay.pool_key)
         self._next_steps[task] = step
-        if step.due_at < self._next_scan_at:
+        if step.due_at_s < self._next_scan_at_s:
             self._is_early_scan_needed = True
             self._scan_notifier.notify()
         if not self._timer_thread_tokens:
@@ -119,23 +119,23 @@ class PeriodicScheduler:
         await self._runtime.sleep(_MIN_SCAN_INTERVAL_S)
         # Until the next scan time is known, make every ``add`` request an early scan, so that no step is
         # missed.
-        self._next_scan_at, self._is_early_scan_needed = inf, False
+        self._next_scan_at_s, self._is_early_scan_needed = inf, False
         now_s = time_since_boot_s()
 
         # Cap the wait, because timers don't advance during a system suspend.
         latest_scan_at_s = now_s + SUSPEND_CHECK_INTERVAL_S
-        due_times = [step.due_at for step in self._next_steps.copy().values()]
+        due_times = [step.due_at_s for step in self._next_steps.copy().values()]
         scan_at_s = min([latest_scan_at_s, *due_times])
-        self._next_scan_at = scan_at_s
+        self._next_scan_at_s = scan_at_s
         await self._scan_notifier.wait_until(lambda: self._is_early_scan_needed, max(0.0, scan_at_s - now_s))
 
     def _dispatch_due_tasks(self) -> None:
         """Rebuild ``_due_by_pool``, and start a worker thread for each due step, up to each pool's limit."""
         now_s = time_since_boot_s()
-        due_tasks = [(task, step) for task, step in self._next_steps.copy().items() if step.due_at <= now_s]
+        due_tasks = [(task, step) for task, step in self._next_steps.copy().items() if step.due_at_s <= now_s]
         due_by_pool = defaultdict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]](list)
         for task, step in sorted(due_tasks, key=_get_urgency_key, reverse=True):
-            pool_key = _OVERDUE_POOL if step.overdue_at <= now_s else step.pool_key
+            pool_key = _OVERDUE_POOL_KEY if step.overdue_at_s <= now_s else step.pool_key
             due_by_pool[pool_key].append((task, step))
         self._due_by_pool = dict(due_by_pool)
         worker_counts = Counter(self._pool_by_worker.copy().values())

@@ -26,26 +26,29 @@ class ReleaseTimeoutPolicy:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._is_stopping = False
+        self._is_shutting_down = False
         # An ordered set, with one callback per active ``timeout_on_shutdown`` block.
         self._start_timeout_callbacks: dict[Callable[[], object], None] = {}
         # Both are ``-inf`` until a request fails during shutdown.
-        self._shared_timeout_started_at = -inf
-        self._last_failure_at = -inf
+        self._shared_timeout_started_at_s = -inf
+        self._last_failure_at_s = -inf
 
     def begin_shutdown(self) -> None:
         """Apply the timeout to in-flight and future requests. Safe in any thread or signal handler."""
-        self._is_stopping = True
+        self._is_shutting_down = True
         for callback in self._start_timeout_callbacks.copy():
             callback()
 
     @property
     def _is_cleanup_failing(self) -> bool:
-        return self._runtime.time() < self._last_failure_at + _CLEANUP_WINDOW_S
+        return self._runtime.time() < self._last_failure_at_s + _CLEANUP_WINDOW_S
 
     def _record_failure(self, timeout_started_at_s: float) -> None:
         """Make the cleanup's next request continue the failed request's timeout."""
-        self._shared_timeout_started_at, self._last_failure_at = timeout_started_at_s, self._runtime.time()
+        self._shared_timeout_started_at_s, self._last_failure_at_s = (
+            timeout_started_at_s,
+            self._runtime.time(),
+        )
 
     @asynccontextmanager
     async def timeout_on_shutdown(
@@ -67,18 +70,20 @@ class ReleaseTimeoutPolicy:
         def start_timeout() -> None:
             nonlocal timeout_started_at_s
             if is_block_active and timeout_started_at_s == inf:
-                timeout_started_at_s = self._shared_timeout_started_at if self._is_cleanup_failing else now()
+                timeout_started_at_s = (
+                    self._shared_timeout_started_at_s if self._is_cleanup_failing else now()
+                )
                 timeout.reschedule(max(timeout_started_at_s + RELEASE_TIMEOUT_S, not_before()))
 
         if self._is_cleanup_failing:
-            shared_deadline = max(self._shared_timeout_started_at + RELEASE_TIMEOUT_S, not_before())
+            shared_deadline = max(self._shared_timeout_started_at_s + RELEASE_TIMEOUT_S, not_before())
             if shared_deadline <= now():
                 raise Unreachable(_NO_RESPONSE_DETAIL)
         start_timeout_threadsafe = self._runtime.make_threadsafe(start_timeout)
         try:
             async with self._runtime.timeout(None) as timeout:
                 self._start_timeout_callbacks[start_timeout_threadsafe] = None
-                if self._is_stopping:
+                if self._is_shutting_down:
                     start_timeout()
                 yield
         except TimeoutError:

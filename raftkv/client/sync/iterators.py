@@ -46,7 +46,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             self._fetch_task = None
             if task.cancelled():
                 raise StopAsyncIteration
-            return self._deliver_item(task)
+            return self._get_item_and_mark_delivered(task)
 
         return self._runner.iterate(self._runner.lifecycle.repeat_until_stopped(next_item_or_stop))
 
@@ -100,9 +100,9 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             raise RuntimeError(
                 CLIENT_CLOSED_MESSAGE if self._runner.runtime.is_closed else "this iterator was closed"
             )
-        return self._deliver_item(task)
+        return self._get_item_and_mark_delivered(task)
 
-    def _deliver_item(self, task: Task[T]) -> T:
+    def _get_item_and_mark_delivered(self, task: Task[T]) -> T:
         """Return the fetched item. It counts as delivered only now, although it may have arrived long ago."""
         item = task.result()
         self._on_delivery(item)

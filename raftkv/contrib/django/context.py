@@ -8,18 +8,18 @@ import django
 from django.core.cache import caches
 
 # These registries store their backends in context variables. Database connections are thread-local instead.
-_HANDLERS: list[Any] = [caches]
+_BACKEND_REGISTRIES: list[Any] = [caches]
 if django.VERSION >= (6,):
     from django.tasks import task_backends
 
-    _HANDLERS.append(task_backends)
+    _BACKEND_REGISTRIES.append(task_backends)
 
 
 def copy_task_context() -> Context:
     """Copy this thread's context for one task or scheduled run. All copies share the thread's connections."""
     # Create the backends before copying. A backend created inside the copy would be discarded with it, so
     # every task would reconnect.
-    for registry in _HANDLERS:
+    for registry in _BACKEND_REGISTRIES:
         for alias in registry:
             # A misconfigured backend must only fail the tasks that use it.
             with suppress(Exception):

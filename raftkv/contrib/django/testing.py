@@ -31,13 +31,13 @@ def _run_cleanup_watchdog(cluster: LocalCluster) -> Iterator[None]:
             watchdog.kill()
 
 
-def _init_worker(*args: Any, **kwargs: Any) -> None:
+def _init_worker_with_own_namespace(*args: Any, **kwargs: Any) -> None:
     os.environ[TEST_WORKER_VARIABLE] = str(os.getpid())
     ParallelTestSuite.init_worker(*args, **kwargs)
 
 
-class _ParallelSuite(ParallelTestSuite):
-    init_worker = _init_worker
+class _NamespacedParallelSuite(ParallelTestSuite):
+    init_worker = _init_worker_with_own_namespace
 
 
 class TestRunner(DiscoverRunner):
@@ -47,7 +47,7 @@ class TestRunner(DiscoverRunner):
     without the ``server`` extra, setup raises ``RuntimeError`` with the node's log, and no test runs.
     """
 
-    parallel_test_suite = _ParallelSuite
+    parallel_test_suite = _NamespacedParallelSuite
 
     def setup_test_environment(self, **kwargs: Any) -> None:
         with ExitStack() as stack:

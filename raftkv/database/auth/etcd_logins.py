@@ -22,7 +22,7 @@ from raftkv.state_machine.commands.etcd import EtcdLogin
 from raftkv.state_machine.engine.machine import KvMachine
 
 ETCD_LOGIN_PREFIX = "login."
-MAX_IDLE_MS = 3_600_000
+MAX_TOKEN_IDLE_MS = 3_600_000
 
 # Logins within this period share a token. Keep it short, because a client whose token is missing on some node
 # can only recover by getting a new token.
@@ -73,10 +73,10 @@ class EtcdTokenProvider:
         logins = self._machine.etcd.logins
         digest = _hash_secret(token)
         login = logins.get(digest)
-        now_ms, _ = self._executor.service.cluster_time()
-        if login is None or now_ms - login.last_used_ms > MAX_IDLE_MS:
+        now_ms, _ = self._executor.node_interface.cluster_time()
+        if login is None or now_ms - login.last_used_at_ms > MAX_TOKEN_IDLE_MS:
             return False
-        login.last_used_ms = max(login.last_used_ms, now_ms)
+        login.last_used_at_ms = max(login.last_used_at_ms, now_ms)
         logins.move_to_end(digest)
         return True
 

@@ -37,10 +37,10 @@ _MAX_PENDING_CHECKS = 100
 
 # Per-address limits on pending checks, and on logins that share another login's check.
 _MAX_PENDING_CHECKS_PER_ADDRESS = 50
-_MAX_SHARING_PER_ADDRESS = 1_000
+_MAX_SHARED_LOGINS_PER_ADDRESS = 1_000
 
 # Limits on failed logins within ``_FAILURE_WINDOW_S``.
-_MAX_FAILURES = 10
+_MAX_FAILURES_PER_SOURCE = 10
 _MAX_FAILURES_PER_ADDRESS = 100
 _FAILURE_WINDOW_S = 60.0
 
@@ -54,7 +54,7 @@ LoginSource = tuple[str, str]
 _ANY_USER = "\0"
 
 
-class _LoginAttempt(NamedTuple):
+class _PasswordCheckKey(NamedTuple):
     """The inputs of a password check. Concurrent logins with equal inputs share one check."""
 
     user: str
@@ -65,10 +65,10 @@ class _LoginAttempt(NamedTuple):
 class _FailureWindow(NamedTuple):
     failure_count: int
     # The event loop time at which the failures stop counting.
-    end_s: float
+    ends_at_s: float
 
 
-_NO_FAILURES = _FailureWindow(failure_count=0, end_s=0.0)
+_NO_FAILURES = _FailureWindow(failure_count=0, ends_at_s=0.0)
 
 
 def hash_password(password: str) -> str:
@@ -144,12 +144,12 @@ class PasswordVerifier:
 
     def __init__(self) -> None:
         self._hashing_lock = asyncio.Lock()
-        self._pending_checks: dict[_LoginAttempt, asyncio.Task[bool]] = {}
+        self._pending_checks: dict[_PasswordCheckKey, asyncio.Task[bool]] = {}
         # The number of checks in progress per source. Each address's total is under ``_ANY_USER``.
         self._pending_count_by_source = Counter[LoginSource]()
         # The number of logins that are waiting for another login's check, per address.
         self._shared_logins_by_address = Counter[str]()
-        self._failures: dict[LoginSource, _FailureWindow] = {}
+        self._failure_windows: dict[LoginSource, _FailureWindow] = {}
 
     def check_rate_limit(self, source: LoginSource) -> None:
         """Raise ``TooManyLogins`` if ``source`` may not try a password now.
@@ -157,15 +157,15 @@ class PasswordVerifier:
         NB: call this even for a password that is known to be correct. Otherwise the error itself would reveal
         that a guess was wrong, and an attacker could guess at an unlimited rate.
         """
-        if not (self._failures or self._pending_checks):
+        if not (self._failure_windows or self._pending_checks):
             return
         self._check_lockout(source)
         address, _ = source
         # Each pending check may fail, so the limit on a source's failures also limits its pending checks.
         if (
-            self._pending_count_by_source[source] >= _MAX_FAILURES
+            self._pending_count_by_source[source] >= _MAX_FAILURES_PER_SOURCE
             or self._pending_count_by_source[address, _ANY_USER] >= _MAX_PENDING_CHECKS_PER_ADDRESS
-            or self._shared_logins_by_address[address] >= _MAX_SHARING_PER_ADDRESS
+            or self._shared_logins_by_address[address] >= _MAX_SHARED_LOGINS_PER_ADDRESS
         ):
             raise _make_too_many_logins_error()
 
@@ -173,7 +173,7 @@ class PasswordVerifier:
         """Return whether ``password`` matches ``stored_hash``. Raises ``TooManyLogins``."""
         self.check_rate_limit(source)
         address, user = source
-        check_key = _LoginAttempt(user, password, stored_hash)
+        check_key = _PasswordCheckKey(user, password, stored_hash)
         task = self._pending_checks.get(check_key)
         if task is not None:
             self._shared_logins_by_address[address] += 1
@@ -190,25 +190,25 @@ class PasswordVerifier:
 
         # Shield the task: cancelling the request doesn't stop the thread, so the attempt must still count.
         task = self._pending_checks[check_key] = asyncio.create_task(
-            self._verify_in_thread(source, password, stored_hash)
+            self._verify_and_record_outcome(source, password, stored_hash)
         )
         task.add_done_callback(partial(self._on_check_done, check_key))
         return await asyncio.shield(task)
 
-    def _on_check_done(self, check_key: _LoginAttempt, task: asyncio.Task[bool]) -> None:
+    def _on_check_done(self, check_key: _PasswordCheckKey, task: asyncio.Task[bool]) -> None:
         del self._pending_checks[check_key]
         if not task.cancelled():
             # Mark the exception as retrieved, because no request may be awaiting the task anymore.
             task.exception()
 
-    async def _verify_in_thread(self, source: LoginSource, password: str, stored_hash: str) -> bool:
+    async def _verify_and_record_outcome(self, source: LoginSource, password: str, stored_hash: str) -> bool:
         try:
             async with self._hashing_lock:
                 # Check again, because other attempts may have failed during the wait for the lock.
                 self._check_lockout(source)
                 is_correct = await asyncio.to_thread(verify_password, password, stored_hash)
             if is_correct:
-                self._failures.pop(source, None)
+                self._failure_windows.pop(source, None)
             else:
                 self._record_failed_login(source)
         finally:
@@ -223,10 +223,10 @@ class PasswordVerifier:
     def _check_lockout(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
         for key, limit in (
-            (source, _MAX_FAILURES),
+            (source, _MAX_FAILURES_PER_SOURCE),
             (_make_per_address_key(source), _MAX_FAILURES_PER_ADDRESS),
         ):
-            failures, window_ends_at_s = self._failures.get(key, _NO_FAILURES)
+            failures, window_ends_at_s = self._failure_windows.get(key, _NO_FAILURES)
             if failures >= limit and now_s < window_ends_at_s:
                 raise TooManyLogins(
                     f"{failures} logins have failed from this address: wait, then try again",
@@ -235,14 +235,14 @@ class PasswordVerifier:
 
     def _increment_failures(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
-        failures, window_ends_at_s = self._failures.pop(source, _NO_FAILURES)
+        failures, window_ends_at_s = self._failure_windows.pop(source, _NO_FAILURES)
         if now_s >= window_ends_at_s:
             failures = 0
             window_ends_at_s = now_s + _FAILURE_WINDOW_S
         # Evict the sources whose last failure is oldest.
-        while len(self._failures) >= _MAX_TRACKED_SOURCES:
-            del self._failures[next(iter(self._failures))]
-        self._failures[source] = _FailureWindow(failures + 1, window_ends_at_s)
+        while len(self._failure_windows) >= _MAX_TRACKED_SOURCES:
+            del self._failure_windows[next(iter(self._failure_windows))]
+        self._failure_windows[source] = _FailureWindow(failures + 1, window_ends_at_s)
 
 
 def _make_per_address_key(source: LoginSource) -> LoginSource:

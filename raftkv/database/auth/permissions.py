@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from raftkv.errors import BadRequest
 from raftkv.state_machine.commands.base import KeylessCommandError
-from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.store.locks import to_ordinary_key_range
 from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
 from raftkv.state_machine.store.store import prefix_end
@@ -194,7 +194,7 @@ class RequiredPermission(NamedTuple):
 ADMIN_REQUIRED = RequiredPermission(Action.ADMIN)
 
 
-def iter_required_permissions(command: UserCommand) -> Iterator[RequiredPermission]:
+def iter_required_permissions(command: RequestCommand) -> Iterator[RequiredPermission]:
     """Yield the permissions that ``command`` needs, or ``ADMIN_REQUIRED`` if it doesn't operate on keys."""
     try:
         for start, end, reads, writes, lease in command.spans():

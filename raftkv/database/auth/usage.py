@@ -47,7 +47,7 @@ class UsageLimiter:
         self.limits = UserLimits()
         self._connections: set[Hashable] = set()
         self._watch_count = 0
-        self._streams: dict[Hashable, set[Hashable]] = {}
+        self._open_streams_by_kind: dict[Hashable, set[Hashable]] = {}
         # A token bucket for the request rate. It holds at most one second's worth of requests.
         self._bucket_tokens = 0.0
         # When the bucket was last refilled. The initial value makes the first request fill it.
@@ -85,16 +85,16 @@ class UsageLimiter:
         finally:
             self._watch_count -= 1
 
-    def try_open_stream(self, kind: Hashable, stream: Hashable) -> bool:
+    def try_register_stream(self, kind: Hashable, stream: Hashable) -> bool:
         """Register a streaming call of etcd's API, or return False if the user has too many.
 
         The stream counts until ``unregister_stream``. Each ``kind`` is limited separately.
         """
-        streams = self._streams.setdefault(kind, set())
+        streams = self._open_streams_by_kind.setdefault(kind, set())
         if self.limits.watches and len(streams) >= self.limits.watches + _SPARE_STREAMS:
             return False
         streams.add(stream)
         return True
 
-    def close_stream(self, kind: Hashable, stream: Hashable) -> None:
-        self._streams.get(kind, set()).discard(stream)
+    def unregister_stream(self, kind: Hashable, stream: Hashable) -> None:
+        self._open_streams_by_kind.get(kind, set()).discard(stream)

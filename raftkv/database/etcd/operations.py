@@ -17,7 +17,7 @@ from raftkv.database.executor import CommandExecutor
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, TimeSlicer
 from raftkv.database.listing import RangeView
 from raftkv.errors import CrossShard, RevisionCompacted
-from raftkv.state_machine.commands.commands import Etcd, UserCommand
+from raftkv.state_machine.commands.commands import Etcd, RequestCommand
 from raftkv.state_machine.commands.compare import row_satisfies
 from raftkv.state_machine.commands.etcd import (
     EtcdAlarm,
@@ -58,9 +58,9 @@ class AuthorizedKeyspace(Protocol):
 
     def open_range(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
 
-    def authorize(self, command: UserCommand) -> None: ...
+    def authorize(self, command: RequestCommand) -> None: ...
 
-    async def execute(self, command: UserCommand, *, deadline: float, adds_bytes: int = 0) -> Any: ...
+    async def execute(self, command: RequestCommand, *, deadline: float, adds_bytes: int = 0) -> Any: ...
 
 
 class UnrestrictedExecutor(CommandExecutor, Protocol):
@@ -74,11 +74,11 @@ class EtcdOperations:
     """etcd's operations for one user, whose permissions ``keyspace`` checks."""
 
     def __init__(
-        self, keyspace: AuthorizedKeyspace, unrestricted: UnrestrictedExecutor, machine: KvMachine
+        self, keyspace: AuthorizedKeyspace, unrestricted_executor: UnrestrictedExecutor, machine: KvMachine
     ) -> None:
         self._keyspace = keyspace
         self._session = keyspace.session
-        self._unrestricted_executor = unrestricted
+        self._unrestricted_executor = unrestricted_executor
         self._machine = machine
 
     def with_keyspace(self, keyspace: AuthorizedKeyspace) -> EtcdOperations:
@@ -108,7 +108,7 @@ class EtcdOperations:
 
     async def catch_up(self, deadline: float) -> None:
         """Wait until this node has caught up. Raises ``CrossShard`` if the store turns out to be sharded."""
-        await self._unrestricted_executor.service.read_barrier(deadline)
+        await self._unrestricted_executor.node_interface.read_barrier(deadline)
         if self._machine.shards is not None:
             raise CrossShard(SHARDED_STORE_MESSAGE)
 
@@ -281,7 +281,7 @@ class EtcdOperations:
         if len(leases) > _MAX_SORTED_LEASES:
             return await TimeSlicer().collect(lease for lease, _ in leases.iter_snapshot())
         expiries = await TimeSlicer().collect(
-            (record.expires_ms, lease) for lease, record in leases.iter_snapshot()
+            (record.expires_at_ms, lease) for lease, record in leases.iter_snapshot()
         )
         return [lease for _, lease in sorted(expiries)]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer
+from raftkv.database.large_requests import LARGE_PAYLOAD_BYTES, TimeSlicer
 from raftkv.errors import RaftkvError
 from raftkv.state_machine.engine.etcd.ranges import RowPage
 from raftkv.state_machine.store.store import Store
@@ -21,10 +21,10 @@ _REFERENCE_BYTES = 16
 
 # Approximate amount of a large response that is encoded but not yet read by the client at any time.
 _SEND_BUFFER_BYTES = 2 << 20
-_RECOUNT_S = 1.0
+_MIN_RECOUNT_INTERVAL_S = 1.0
 
 # About ten times the cost of recounting a page.
-_RECOUNT_S_PER_PAGE = 0.002
+_RECOUNT_INTERVAL_PER_PAGE_S = 0.002
 
 
 class RowMemoryTracker:
@@ -35,7 +35,7 @@ class RowMemoryTracker:
 
     For example, take a response with 100,000 rows of 1 KiB:
 
-    - Roughly the first 256 rows (``LARGE_BYTES``) are encoded, and thus copied, immediately. They are charged
+    - Roughly the first 256 rows (``LARGE_PAYLOAD_BYTES``) are encoded, and thus copied, immediately. They are charged
       in full.
     - The other rows are shared with the store or the in-memory history, so each is charged as a 16-byte
       reference.
@@ -55,7 +55,10 @@ class RowMemoryTracker:
     )
 
     def __init__(
-        self, reserve: Callable[[int], None], charge: ChargeMemory, abort: Callable[[RaftkvError], None]
+        self,
+        reserve_total_bytes: Callable[[int], None],
+        charge_additional: ChargeMemory,
+        abort_request: Callable[[RaftkvError], None],
     ) -> None:
         """Create a tracker.
 
@@ -64,9 +67,9 @@ class RowMemoryTracker:
             charge_additional: Called with the additional items and bytes that the response actually holds.
             abort_request: Called when ``charge_additional`` raises during a background recount.
         """
-        self.reserve_total_bytes = reserve
-        self._charge_additional = charge
-        self._abort_request = abort
+        self.reserve_total_bytes = reserve_total_bytes
+        self._charge_additional = charge_additional
+        self._abort_request = abort_request
         self._copied_bytes = 0
         # Size of the referenced rows that are no longer shared with the store.
         self._unshared_bytes = 0
@@ -77,7 +80,7 @@ class RowMemoryTracker:
     @property
     def can_copy_rows(self) -> bool:
         """Whether the response is still small enough for further rows to be copied instead of referenced."""
-        return self._copied_bytes <= LARGE_BYTES
+        return self._copied_bytes <= LARGE_PAYLOAD_BYTES
 
     def reserve_for_range(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Reserve memory for a range of ``count`` keys, extrapolating from its first ``rows``."""
@@ -107,13 +110,15 @@ class RowMemoryTracker:
     async def _recount_periodically(self, store: Store) -> None:
         try:
             while True:
-                await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._referenced_pages)))
+                await asyncio.sleep(
+                    max(_MIN_RECOUNT_INTERVAL_S, _RECOUNT_INTERVAL_PER_PAGE_S * len(self._referenced_pages))
+                )
                 page_sizes = (
                     _count_unshared_bytes(page, revision, store) for page, revision in self._referenced_pages
                 )
                 unshared_bytes = sum(await TimeSlicer().collect(page_sizes))
                 growth_bytes = unshared_bytes - self._unshared_bytes
-                if growth_bytes > LARGE_BYTES:
+                if growth_bytes > LARGE_PAYLOAD_BYTES:
                     self._charge_additional(0, growth_bytes)  # no new items
                     self._unshared_bytes = unshared_bytes
         except RaftkvError as error:

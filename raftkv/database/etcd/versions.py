@@ -64,7 +64,7 @@ class MvccSnapshot:
     async def _collect_unchanged_base_rows(self, machine: KvMachine, slicer: TimeSlicer) -> None:
         """Add the base rows that are still current, from the store."""
         try:
-            store_snapshot = machine.store.snapshot()
+            store_snapshot = machine.store.open_snapshot()
         except RuntimeError as error:
             raise TooManyRequests(str(error), retry_after_ms=1000) from None
         try:

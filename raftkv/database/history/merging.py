@@ -22,8 +22,8 @@ from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from raftkv.archive.records import ChangeRecord, HistoricalRange, RangeGap
-from raftkv.database.history.point_in_time import PointInTime, make_other_store_error
+from raftkv.archive.records import ChangeRecord, HistoricalRangePage, RangeGap
+from raftkv.database.history.point_in_time import PointInTime, make_pinned_to_other_store_error
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
 from raftkv.state_machine.store.ring import shard_of_key
@@ -32,7 +32,7 @@ from raftkv.state_machine.store.row import Item, unpack_item, unpack_mod_revisio
 _BY_REVISION = attrgetter("revision")
 
 
-class KeyAtTime(NamedTuple):
+class PastKeyState(NamedTuple):
     """A key's state at a point in time. ``item`` is None if the key was absent, or if ``is_unavailable``."""
 
     item: Item | None
@@ -54,7 +54,7 @@ class KeyStatesOverTime(NamedTuple):
     key: bytes
     current: Item | None
     # One state for each requested point in time.
-    past: list[KeyAtTime]
+    past: list[PastKeyState]
 
 
 class KeyVersion(NamedTuple):
@@ -78,7 +78,7 @@ def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
     first_page = pages[0]
     cluster_ids = {page.cluster_id for page in pages}
     if not all(cluster_ids.issuperset(point.pins) for point in first_page.moments):
-        raise make_other_store_error()
+        raise make_pinned_to_other_store_error()
     pinned = []
     for index, point in enumerate(first_page.moments):
         if point.revision is not None:
@@ -104,7 +104,7 @@ def merge_key_states(
     next_keys = [page.rest for page in pages if page.rest is not None]
     next_key = max(next_keys, default=None) if reverse else min(next_keys, default=None)
     current_rows = {key: row for page in pages for key, row in page.rows}
-    past_ranges = _merge_past_ranges(pages)
+    past_ranges = _merge_historical_ranges(pages)
     keys = set(current_rows)
     for past in past_ranges:
         keys.update(past.changes, past.unavailable_keys)
@@ -132,12 +132,12 @@ def merge_key_states(
     return states, next_key
 
 
-def _merge_past_ranges(pages: Sequence[HistoryPage]) -> list[_MergedPastRange]:
+def _merge_historical_ranges(pages: Sequence[HistoryPage]) -> list[_MergedHistoricalRange]:
     """Combine the groups' past rows into one range for each point in time."""
     has_point_in_time = bool(pages[0].moments)
     ranges_by_group = [page.formers for page in pages]
     past_ranges = [
-        _MergedPastRange.from_ranges(ranges_at_time, has_point_in_time=has_point_in_time)
+        _MergedHistoricalRange.from_ranges(ranges_at_time, has_point_in_time=has_point_in_time)
         for ranges_at_time in zip(*ranges_by_group, strict=True)
     ]
     if not has_point_in_time:
@@ -163,41 +163,43 @@ def _drop_possibly_superseded_deletions(
             del deletions[key]
 
 
-class _MergedPastRange(NamedTuple):
-    """The combined ``HistoricalRange`` of all groups for one point in time."""
+class _MergedHistoricalRange(NamedTuple):
+    """The combined ``HistoricalRangePage`` of all groups for one point in time."""
 
     changes: dict[bytes, ChangeRecord]
     unavailable_keys: set[bytes]
     gaps: list[RangeGap]
 
     @staticmethod
-    def from_ranges(ranges: Sequence[HistoricalRange], *, has_point_in_time: bool) -> _MergedPastRange:
+    def from_ranges(
+        ranges: Sequence[HistoricalRangePage], *, has_point_in_time: bool
+    ) -> _MergedHistoricalRange:
         records = [record for past in ranges for record in past.records]
 
         # Each key's last record wins in the dict below: its earliest change after the point in time, or its
         # latest deletion in a query for deleted keys.
         records.sort(key=_BY_REVISION, reverse=has_point_in_time)
-        return _MergedPastRange(
+        return _MergedHistoricalRange(
             changes={record.key: record for record in records},
             unavailable_keys={key for past in ranges for key in past.unknown_keys},
             gaps=[gap for past in ranges for gap in past.range_gaps] if has_point_in_time else [],
         )
 
-    def compute_key_state(self, key: bytes, current: Item | None) -> KeyAtTime:
+    def compute_key_state(self, key: bytes, current: Item | None) -> PastKeyState:
         """Return the key's state at this point in time, given its ``current`` item."""
         gaps = [gap for gap in self.gaps if gap.contains_key(key)]
         is_prefix_evicted = any(not gap.is_leased for gap in gaps)
         if key in self.unavailable_keys or is_prefix_evicted:
-            return KeyAtTime(None, is_unavailable=True)
+            return PastKeyState(None, is_unavailable=True)
         change = self.changes.get(key)
         if change is None:
-            state = KeyAtTime(current)
+            state = PastKeyState(current)
         else:
-            state = KeyAtTime(_decode_optional_row(change.old), change=change)
+            state = PastKeyState(_decode_optional_row(change.old), change=change)
 
         # These gaps only lack changes of leased keys, so a row without a lease is still reliable.
         if gaps and not state.may_exist_without_lease:
-            return KeyAtTime(None, is_unavailable=True, was_leased_or_absent=True)
+            return PastKeyState(None, is_unavailable=True, was_leased_or_absent=True)
         return state
 
     def iter_first_unavailable_key_per_gap(

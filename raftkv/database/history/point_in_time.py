@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from raftkv.base.timestamps import PINNED_PREFIX, format_rfc3339, parse_age, parse_time_or_age
+from raftkv.base.timestamps import PINNED_TIME_PREFIX, format_rfc3339, parse_age, parse_time_or_age
 from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.state_machine.store.row import MAX_REVISION
 
@@ -63,9 +63,9 @@ class PointInTime(Struct, frozen=True, array_like=True):
         if _REVISION_RE.fullmatch(text):
             return PointInTime(revision=int(text))
         try:
-            if text.startswith(PINNED_PREFIX):
+            if text.startswith(PINNED_TIME_PREFIX):
                 # Restore the padding that ``encode`` strips.
-                data = base64.urlsafe_b64decode(text.removeprefix(PINNED_PREFIX) + "==")
+                data = base64.urlsafe_b64decode(text.removeprefix(PINNED_TIME_PREFIX) + "==")
                 wall_ms, pins = msgspec.msgpack.decode(
                     data, type=tuple[_Milliseconds, dict[str, HistoryPosition]]
                 )
@@ -85,7 +85,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
         if self.revision is not None:
             return str(self.revision)
         data = msgspec.msgpack.encode((self.wall_ms, self.pins))
-        return PINNED_PREFIX + base64.urlsafe_b64encode(data).decode().rstrip("=")
+        return PINNED_TIME_PREFIX + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     def to_absolute_time(self, now_ms: int) -> PointInTime:
         """Return this point in time with its age converted to a timestamp.
@@ -104,7 +104,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
 NOW = PointInTime()
 
 
-def make_other_store_error() -> RevisionCompacted:
+def make_pinned_to_other_store_error() -> RevisionCompacted:
     """Create the error for a point in time that is pinned to groups other than this store's."""
     return RevisionCompacted(
         "that point in time belongs to another store, or is from before a cluster was restored or removed: "

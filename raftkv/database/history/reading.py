@@ -20,7 +20,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct
 
 from raftkv.archive.archive import Archive
-from raftkv.archive.records import ChangeRecord, HistoricalRange, KeyGap
+from raftkv.archive.records import ChangeRecord, HistoricalRangePage, KeyGap
 from raftkv.base.text import format_duration
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.database.consistency import check_revision_applied
@@ -28,28 +28,28 @@ from raftkv.database.history.point_in_time import (
     HistoryPosition,
     PointInTime,
     Revision,
-    make_other_store_error,
+    make_pinned_to_other_store_error,
 )
 from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.shards import LocalShard, MultipleShardsError, shard_of_range
+from raftkv.state_machine.engine.shards import CrossShardError, LocalShardState, shard_of_range
 from raftkv.state_machine.store.row import format_stored_key
 
 MAX_PAGE_KEYS = 1_000
 _PAGE_BYTES = 1 << 20
 _MIN_RECORDS_PER_PAGE = 2  # Even if they exceed the byte limit; see ``KeyChanges``.
-_UNCHANGED = HistoricalRange(records=[], unknown_keys=[], next_key=None)
+_UNCHANGED = HistoricalRangePage(records=[], unknown_keys=[], next_key=None)
 
 
-class _GroupRemoval(NamedTuple):
+class _GroupRemovalPosition(NamedTuple):
     """The point in the home cluster's history at which a group left the store."""
 
     revision: int
-    history_ms: int
+    history_time_ms: int
 
 
-class PageQuery(Struct, frozen=True, tag="window"):
+class HistoryPageQuery(Struct, frozen=True, tag="window"):
     """A query for about ``limit`` keys from the start of a range, or from its end with ``reverse``."""
 
     start: bytes
@@ -85,7 +85,7 @@ class HistoryPage(Struct):
     rows: list[tuple[bytes, bytes]]
     # For each point in time, the former rows of the keys that have changed since. In a query for deleted
     # keys, a single item with the last deletions.
-    formers: list[HistoricalRange]
+    formers: list[HistoricalRangePage]
     # The key at which the next page continues, or None on the last page. ``rows`` and ``formers`` are
     # complete up to this key, and may extend beyond it.
     rest: bytes | None
@@ -93,7 +93,7 @@ class HistoryPage(Struct):
     since_ms: int = 0
 
 
-class KeyQuery(Struct, frozen=True, tag="key"):
+class KeyChangesQuery(Struct, frozen=True, tag="key"):
     """A query for a key's latest changes up to the revision ``until`` (None for the current revision)."""
 
     key: bytes
@@ -126,10 +126,10 @@ class HistoryReader:
     the deadline passes.
     """
 
-    def __init__(self, machine: KvMachine, sharding: ShardLocator, archive: Archive | None) -> None:
+    def __init__(self, machine: KvMachine, shard_locator: ShardLocator, archive: Archive | None) -> None:
         self._machine = machine
         self._store = machine.store
-        self._shard_locator = sharding
+        self._shard_locator = shard_locator
         # None if this node keeps no history on disk, in which case the ``_archive`` property raises.
         self._optional_archive = archive
         if archive is not None:
@@ -149,7 +149,7 @@ class HistoryReader:
         return 0 if table is None else table.history_lost_wall_ms
 
     @property
-    def _last_group_removal(self) -> _GroupRemoval | None:
+    def _last_group_removal(self) -> _GroupRemovalPosition | None:
         """The last removal of a group within this cluster's history. Always None outside the home cluster."""
         table = self._shard_locator.table
         if table is None or not self._shard_locator.is_home:
@@ -157,14 +157,14 @@ class HistoryReader:
         predates_history = table.history_lost_revision < self._machine.timeline.start_after_revision
         if predates_history or not table.history_lost_timeline_ms:
             return None
-        return _GroupRemoval(table.history_lost_revision, table.history_lost_timeline_ms)
+        return _GroupRemovalPosition(table.history_lost_revision, table.history_lost_timeline_ms)
 
     @property
     def _shard_epochs(self) -> list[int]:
         shards = self._shard_locator.shards
         return [] if shards is None else [shard.epoch for shard in shards.local_shards]
 
-    async def read_page(self, query: PageQuery, deadline: float) -> HistoryPage:
+    async def read_page(self, query: HistoryPageQuery, deadline: float) -> HistoryPage:
         """Return this group's page for ``query``.
 
         Raises ``BadRequest``, ``FutureRevision`` or ``CrossShard`` for an invalid point in time.
@@ -190,7 +190,7 @@ class HistoryReader:
             exact_revisions.append(revision if is_exact else 0)
         page = HistoryPage(
             cluster_id=self._shard_locator.identity.incarnation,
-            serving=self._shard_locator.layout.serving,
+            serving=self._shard_locator.visibility.serving,
             epochs=self._shard_epochs,
             now_ms=now_ms,
             moments=points,
@@ -213,7 +213,7 @@ class HistoryReader:
         return page
 
     async def _fill_page_with_past_rows(
-        self, page: HistoryPage, query: PageQuery, revisions: list[int], *, changed_only: bool
+        self, page: HistoryPage, query: HistoryPageQuery, revisions: list[int], *, changed_only: bool
     ) -> None:
         """Read the current rows, and the past rows at each of ``revisions``, into ``page``.
 
@@ -225,7 +225,7 @@ class HistoryReader:
             page.rows, page.rest = self._read_current_rows(
                 query.start, query.end, query.limit, reverse=query.reverse
             )
-        past_by_revision: dict[int, HistoricalRange] = {}
+        past_by_revision: dict[int, HistoricalRangePage] = {}
         changed_keys: set[bytes] | None = None
         for revision in sorted(set(revisions)):
             past = await self._read_past_rows(query, revision, stop_key=page.rest)
@@ -242,8 +242,8 @@ class HistoryReader:
         ]
 
     async def _read_past_rows(
-        self, query: PageQuery, revision: int, stop_key: bytes | None
-    ) -> HistoricalRange:
+        self, query: HistoryPageQuery, revision: int, stop_key: bytes | None
+    ) -> HistoricalRangePage:
         """Return the rows at ``revision`` of the keys that changed since, no further than ``stop_key``."""
         if revision >= self._store.revision:
             return _UNCHANGED
@@ -256,7 +256,7 @@ class HistoryReader:
         return await self._archive.read_range_at(start, end, revision, query.limit, reverse=query.reverse)
 
     async def _fill_page_with_deletions(
-        self, page: HistoryPage, query: PageQuery, deadline: float, *, changed_only: bool
+        self, page: HistoryPage, query: HistoryPageQuery, deadline: float, *, changed_only: bool
     ) -> None:
         """Read the current rows, and the last deletion of each key, into ``page``."""
         archive = self._archive
@@ -265,7 +265,7 @@ class HistoryReader:
         deletions = await archive.read_deletions(query.start, page.rest or query.end, query.limit, deadline)
         deletions = deletions._replace(records=self._convert_to_wall_times(deletions.records))
         gap_ends_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in deletions.range_gaps)
-        page.since_ms = max([self._history_start_ms, *gap_ends_ms])
+        page.since_ms = max([self._history_complete_since_ms, *gap_ends_ms])
         if changed_only:
             page.rows = self._get_rows_for_keys(_collect_changed_keys(deletions))
         page.rest = deletions.next_key or page.rest
@@ -282,7 +282,7 @@ class HistoryReader:
         rows: list[tuple[bytes, bytes]] = []
         is_hidden = self._shard_locator.make_hidden_key_filter()
         size_bytes = 0
-        for count, (key, row) in enumerate(self._store.rows(start, end, reverse=reverse)):
+        for count, (key, row) in enumerate(self._store.iter_rows(start, end, reverse=reverse)):
             if count == limit or size_bytes >= _PAGE_BYTES:
                 # In reverse, the returned key is the exclusive end of the next page.
                 return rows, (key + b"\0" if reverse else key)
@@ -296,13 +296,13 @@ class HistoryReader:
     ) -> HistoryPosition:
         """Resolve a point in time to this group's position, without checking that the archive has it."""
         if point.revision is not None:
-            return HistoryPosition(self._to_local_revision(point.revision, start, end))
+            return HistoryPosition(self._choose_read_revision(point.revision, start, end))
         if point.wall_ms is None:
             return HistoryPosition(self._store.revision)
         position = self._resolve_wall_time(point, point.wall_ms, now_ms)
         if (removal := self._last_group_removal) is not None:
             if position.revision is None:
-                is_before_removal = position.earliest_ms < removal.history_ms
+                is_before_removal = position.earliest_ms < removal.history_time_ms
             else:
                 is_before_removal = position.revision <= removal.revision
             if is_before_removal:
@@ -318,7 +318,7 @@ class HistoryReader:
         if (position := point.pins.get(self._shard_locator.identity.incarnation)) is not None:
             return position
         if point.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
-            raise make_other_store_error()
+            raise make_pinned_to_other_store_error()
 
         # The point is pinned, but not for this group. The group therefore joined (or rejoined) after the
         # pinning, and all its changes are later. If it has lost history since, by leaving or being restored,
@@ -328,11 +328,11 @@ class HistoryReader:
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
             wall_ms, now_ms, is_age=point.age_ms is not None
         )
-        if earliest_ms >= timeline.last_entry_ms and timeline.covers_time(earliest_ms):
+        if earliest_ms >= timeline.last_entry_history_ms and timeline.covers_time(earliest_ms):
             # Pin the revision, because a later write may still get the same time.
             return HistoryPosition(self._store.revision)
         return HistoryPosition(
-            revision=None, earliest_ms=earliest_ms, latest_ms=min(latest_ms, timeline.last_entry_ms)
+            revision=None, earliest_ms=earliest_ms, latest_ms=min(latest_ms, timeline.last_entry_history_ms)
         )
 
     async def _position_to_revision(self, position: HistoryPosition, deadline: float) -> int:
@@ -340,7 +340,7 @@ class HistoryReader:
         if (revision := position.revision) is None:
             return await self._archive.revision_at(position.earliest_ms, deadline)
         check_revision_applied(self._store, revision)
-        await self._archive.wait_for_changes_after(revision, deadline)
+        await self._archive.wait_until_backfilled_to(revision, deadline)
         return revision
 
     def _revision_when_shard_left(self, start: bytes, end: bytes | None) -> int:
@@ -352,11 +352,11 @@ class HistoryReader:
             return 0
         try:
             shard = shard_of_range(start, end) or 0
-        except MultipleShardsError:
+        except CrossShardError:
             return 0
         return 0 if shards.serves_shard[shard] else shards.local_shards[shard].frozen_revision
 
-    def _to_local_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
+    def _choose_read_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
         """Translate a requested revision to the revision at which this group must read the range.
 
         Example: a shard left group A at revision 100, and its revisions continue in group B. A has since
@@ -368,14 +368,14 @@ class HistoryReader:
             return revision
         try:
             shard = shard_of_range(start, end) or 0
-        except MultipleShardsError:
+        except CrossShardError:
             raise CrossShard(
                 "these keys are in different shards, whose revisions differ: give a time or an age"
             ) from None
         local_shard = shards.local_shards[shard]
         is_owner = shards.serves_shard[shard]
         if not is_owner:
-            was_never_here = local_shard == LocalShard()
+            was_never_here = local_shard == LocalShardState()
             had_already_left = 0 < local_shard.frozen_revision <= revision
             if was_never_here or had_already_left:
                 # This group has no later changes to the shard, so it reads at its current revision.
@@ -402,12 +402,12 @@ class HistoryReader:
             "replaced: that group had a part of the earlier changes"
         )
 
-    async def read_key_changes(self, query: KeyQuery, deadline: float) -> KeyChanges:
+    async def read_key_changes(self, query: KeyChangesQuery, deadline: float) -> KeyChanges:
         archive = self._archive
         key = query.key
         is_hidden = self._shard_locator.make_hidden_key_filter()
         row = None if is_hidden is not None and is_hidden(key) else self._store.get_row(key)
-        serving = self._shard_locator.layout.serving
+        serving = self._shard_locator.visibility.serving
         changes = KeyChanges(
             serving, self._shard_epochs, row, records=[], has_more=True, gap=None, since_ms=0
         )
@@ -422,11 +422,11 @@ class HistoryReader:
             size_bytes += sum(len(key) + len(record.old or b"") for record in records)
             changes.has_more = bool(records)
             before_revision = records[-1].revision if records else 0
-        changes.since_ms = self._history_start_ms
+        changes.since_ms = self._history_complete_since_ms
         return changes
 
     @property
-    def _history_start_ms(self) -> int:
+    def _history_complete_since_ms(self) -> int:
         return max(self._group_removed_at_ms, self._archive.history_start_ms)
 
     def _convert_to_wall_times(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
@@ -438,7 +438,7 @@ class HistoryReader:
         return [record._replace(wall_ms=timeline.to_wall_ms(record.wall_ms)) for record in records]
 
 
-def _require_unambiguous_time(position: HistoryPosition, past: HistoricalRange) -> None:
+def _require_unambiguous_time(position: HistoryPosition, past: HistoricalRangePage) -> None:
     """Raise ``RevisionCompacted`` if a key changed within the uncertainty interval of ``position``."""
     if position.revision is not None:
         return
@@ -452,18 +452,18 @@ def _require_unambiguous_time(position: HistoryPosition, past: HistoricalRange) 
             )
 
 
-def _collect_changed_keys(past: HistoricalRange) -> set[bytes]:
+def _collect_changed_keys(past: HistoricalRangePage) -> set[bytes]:
     return {*(record.key for record in past.records), *past.unknown_keys}
 
 
-def _filter_by_keys(past: HistoricalRange, keys: set[bytes]) -> HistoricalRange:
+def _filter_by_keys(past: HistoricalRangePage, keys: set[bytes]) -> HistoricalRangePage:
     records = [record for record in past.records if record.key in keys]
-    return HistoricalRange(
+    return HistoricalRangePage(
         records, [key for key in past.unknown_keys if key in keys], past.next_key, past.range_gaps
     )
 
 
-def _clip_range_gaps(past: HistoricalRange, start: bytes, end: bytes | None) -> HistoricalRange:
+def _clip_range_gaps(past: HistoricalRangePage, start: bytes, end: bytes | None) -> HistoricalRangePage:
     """Clip the range gaps to the queried range, because their bounds could reveal keys outside it."""
     gaps = [
         gap._replace(start=max(start, gap.start), end=gap.end if end is None else min(end, gap.end))

@@ -27,7 +27,7 @@ _TRACEBACK_FRACTION = 0.1
 _SHORT_ERROR_OVERDRAFT_BYTES = 128 << 10
 
 
-class JobAdmissionControl:
+class JobAdmissionController:
     """Decides whether new jobs and failure records fit in the quota.
 
     It counts the in-flight puts of the local node, but can't see those of other nodes.
@@ -67,7 +67,7 @@ class JobAdmissionControl:
         return QuotaExceeded(
             f"no job was added: the store holds {format_size(self._used_bytes)}, and new jobs fill it only "
             f"to {_JOB_QUOTA_FRACTION:.0%} of its quota of {format_size(quota.limit_bytes)}. "
-            f"Let workers catch up, delete jobs or keys, or {quota.increase_hint}",
+            f"Let workers catch up, delete jobs or keys, or {quota.limit_increase_advice}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
 

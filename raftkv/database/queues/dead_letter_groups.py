@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from raftkv.database.queues.view import DeadJob
+from raftkv.database.queues.view import StoredDeadLetter
 
 # Task names, error types and example errors are truncated to this length.
 MAX_LABEL_CHARACTERS = 200
@@ -28,7 +28,7 @@ class _TaskPayload(msgspec.Struct):
 
 
 @dataclass(slots=True)
-class DeadLetterGroupCount:
+class DeadLetterGroupSummary:
     """The number of dead letters that share a task and error type, with the first as an example."""
 
     task: str
@@ -49,7 +49,7 @@ class DeadLetterFilter(NamedTuple):
     task: str | None
     error_type: str | None
 
-    def matches(self, job: DeadJob) -> bool:
+    def matches(self, job: StoredDeadLetter) -> bool:
         if self.error_type not in (None, extract_error_type(job)):
             return False
         return self.task in (None, extract_task_name(job))
@@ -65,7 +65,7 @@ class DeadLetterCursor(NamedTuple):
     start_id: bytes
 
 
-def extract_task_name(job: DeadJob) -> str:
+def extract_task_name(job: StoredDeadLetter) -> str:
     """Return the field ``task`` of a job that is a JSON object, or "" if there is none."""
     value = job.item.value
 
@@ -78,7 +78,7 @@ def extract_task_name(job: DeadJob) -> str:
         return ""
 
 
-def extract_error_type(job: DeadJob) -> str:
+def extract_error_type(job: StoredDeadLetter) -> str:
     """Return the exception name from an error such as ``OSError('full')`` or ``shop.Declined: card 7``.
 
     Any other error is its own type, so that unrelated failures don't share a group.

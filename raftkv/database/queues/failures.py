@@ -10,7 +10,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from raftkv.base.queues import MAX_PRIORITY, escape_surrogates
-from raftkv.state_machine.commands.operations import MAX_NUMBER
+from raftkv.state_machine.commands.operations import MAX_INCREMENT_RESULT
 
 # The message after an error's type, in ``TYPE: MESSAGE`` or ``TYPE(MESSAGE)``.
 _ERROR_MESSAGE_RE = re.compile(r"(: |\().*")
@@ -66,7 +66,7 @@ class FailureRecord(NamedTuple):
                 escape_surrogates(str(fields["worker"])),
                 _normalize_timestamp(fields["started"]),
                 _normalize_timestamp(fields["time"]),
-                max(0, min(MAX_NUMBER, int(fields["attempts"]))),
+                max(0, min(MAX_INCREMENT_RESULT, int(fields["attempts"]))),
                 max(-MAX_PRIORITY, min(MAX_PRIORITY, int(fields["priority"]))),
             )
         except (ValueError, TypeError, OverflowError, RecursionError):

@@ -142,7 +142,7 @@ class QueueKeyLayout:
         self.retry_failure_prefix = prefix + b"failures/"
         self.paused_key = prefix + b"paused"
 
-    def bound_at_position(self, position: int) -> bytes:
+    def key_before_position(self, position: int) -> bytes:
         """Return the range bound that sorts just before the jobs at ``position``.
 
         With the current time in µs as the position, the bound separates the due jobs from the delayed jobs.
@@ -152,14 +152,14 @@ class QueueKeyLayout:
     @property
     def negative_priority_range(self) -> KeyRange:
         """The key range of the due jobs with a negative priority."""
-        return self.bound_at_position(_NEGATIVE_BANDS_START), self.bound_at_position(_BANDS_END)
+        return self.key_before_position(_NEGATIVE_BANDS_START), self.key_before_position(_BANDS_END)
 
     def due_job_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
         """Return the key ranges of the due jobs in delivery order: positive, zero and negative priority."""
         negative = self.negative_priority_range
         negative_start, negative_end = negative
         positive = (self.jobs_prefix, negative_start)
-        zero = (negative_end, self.bound_at_position(now_us))
+        zero = (negative_end, self.key_before_position(now_us))
         return positive, zero, negative
 
     def worker_name_key(self, lease: int) -> bytes:

@@ -34,11 +34,11 @@ class _JobWaiter:
         self.announced_bytes: int | None = None
 
 
-class ConsumerWaitQueue:
+class WorkerWaitQueue:
     """The waiters, in-flight claims and other state that one node's requests for one job queue share."""
 
-    def __init__(self, hub: WatchHub, keys: QueueKeyLayout) -> None:
-        self._watch_hub = hub
+    def __init__(self, watch_hub: WatchHub, keys: QueueKeyLayout) -> None:
+        self._watch_hub = watch_hub
         self._keys = keys
 
         # The dicts whose values are None serve as ordered sets.

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable
 from math import inf
 
-from raftkv.database.sharding.group_status import GroupClients, rpc_deadline
+from raftkv.database.sharding.group_status import GroupClients, background_rpc_deadline
 from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import NoQuorum, RaftkvError
 
@@ -29,11 +29,11 @@ _MAX_WAIT_S = 10.0
 class AccountSyncBarrier:
     """Waits until the local accounts have caught up with the home cluster's."""
 
-    def __init__(self, sharding: ShardLocator, get_groups: Callable[[], GroupClients]) -> None:
-        self._shard_locator = sharding
-        self._get_group_clients = get_groups
+    def __init__(self, shard_locator: ShardLocator, get_group_clients: Callable[[], GroupClients]) -> None:
+        self._shard_locator = shard_locator
+        self._get_group_clients = get_group_clients
         self._query_lock = asyncio.Lock()
-        self._last_query_at = -inf  # In loop time.
+        self._last_query_at_s = -inf  # In loop time.
         self._started_query_number = 0
         self._finished_query_number = 0
         # The result of the last finished query, or None if the home cluster didn't respond.
@@ -69,9 +69,9 @@ class AccountSyncBarrier:
         required_query_number = self._started_query_number + 1
         async with self._query_lock:
             if self._finished_query_number < required_query_number:
-                await asyncio.sleep(max(0.0, self._last_query_at + _POLL_INTERVAL_S - loop.time()))
+                await asyncio.sleep(max(0.0, self._last_query_at_s + _POLL_INTERVAL_S - loop.time()))
                 self._started_query_number += 1
-                self._last_query_at = loop.time()
+                self._last_query_at_s = loop.time()
                 self._home_version = await self._query_home_version()
                 self._finished_query_number = self._started_query_number
             return self._home_version
@@ -83,7 +83,9 @@ class AccountSyncBarrier:
 
         # The result is shared, so it must not depend on the timeout of one request.
         try:
-            return await self._get_group_clients()[table.home].accounts_version(deadline=rpc_deadline())
+            return await self._get_group_clients()[table.home].accounts_version(
+                deadline=background_rpc_deadline()
+            )
         except RaftkvError:
             return None
 

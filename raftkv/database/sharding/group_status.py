@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
-from raftkv.database.sharding.groups import GroupClient, GroupState, TableUpdater
+from raftkv.database.sharding.groups import GroupClient, GroupStateResponse, TableUpdater
 from raftkv.errors import InvalidMoveStep, RaftkvError
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
@@ -39,14 +39,14 @@ T = TypeVar("T")
 GroupClients = Mapping[str, GroupClient]
 
 
-class GroupReport(NamedTuple):
+class GroupStateReport(NamedTuple):
     """A group's response to ``GroupClient.get_state``, and the shard state decoded from that response."""
 
-    state: GroupState
+    state: GroupStateResponse
     shards: GroupShardState
 
 
-def rpc_deadline() -> float:
+def background_rpc_deadline() -> float:
     """Return the deadline for a background RPC between groups, which no client is waiting for."""
     return asyncio.get_running_loop().time() + _RPC_TIMEOUT_S
 
@@ -66,7 +66,7 @@ async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T
     return results, errors
 
 
-async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str, GroupReport]:
+async def fetch_state_reports(groups: GroupClients, deadline: float) -> dict[str, GroupStateReport]:
     """Query the state of each group. Omit groups that don't respond or aren't sharded."""
     states, errors = await gather_group_calls(
         {name: group.state(deadline=deadline) for name, group in groups.items()}
@@ -74,7 +74,7 @@ async def fetch_group_reports(groups: GroupClients, deadline: float) -> dict[str
     for name, error in errors.items():
         logger.debug("Group didn't respond", group=name, reason=error.detail)
     return {
-        name: GroupReport(state, shards)
+        name: GroupStateReport(state, shards)
         for name, state in states.items()
         if (shards := state.decode_shards())
     }
@@ -126,7 +126,7 @@ async def save_shard_owners(
 
 
 async def publish_table_and_accounts(
-    table: ShardOwnerTable, groups: GroupClients, reports: Mapping[str, GroupReport], deadline: float
+    table: ShardOwnerTable, groups: GroupClients, reports: Mapping[str, GroupStateReport], deadline: float
 ) -> dict[str, RaftkvError]:
     """Send the table and accounts to the groups in ``reports`` that lag. Return the errors by group."""
     home = groups[table.home]
@@ -153,7 +153,7 @@ async def publish_table_and_accounts(
 
 
 async def confirm_waiting_groups(
-    groups: GroupClients, reports: Mapping[str, GroupReport], change_table: TableUpdater, deadline: float
+    groups: GroupClients, reports: Mapping[str, GroupStateReport], change_table: TableUpdater, deadline: float
 ) -> list[str]:
     """Confirm the table's groups that aren't members yet, and tell them which shards they own.
 
@@ -252,7 +252,7 @@ def _plan_move_aborts(
 # -- tasks of every group ----------------------------------------------------------------------------------
 
 
-async def report_to_home_cluster(
+async def report_and_check_membership(
     table: ShardOwnerTable, name: str, groups: GroupClients, successors: GroupClients
 ) -> None:
     """Report the addresses of the local group ``name``, and stop it serving if it is no longer a member.
@@ -260,7 +260,7 @@ async def report_to_home_cluster(
     The clients in ``groups`` only reach the incarnations in ``table``. The clients in ``successors``, one for
     each other group, also reach a newer incarnation that runs at the same addresses.
     """
-    local_report = (await fetch_group_reports({name: groups[name]}, rpc_deadline())).get(name)
+    local_report = (await fetch_state_reports({name: groups[name]}, background_rpc_deadline())).get(name)
     if local_report is None or not local_report.shards.is_member:
         return
     membership = local_report.shards.membership
@@ -272,7 +272,7 @@ async def report_to_home_cluster(
             local_report.state.cluster_id,
             membership.home_incarnation,
             local_report.state.urls,
-            deadline=rpc_deadline(),
+            deadline=background_rpc_deadline(),
         )
 
     if name != table.home:
@@ -285,7 +285,7 @@ async def report_to_home_cluster(
         statuses, _ = await gather_group_calls(calls)
         if GroupStatus.REPLACED in statuses.values():
             status = GroupStatus.REPLACED
-    deadline = rpc_deadline()
+    deadline = background_rpc_deadline()
     if status is GroupStatus.REPLACED:
         await groups[name].fence(local_report.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:

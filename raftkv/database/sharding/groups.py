@@ -35,7 +35,7 @@ from raftkv.state_machine.commands.steps import Fence, Freeze, Import
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding import copying
 from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
-from raftkv.state_machine.engine.sharding.pins import PinnedShard, collect_pins
+from raftkv.state_machine.engine.sharding.pins import ShardPinSummary, collect_pins
 from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.lease import MIN_ID
@@ -60,7 +60,7 @@ _MAX_BYTES_PER_COMMAND = 256 << 10
 _decode_shards = lru_cache(maxsize=32)(GroupShardState.decode)
 
 
-class GroupState(NamedTuple):
+class GroupStateResponse(NamedTuple):
     """A cluster's response to ``GroupClient.get_state``."""
 
     cluster_id: str
@@ -87,7 +87,7 @@ class ShardAdminHost(Protocol):
     """The subset of ``Database`` that shard administration needs."""
 
     @property
-    def service(self) -> NodeInterface: ...
+    def node_interface(self) -> NodeInterface: ...
 
     @property
     def sharding(self) -> ShardLocator: ...
@@ -117,7 +117,7 @@ class GroupRpcHandler:
 
         # ``apply_steps`` and ``freeze_shards`` need no barrier, because the log orders them.
         if method not in ("steps", "freeze"):
-            await self._host.service.read_barrier(deadline)
+            await self._host.node_interface.read_barrier(deadline)
         try:
             return await handler(self, *arguments, deadline=deadline)
         except (copying.ShardNotFrozenError, copying.ShardPinnedError, CompactedError) as error:
@@ -125,13 +125,13 @@ class GroupRpcHandler:
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{method}: {error}") from None
 
-    async def state(self, *, deadline: float) -> GroupState:
+    async def state(self, *, deadline: float) -> GroupStateResponse:
         """Return the group's addresses and shard state, and the versions of its table and accounts."""
-        service = self._host.service
+        service = self._host.node_interface
         shards = self._machine.shards
         table = self._get_home_table_copy()
         members = service.status()["members"]
-        return GroupState(
+        return GroupStateResponse(
             cluster_id=service.cluster_id,
             urls=tuple(url for member in members if (url := service.client_url(member))),
             held=b"" if shards is None else shards.encode(),
@@ -147,7 +147,7 @@ class GroupRpcHandler:
 
     async def is_empty(self, *, deadline: float) -> bool:
         """Return whether the group has neither keys nor leases."""
-        has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
+        has_keys = next(self._machine.store.iter_rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.list_page(after=MIN_ID - 1, limit=1))
 
     async def steps(
@@ -162,7 +162,8 @@ class GroupRpcHandler:
         if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
             await self._host.admit_shard_import(adds_bytes, deadline)
         proposals = [
-            self._host.service.propose(encode(FromHome(home_incarnation, step)), deadline) for step in steps
+            self._host.node_interface.propose(encode(FromHome(home_incarnation, step)), deadline)
+            for step in steps
         ]
         results = await asyncio.gather(*proposals, return_exceptions=True)
         for result in results:
@@ -172,7 +173,7 @@ class GroupRpcHandler:
 
     # -- shard moves: see ``state_machine.engine.sharding.copying`` ----------------------------------------
 
-    async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.ShardChunk:
+    async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.ShardRowChunk:
         """Return the next chunk of the shards' rows, from the cursor ``after``."""
         return copying.read_rows(self._machine, frozenset(shards), after)
 
@@ -183,15 +184,15 @@ class GroupRpcHandler:
         """
         return sorted(set(shards).intersection(await self.pins(deadline=deadline)))
 
-    async def pins(self, *, deadline: float) -> dict[int, PinnedShard]:
+    async def pins(self, *, deadline: float) -> dict[int, ShardPinSummary]:
         """Return the details of all pinned shards, by number. Version 0.3.0 lacks this method."""
-        shards: dict[int, PinnedShard] = {}
+        shards: dict[int, ShardPinSummary] = {}
         await TimeSlicer().collect(collect_pins(self._machine, shards))
         return shards
 
     async def changes(
         self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
-    ) -> copying.ShardChunk:
+    ) -> copying.ShardRowChunk:
         """Return the next chunk of changes to the shards, from the cursor ``since``."""
         return copying.read_changed_rows(self._machine, frozenset(shards), since)
 
@@ -204,7 +205,7 @@ class GroupRpcHandler:
         /,
         *,
         deadline: float,
-    ) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
+    ) -> tuple[copying.ShardRowChunk, copying.ShardMetadataPage]:
         """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
         To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
@@ -249,7 +250,7 @@ class GroupRpcHandler:
     async def accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
         """Return the version of the accounts (users, roles and tokens), and all their (key, value) pairs."""
         store = self._machine.store
-        values = {key: item.value for key, item in _read_account_rows(store)}
+        values = {key: item.value for key, item in _read_account_items(store)}
 
         # If authentication is required because of a root token, this key may not have been written yet.
         if self._host.accounts.auth_required:
@@ -307,7 +308,7 @@ class GroupRpcHandler:
                 Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
                 for key, revision in expected_revisions.items()
             ]
-            result = await self._host.service.propose(encode(Txn(unchanged, operations, [])), deadline)
+            result = await self._host.node_interface.propose(encode(Txn(unchanged, operations, [])), deadline)
             if not result.succeeded:
                 return False
             expected_revisions[CHANGE_MARKER_KEY] = result.revision
@@ -326,7 +327,7 @@ class GroupRpcHandler:
 
     async def fence(self, incarnation: str, /, *, deadline: float) -> None:
         """Permanently stop serving if this cluster is the replaced ``incarnation``."""
-        if incarnation == self._host.service.cluster_id:
+        if incarnation == self._host.node_interface.cluster_id:
             # Any cluster may send a ``FenceGroup`` step, so the home cluster's incarnation is left empty.
             await self.steps("", [encode(Fence())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
@@ -399,13 +400,13 @@ def _make_rpc_stub(
     return call
 
 
-def _decode_pins_result(result: Any) -> dict[int, PinnedShard]:
-    return {shard: PinnedShard._make(fields) for shard, fields in result.items()}
+def _decode_pins_result(result: Any) -> dict[int, ShardPinSummary]:
+    return {shard: ShardPinSummary._make(fields) for shard, fields in result.items()}
 
 
-def _decode_freeze_result(result: Any) -> tuple[copying.ShardChunk, copying.ShardMetadataPage]:
+def _decode_freeze_result(result: Any) -> tuple[copying.ShardRowChunk, copying.ShardMetadataPage]:
     changes, metadata = result
-    return copying.ShardChunk._make(changes), copying.ShardMetadataPage._make(metadata)
+    return copying.ShardRowChunk._make(changes), copying.ShardMetadataPage._make(metadata)
 
 
 class GroupClient:
@@ -417,14 +418,14 @@ class GroupClient:
     def __init__(self, channel: GroupRpcChannel) -> None:
         self._channel = channel
 
-    state = _make_rpc_stub(GroupRpcHandler.state, GroupState._make)
+    state = _make_rpc_stub(GroupRpcHandler.state, GroupStateResponse._make)
     table = _make_rpc_stub(GroupRpcHandler.table)
     is_empty = _make_rpc_stub(GroupRpcHandler.is_empty)
     steps = _make_rpc_stub(GroupRpcHandler.steps)
     pinned = _make_rpc_stub(GroupRpcHandler.pinned)
     pins = _make_rpc_stub(GroupRpcHandler.pins, _decode_pins_result)
-    rows = _make_rpc_stub(GroupRpcHandler.rows, copying.ShardChunk._make)
-    changes = _make_rpc_stub(GroupRpcHandler.changes, copying.ShardChunk._make)
+    rows = _make_rpc_stub(GroupRpcHandler.rows, copying.ShardRowChunk._make)
+    changes = _make_rpc_stub(GroupRpcHandler.changes, copying.ShardRowChunk._make)
     freeze = _make_rpc_stub(GroupRpcHandler.freeze, _decode_freeze_result)
     rest = _make_rpc_stub(GroupRpcHandler.rest, copying.ShardMetadataPage._make)
     left = _make_rpc_stub(GroupRpcHandler.left)
@@ -435,7 +436,7 @@ class GroupClient:
     fence = _make_rpc_stub(GroupRpcHandler.fence)
 
 
-def _read_account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
+def _read_account_items(store: Store) -> Sequence[tuple[bytes, Item]]:
     limit = len(store) or 1  # Large enough for a single page.
     return store.read_page(ACCOUNTS_PREFIX, prefix_end(ACCOUNTS_PREFIX), limit).items
 
@@ -445,7 +446,7 @@ def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> lis
     new = {
         key: value for key, value in accounts if key.startswith(ACCOUNTS_PREFIX) and key != CHANGE_MARKER_KEY
     }
-    old = {key: item.value for key, item in _read_account_rows(store) if key != CHANGE_MARKER_KEY}
+    old = {key: item.value for key, item in _read_account_items(store) if key != CHANGE_MARKER_KEY}
     deleted = [Delete(key) for key in old if key not in new]
     return [*deleted, *(Put(key, value) for key, value in new.items() if old.get(key) != value)]
 

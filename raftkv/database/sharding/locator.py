@@ -26,13 +26,13 @@ from raftkv.errors import (
     ShardMoved,
     TimedOut,
 )
-from raftkv.state_machine.commands.commands import Batch, BatchableCommand, KeepAlive, Revoke, UserCommand
+from raftkv.state_machine.commands.commands import Batch, BatchableCommand, KeepAlive, RequestCommand, Revoke
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, GroupIdentity, ShardOwnerTable
 from raftkv.state_machine.engine.shards import (
+    CrossShardError,
     GroupShardState,
     GroupStatus,
-    MultipleShardsError,
     shard_of_range,
 )
 from raftkv.state_machine.store.locks import shard_of_stored_key
@@ -42,7 +42,7 @@ from raftkv.state_machine.store.ring import shard_of_key
 _BODY_GRACE_S = 1.0
 
 
-class GroupResponse(NamedTuple):
+class GroupHttpResponse(NamedTuple):
     """A response from a node of another group. Unless it has an ``error``, it must be read or closed.
 
     Header names are lowercase. Iterating over ``chunks`` may raise ``RaftkvError``. ``error`` is decoded from
@@ -86,7 +86,7 @@ class ForwardedRequest(NamedTuple):
         return 0.0 if self.wait_until is None else max(0.0, self.wait_until - now_s)
 
 
-class ShardLayout(NamedTuple):
+class ShardVisibility(NamedTuple):
     """The shard state that determines which keys this group lists.
 
     If it changes during a listing, the result may have extra or missing keys.
@@ -104,7 +104,7 @@ class GroupTransport(Protocol):
     # Returns the local group's identity. Set by the node's ``Database``.
     get_local_identity: Callable[[], GroupIdentity]
     # The limit on streams and other long-running requests, each of which keeps a connection open.
-    max_waiting: int
+    max_long_running_requests: int
 
     def has_credentials(self) -> bool:
         """Return whether this node can authenticate as a node, with a certificate or a root token."""
@@ -116,7 +116,7 @@ class GroupTransport(Protocol):
 
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
-    ) -> GroupResponse:
+    ) -> GroupHttpResponse:
         """Send a request to one of a group's nodes, and return the response.
 
         Raises a ``RaftkvError`` if no node responds. Its outcome is ``not_applied`` if no node can have
@@ -184,8 +184,8 @@ class ShardLocator:
         return GroupIdentity(membership.store_id, membership.group_id, self._cluster_id)
 
     @property
-    def layout(self) -> ShardLayout:
-        return ShardLayout(
+    def visibility(self) -> ShardVisibility:
+        return ShardVisibility(
             serving=b"" if self.shards is None else self.shards.serves_shard,
             has_hidden_keys=self.make_hidden_key_filter() is not None,
         )
@@ -266,7 +266,7 @@ class ShardLocator:
             return False
         try:
             self.require_local_shard(shard_of_range(start, end))
-        except MultipleShardsError:
+        except CrossShardError:
             return True
         return False
 
@@ -279,7 +279,7 @@ class ShardLocator:
         self.require_local_shard(shard)
         return shard
 
-    def admit_command(self, command: UserCommand) -> None:
+    def admit_command(self, command: RequestCommand) -> None:
         """Check a command like ``require_local_command``, and count it in the shard's load."""
         if self.shards is None:
             return
@@ -290,7 +290,7 @@ class ShardLocator:
         elif (shard := self.require_local_command(command)) is not None:
             self.load_tracker.request_counts[shard] += 1
 
-    def require_local_command(self, command: UserCommand) -> int | None:
+    def require_local_command(self, command: RequestCommand) -> int | None:
         """Check that this group serves the command's shard, and return that shard (None if it has none).
 
         Raises ``CrossShard`` if the command spans several shards.
@@ -299,7 +299,7 @@ class ShardLocator:
             return None
         try:
             shard = self.shards.shard_of_command(command)
-        except MultipleShardsError as error:
+        except CrossShardError as error:
             raise CrossShard(str(error)) from None
         if shard is None and isinstance(command, KeepAlive | Revoke) and not self.is_home:
             raise ShardMoved(
@@ -312,7 +312,7 @@ class ShardLocator:
         """Count a batch's commands in the load of the shard that they all belong to."""
         if not commands:
             return
-        with suppress(MultipleShardsError, IndexError):
+        with suppress(CrossShardError, IndexError):
             shard = shards.shard_of_command(commands[0])
             # Commands without a shard count towards shard 0.
             self.load_tracker.request_counts[shard or 0] += len(commands)
@@ -380,7 +380,7 @@ class ShardLocator:
         if self.shards is not None:
             raise ShardMoved("the store was sharded during this read: repeat it", retry_after_ms=10)
 
-    def shard_departure_revision(self, start: bytes, end: bytes | None) -> int | None:
+    def shard_frozen_revision(self, start: bytes, end: bytes | None) -> int | None:
         """Return the revision at which this group stopped serving a range's shard.
 
         Return None if the group still serves the range, and 0 if the revision is unknown.
@@ -418,5 +418,5 @@ def _require_single_shard(start: bytes, end: bytes | None) -> int | None:
     """Return the range's shard. Raises ``CrossShard`` if the range spans several shards."""
     try:
         return shard_of_range(start, end)
-    except MultipleShardsError as error:
+    except CrossShardError as error:
         raise CrossShard(str(error)) from None

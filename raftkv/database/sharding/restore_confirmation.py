@@ -27,12 +27,12 @@ from typing import NamedTuple
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.group_status import (
-    GroupReport,
+    GroupStateReport,
     apply_sharding_step_or_raise,
-    fetch_group_reports,
+    fetch_state_reports,
     gather_group_calls,
 )
-from raftkv.database.sharding.groups import GroupClient, GroupState, TableUpdater
+from raftkv.database.sharding.groups import GroupClient, GroupStateResponse, TableUpdater
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.steps import ShardingStep
@@ -65,7 +65,7 @@ class DiscoveredCluster(NamedTuple):
 
     client: GroupClient
     urls: tuple[str, ...]
-    state: GroupState
+    state: GroupStateResponse
     # Both are None if the cluster isn't a group of a sharded store.
     membership: GroupMembership | None
     table: ShardOwnerTable | None
@@ -82,7 +82,7 @@ class DiscoveredCluster(NamedTuple):
         return self.membership is not None and self.membership.status is GroupStatus.REMOVED
 
 
-class ConfirmationResult(NamedTuple):
+class RestoreConfirmationResult(NamedTuple):
     """The result of ``raftkv shards confirm``.
 
     ``incomplete_shards`` lists the shards whose owners lack their data, because the shards were in another
@@ -106,7 +106,7 @@ async def probe_cluster(connect: GroupConnector, urls: Sequence[str], deadline: 
 
 
 async def _fetch_cluster_details(
-    client: GroupClient, fallback_urls: Sequence[str], state: GroupState, deadline: float
+    client: GroupClient, fallback_urls: Sequence[str], state: GroupStateResponse, deadline: float
 ) -> DiscoveredCluster:
     shards = state.decode_shards()
     urls = tuple(state.urls or fallback_urls)
@@ -124,7 +124,7 @@ async def _fetch_cluster_details(
     )
 
 
-class RestoreConfirmation:
+class RestoreConfirmer:
     """Performs one run of ``raftkv shards confirm``, on a node of the home cluster."""
 
     def __init__(
@@ -149,7 +149,7 @@ class RestoreConfirmation:
 
     async def commit_new_table(
         self, addresses: Mapping[str, Sequence[str]], deadline: float
-    ) -> ConfirmationResult:
+    ) -> RestoreConfirmationResult:
         """Store the table with the new incarnations. Raises ``ChangeRefused`` if they don't form a store.
 
         ``addresses`` maps group names to URLs, for the groups whose addresses differ from the table's.
@@ -160,7 +160,7 @@ class RestoreConfirmation:
         )
         _require_home_cluster(home, addresses)
         old_table, clusters = await self._discover_clusters(home, addresses, deadline)
-        restored_groups = self._validate_and_find_new_groups(old_table, clusters)
+        restored_groups = self._validate_and_find_restored_groups(old_table, clusters)
         if not restored_groups:
             if all(cluster.is_store_member for cluster in clusters.values()):
                 raise ChangeRefused(
@@ -168,7 +168,7 @@ class RestoreConfirmation:
                     "name it with --group NAME=URLS"
                 )
             # An earlier run has already stored the decision.
-            return ConfirmationResult(old_table, incomplete_shards=[])
+            return RestoreConfirmationResult(old_table, incomplete_shards=[])
         try:
             reports = await self._adopt_clusters(old_table, clusters, deadline)
             if self._replaces_old_groups:
@@ -194,7 +194,7 @@ class RestoreConfirmation:
             replace=self._replaces_old_groups,
             incomplete_shards=incomplete_shards,
         )
-        return ConfirmationResult(table, incomplete_shards)
+        return RestoreConfirmationResult(table, incomplete_shards)
 
     # -- discovering and validating clusters ---------------------------------------------------------------
 
@@ -221,7 +221,7 @@ class RestoreConfirmation:
                 if is_home_restored and not self._replaces_old_groups:
                     has_new_addresses = set(home.urls).isdisjoint(table_urls[table.home])
                     if has_new_addresses:
-                        _require_group_addresses([name for name in group_urls if name not in addresses])
+                        _raise_if_addresses_missing([name for name in group_urls if name not in addresses])
             # The clusters being replaced may still be running, and may know of groups that are in no backup.
             candidate_urls = list(group_urls.values())
             if self._replaces_old_groups and is_home_restored:
@@ -276,7 +276,7 @@ class RestoreConfirmation:
         _, latest_table = max(ranked_tables, key=itemgetter(0))
         return latest_table
 
-    def _validate_and_find_new_groups(
+    def _validate_and_find_restored_groups(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
     ) -> list[str]:
         """Return the names of the groups with a new cluster: a restored one, or an empty replacement.
@@ -351,7 +351,7 @@ class RestoreConfirmation:
 
     async def _adopt_clusters(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
-    ) -> dict[str, GroupReport]:
+    ) -> dict[str, GroupStateReport]:
         """Make all clusters follow this home cluster, and return their states.
 
         If this home cluster was restored, the shard states no longer change afterwards, because the groups
@@ -376,10 +376,14 @@ class RestoreConfirmation:
             else:
                 # An empty cluster replaces a lost group.
                 step = steps.Join(
-                    name, store_id, old_table.groups[name].id, old_table.first_lease, start_revision
+                    name,
+                    store_id,
+                    old_table.groups[name].id,
+                    old_table.first_sharded_lease_id,
+                    start_revision,
                 )
             await apply_sharding_step_or_raise(cluster.client, home_incarnation, step, deadline=deadline)
-        reports = await fetch_group_reports(
+        reports = await fetch_state_reports(
             {name: cluster.client for name, cluster in clusters.items()}, deadline
         )
         if unresponsive := [name for name in clusters if name not in reports]:
@@ -391,7 +395,7 @@ class RestoreConfirmation:
         current_table: ShardOwnerTable,
         old_table: ShardOwnerTable,
         clusters: Mapping[str, DiscoveredCluster],
-        reports: Mapping[str, GroupReport],
+        reports: Mapping[str, GroupStateReport],
     ) -> ShardOwnerTable:
         """Return the table with the new incarnations.
 
@@ -470,7 +474,9 @@ def _list_fenced_cluster_ids(
     return (*old_table.fenced_incarnations, *newly_fenced)
 
 
-def _recover_shard_owners(old_table: ShardOwnerTable, reports: Mapping[str, GroupReport]) -> list[ShardOwner]:
+def _recover_shard_owners(
+    old_table: ShardOwnerTable, reports: Mapping[str, GroupStateReport]
+) -> list[ShardOwner]:
     member_groups = [name for name, report in reports.items() if report.shards.is_member]
     owners = []
     for shard, old_owner in enumerate(old_table.owners):
@@ -514,7 +520,7 @@ def _require_all_groups_responded(
             )
 
 
-def _require_group_addresses(missing_groups: Sequence[str]) -> None:
+def _raise_if_addresses_missing(missing_groups: Sequence[str]) -> None:
     """Raise ``ChangeRefused`` if there are groups whose addresses weren't given.
 
     A copy of the store on other machines never tries the old addresses, because the clusters there aren't

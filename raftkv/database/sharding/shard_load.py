@@ -19,7 +19,7 @@ from raftkv.state_machine.store.store import Store
 
 # Keys to scan before yielding to the event loop. This takes about a millisecond.
 _SCAN_BATCH_KEYS = 1_000
-_RECOUNT_INTERVAL_S = 60.0
+_MIN_SCAN_INTERVAL_S = 60.0
 
 # The longest that a request waits for a scan, such as the first scan of a large store.
 _MAX_SCAN_WAIT_S = 1.0
@@ -53,14 +53,14 @@ class ShardLoadTracker:
         self.request_counts = [0] * SHARDS
         self._keys_and_bytes_by_shard = [(0, 0)] * SHARDS
         self._size_scan_task: asyncio.Task[None] | None = None
-        self._next_scan_at = 0.0
+        self._next_scan_at_s = 0.0
 
     async def get_stats(self) -> list[ShardStats]:
         """Return each shard's load. Sizes are at most a minute old, unless the scan takes over a second."""
         loop = asyncio.get_running_loop()
         if (
             self._size_scan_task is None or self._size_scan_task.done()
-        ) and loop.time() >= self._next_scan_at:
+        ) and loop.time() >= self._next_scan_at_s:
             self._size_scan_task = loop.create_task(self._scan_shard_sizes())
         if self._size_scan_task is not None and not self._size_scan_task.done():
             await asyncio.wait({self._size_scan_task}, timeout=_MAX_SCAN_WAIT_S)
@@ -76,7 +76,7 @@ class ShardLoadTracker:
         while next_start is not None:
             # ``next_start`` stays None if the batch is empty, which ends the scan.
             start, next_start = next_start, None
-            for key, row in islice(self._store.rows(start, None), _SCAN_BATCH_KEYS):
+            for key, row in islice(self._store.iter_rows(start, None), _SCAN_BATCH_KEYS):
                 # ``row`` is the stored value and metadata. Some internal keys are in no shard.
                 shard = shard_of_stored_key(key)
                 if shard is not None:
@@ -85,4 +85,4 @@ class ShardLoadTracker:
                 next_start = key + b"\0"
             await yield_to_event_loop()
         self._keys_and_bytes_by_shard = list(zip(key_counts, sizes_bytes, strict=True))
-        self._next_scan_at = asyncio.get_running_loop().time() + _RECOUNT_INTERVAL_S
+        self._next_scan_at_s = asyncio.get_running_loop().time() + _MIN_SCAN_INTERVAL_S

@@ -43,7 +43,7 @@ _ADMIN_PERMISSION = Permission(frozenset({Action.ADMIN}))
 @rpc_method(f"{_AUTH_SERVICE}.Authenticate", "auth/authenticate", allows_anonymous=True, is_read=True)
 async def authenticate(call: EtcdCall, request: Message) -> Fields:
     database = call.database
-    await database.accounts.catch_up(call.fresh_deadline)
+    await database.accounts.catch_up(call.deadline_from_now)
     if not database.accounts.auth_required:
         raise failed_precondition_error("authentication is not enabled")
     try:
@@ -58,13 +58,13 @@ async def authenticate(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthEnable", "auth/enable")
 async def enable_auth(call: EtcdCall, request: Message) -> Fields:
-    accounts = await _catch_up_accounts(call)
+    accounts = await _wait_for_current_accounts(call)
     if not accounts.auth_required:
         if (root := accounts.get_user(ROOT)) is None:
             raise failed_precondition_error("root user does not exist")
         if ROOT not in root.roles:
             raise failed_precondition_error("root user does not have root role")
-    await accounts.set_auth_required(call.fresh_deadline)
+    await accounts.set_auth_required(call.deadline_from_now)
     return {"header": call.make_header()}
 
 
@@ -74,13 +74,13 @@ async def disable_auth(call: EtcdCall, request: Message) -> Fields:
         raise GrpcError(
             StatusCode.FAILED_PRECONDITION, "raftkv: first restart the nodes without --root-token-file"
         )
-    await call.database.accounts.set_auth_required(call.fresh_deadline, required=False)
+    await call.database.accounts.set_auth_required(call.deadline_from_now, required=False)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthStatus", "auth/status", is_read=True)
 async def get_auth_status(call: EtcdCall, request: Message) -> Fields:
-    accounts = await _catch_up_accounts(call)
+    accounts = await _wait_for_current_accounts(call)
     return {
         "header": call.make_header(),
         "enabled": accounts.auth_required,
@@ -88,8 +88,8 @@ async def get_auth_status(call: EtcdCall, request: Message) -> Fields:
     }
 
 
-async def _catch_up_accounts(call: EtcdCall) -> AccountStore:
-    await call.database.service.read_barrier(call.fresh_deadline)
+async def _wait_for_current_accounts(call: EtcdCall) -> AccountStore:
+    await call.database.node_interface.read_barrier(call.deadline_from_now)
     return call.database.accounts
 
 
@@ -116,20 +116,20 @@ async def add_user(call: EtcdCall, request: Message) -> Fields:
     accounts = call.database.accounts
     if not request.name:
         raise invalid_argument_error("user name is empty")
-    password_hash = "" if request.options.no_password else await _hash_request_password(request)
+    password_hash = "" if request.options.no_password else await _resolve_password_hash(request)
 
     def create_user(existing: User | None) -> User:
         if existing is not None:
             raise failed_precondition_error("user name already exists")
         return User(request.name, password_hash=password_hash)
 
-    await accounts.update_user(request.name, create_user, deadline=call.fresh_deadline)
+    await accounts.update_user(request.name, create_user, deadline=call.deadline_from_now)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserGet", "auth/user/get", is_read=True)
 async def get_user(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.read_barrier(call.fresh_deadline)
+    await call.database.node_interface.read_barrier(call.deadline_from_now)
     calling_user = _get_calling_user(call)
     user: User | None
     if calling_user and calling_user.name == request.name:
@@ -141,14 +141,16 @@ async def get_user(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.UserList", "auth/user/list", is_read=True)
 async def list_users(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(user.name for user in (await _catch_up_accounts(call)).iter_users())
+    names = await TimeSlicer().collect(
+        user.name for user in (await _wait_for_current_accounts(call)).iter_users()
+    )
     return {"header": call.make_header(), "users": names}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserDelete", "auth/user/delete")
 async def delete_user(call: EtcdCall, request: Message) -> Fields:
     _check_not_removing_root(call, request.name)
-    if not await call.database.accounts.delete_user(request.name, deadline=call.fresh_deadline):
+    if not await call.database.accounts.delete_user(request.name, deadline=call.deadline_from_now):
         raise failed_precondition_error("user name not found")
     return {"header": call.make_header()}
 
@@ -156,7 +158,7 @@ async def delete_user(call: EtcdCall, request: Message) -> Fields:
 @rpc_method(f"{_AUTH_SERVICE}.UserChangePassword", "auth/user/changepw")
 async def change_password(call: EtcdCall, request: Message) -> Fields:
     call.database.etcd.require_admin()
-    password_hash = await _hash_request_password(request)
+    password_hash = await _resolve_password_hash(request)
     return await _change_user(call, request.name, lambda user: user._replace(password_hash=password_hash))
 
 
@@ -185,7 +187,9 @@ async def _change_user(call: EtcdCall, name: str, update: Callable[[User], User]
     accounts = call.database.accounts
     if not is_valid_name(name):
         raise failed_precondition_error("user name not found")
-    await accounts.update_user(name, lambda user: update(_require_user(user)), deadline=call.fresh_deadline)
+    await accounts.update_user(
+        name, lambda user: update(_require_user(user)), deadline=call.deadline_from_now
+    )
     return {"header": call.make_header()}
 
 
@@ -195,7 +199,7 @@ def _require_user(user: User | None) -> User:
     return user
 
 
-async def _hash_request_password(request: Message) -> str:
+async def _resolve_password_hash(request: Message) -> str:
     """Hash the request's plaintext password, or else validate and return its ``hashedPassword``."""
     if request.password or not request.hashedPassword:
         if len(request.password) > MAX_PASSWORD_CHARS:
@@ -220,13 +224,13 @@ async def add_role(call: EtcdCall, request: Message) -> Fields:
     accounts = call.database.accounts
     if not request.name:
         raise invalid_argument_error("role name is empty")
-    await accounts.update_role(request.name, initial_permissions, deadline=call.fresh_deadline)
+    await accounts.update_role(request.name, initial_permissions, deadline=call.deadline_from_now)
     return {"header": call.make_header()}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleGet", "auth/role/get", is_read=True)
 async def get_role(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.read_barrier(call.fresh_deadline)
+    await call.database.node_interface.read_barrier(call.deadline_from_now)
     calling_user = _get_calling_user(call)
 
     # Users may read their own roles, so use the database without permission checks in that case.
@@ -244,14 +248,16 @@ async def get_role(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleList", "auth/role/list", is_read=True)
 async def list_roles(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(role.name for role in (await _catch_up_accounts(call)).iter_roles())
+    names = await TimeSlicer().collect(
+        role.name for role in (await _wait_for_current_accounts(call)).iter_roles()
+    )
     return {"header": call.make_header(), "roles": names}
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleDelete", "auth/role/delete")
 async def delete_role(call: EtcdCall, request: Message) -> Fields:
     _check_not_removing_root(call, request.role)
-    if not await call.database.accounts.delete_role(request.role, deadline=call.fresh_deadline):
+    if not await call.database.accounts.delete_role(request.role, deadline=call.deadline_from_now):
         raise failed_precondition_error("role name not found")
     return {"header": call.make_header()}
 
@@ -296,7 +302,7 @@ async def _change_role(
     accounts = call.database.accounts
     if not is_valid_name(name):
         raise failed_precondition_error("role name not found")
-    await accounts.update_role(name, update, deadline=call.fresh_deadline)
+    await accounts.update_role(name, update, deadline=call.deadline_from_now)
     return {"header": call.make_header()}
 
 

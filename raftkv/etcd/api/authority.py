@@ -28,13 +28,13 @@ _TYPE_OFFSET = 3
 _FLAGS_OFFSET = 4
 _STREAM_ID_OFFSET = 5
 
-_HEADERS = 1
-_CONTINUATION = 9
+_HEADERS_FRAME = 1
+_CONTINUATION_FRAME = 9
 
-_END_STREAM = 1
-_END_HEADERS = 4
-_PADDED = 8
-_PRIORITY = 32
+_END_STREAM_FLAG = 1
+_END_HEADERS_FLAG = 4
+_PADDED_FLAG = 8
+_PRIORITY_FLAG = 32
 
 _VALID_AUTHORITY_RE = re.compile(rb"[\w.~%:\[\]-]+")
 
@@ -63,7 +63,7 @@ class AuthorityHeaderRewriter:
             self._passthrough_bytes -= len(chunk)
             if len(buffer) < _FRAME_HEADER_BYTES:
                 return bytes(output)
-            if buffer[_TYPE_OFFSET] != _HEADERS:
+            if buffer[_TYPE_OFFSET] != _HEADERS_FRAME:
                 self._passthrough_bytes = _FRAME_HEADER_BYTES + int.from_bytes(buffer[:_LENGTH_BYTES])
             elif (block_and_end := self._peek_header_block()) is None:
                 return bytes(output)
@@ -85,17 +85,17 @@ class AuthorityHeaderRewriter:
             flags = buffer[frame_start + _FLAGS_OFFSET]
             is_first = frame_start == 0
             end = payload_start + int.from_bytes(buffer[frame_start : frame_start + _LENGTH_BYTES])
-            if end > MAX_HEADERS_BYTES or not (is_first or frame_type == _CONTINUATION):
+            if end > MAX_HEADERS_BYTES or not (is_first or frame_type == _CONTINUATION_FRAME):
                 raise ValueError("the headers are too long, or incomplete")
             if end > len(buffer):
                 break
             payload = bytes(buffer[payload_start:end])
             # Strip the padding and the priority, which only the HEADERS frame can have.
-            if is_first and flags & _PADDED and payload:
+            if is_first and flags & _PADDED_FLAG and payload:
                 padding_bytes = payload[0]
                 payload = payload[1 : len(payload) - padding_bytes]
-            block += payload[_PRIORITY_BYTES:] if is_first and flags & _PRIORITY else payload
-            if flags & _END_HEADERS:
+            block += payload[_PRIORITY_BYTES:] if is_first and flags & _PRIORITY_FLAG else payload
+            if flags & _END_HEADERS_FLAG:
                 return block, end
         return None
 
@@ -115,8 +115,8 @@ class AuthorityHeaderRewriter:
             return
         other_headers = [header for header in headers if header[0] != b":authority"]
         block = self._encoder.encode([(b":authority", b"etcd"), *other_headers], huffman=False)
-        flags = (buffer[_FLAGS_OFFSET] & _END_STREAM) | _END_HEADERS
+        flags = (buffer[_FLAGS_OFFSET] & _END_STREAM_FLAG) | _END_HEADERS_FLAG
         stream_id = buffer[_STREAM_ID_OFFSET:_FRAME_HEADER_BYTES]
-        buffer[:end] = len(block).to_bytes(_LENGTH_BYTES) + bytes([_HEADERS, flags]) + stream_id + block
+        buffer[:end] = len(block).to_bytes(_LENGTH_BYTES) + bytes([_HEADERS_FRAME, flags]) + stream_id + block
         self._has_rewritten = True
         self._passthrough_bytes = _FRAME_HEADER_BYTES + len(block)

@@ -9,9 +9,9 @@ A client-streaming handler gets no ``request`` argument, and calls ``receive`` i
 handler calls ``send``, and returns None.
 
 The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
-call's ``reservation`` tracks its share. For example, a read of 2 MiB goes through these stages:
+call's ``memory`` tracks its share. For example, a read of 2 MiB goes through these stages:
 
-- The handler *reserves* memory in advance. If there is none, it raises ``MemoryUnavailable``, and the server
+- The handler *reserves* memory in advance. If there is none, it raises ``MemoryUnavailableError``, and the server
   retries the handler later.
 - The handler *charges* the memory that the response really uses (``charge_response_memory``).
 - The response is encoded in *chunks*, say 8 of 256 KiB, so that other calls can run in between.
@@ -37,17 +37,17 @@ from raftkv.api.extension import ClientPortContext
 from raftkv.api.http.admission import enforce_user_limits
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import EventCache
-from raftkv.api.http.memory_reservation import ITEM_BYTES, MAX_UNRESERVED_BYTES, MemoryReservation
+from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES, MAX_UNRESERVED_BYTES, RequestMemoryTracker
 from raftkv.database import Database
 from raftkv.database.auth.sessions import looks_like_token
 from raftkv.database.auth.usage import UsageLimiter
-from raftkv.database.authorized import UserDatabase
+from raftkv.database.authorized import AuthorizedDatabase
 from raftkv.database.etcd.row_memory import RowMemoryTracker
 from raftkv.database.large_requests import TimeSlicer, wait_for_time_slice
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimitExceeded
 from raftkv.etcd.api.status import GrpcError, StatusCode, invalid_argument_error
 from raftkv.etcd.formats.messages import POOL, Chunk, DeferredChunk, Descriptor, Fields, Message, MessageCodec
-from raftkv.state_machine.commands.commands import Etcd, UserCommand
+from raftkv.state_machine.commands.commands import Etcd, RequestCommand
 from raftkv.state_machine.commands.etcd import EtcdOperation
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
@@ -86,7 +86,7 @@ class RpcMethod:
     - ``is_read``: the method changes nothing.
     - ``allows_anonymous``: it needs no credentials.
     - ``reports_status``: it reports the state of the node or its cluster, even without a quorum.
-    - ``is_long_running``: it may run indefinitely. Its handler must not raise ``MemoryUnavailable``.
+    - ``is_long_running``: it may run indefinitely. Its handler must not raise ``MemoryUnavailableError``.
     - ``is_probe``: it is a gRPC health check, which doesn't use the store, and isn't audited.
     - ``has_large_request``: it is long-running, but its request may be large, so the handler calls
       ``release_request_memory`` before it starts to wait.
@@ -151,16 +151,16 @@ def rpc_method(name: str, *json_paths: str, **flags: bool) -> Callable[[Handler]
     return register
 
 
-class ServerContext:
+class EtcdServerContext:
     """State shared by all etcd calls on a node. Its ``database`` performs no permission checks."""
 
     def __init__(self, port_context: ClientPortContext) -> None:
         self.database = port_context.database
-        self.service = port_context.database.service
+        self.service = port_context.database.node_interface
         self.limits = port_context.limits
         self.authenticator = port_context.authenticator
         self.request_metrics = port_context.request_metrics
-        self.audit = port_context.audit_log
+        self.audit_log = port_context.audit_log
         self.budget = port_context.connections.budget
         self.cluster_id = derive_etcd_id(self.service.cluster_id)
         self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
@@ -174,16 +174,16 @@ class ServerContext:
         self.draining = asyncio.Event()
         self.time = asyncio.get_running_loop().time
         self.timeout_s = self.limits.request_timeout_ms / 1000 + _ELECTION_GRACE_S
-        self._started_s = self.time()
+        self._created_at_s = self.time()
 
     @property
-    def is_long_leaderless(self) -> bool:
+    def is_leader_overdue(self) -> bool:
         """Whether this node has had no leader for longer than an election takes.
 
         If it has never had a leader, the time is measured from the creation of this context.
         """
         if (staleness_ms := self.service.staleness_ms()) is None:
-            staleness_ms = (self.time() - self._started_s) * 1000
+            staleness_ms = (self.time() - self._created_at_s) * 1000
         return staleness_ms > _LEADERLESS_AFTER_MS
 
 
@@ -226,9 +226,9 @@ class EtcdCall:
     # The task that runs the handler; None before it starts and after it finishes.
     task: asyncio.Task[Any] | None = None
     # Arrival time (``perf_counter``); 0 until the server starts to track the call.
-    started_s = 0.0
+    started_at_s = 0.0
     # When the credentials were checked (``perf_counter``); 0 if the call needs none.
-    admitted_s = 0.0
+    admitted_at_s = 0.0
     # A completed read barrier that was requested after the call arrived. See ``read_batcher``.
     shared_read_barrier: asyncio.Future[None] | None = None
     # The database with the permissions of the call's user. Unset until the user is known.
@@ -247,16 +247,16 @@ class EtcdCall:
     # Whether the stream has ever been paused. A watch then keeps its messages small.
     was_paused = False
     # The reserved memory that the stream released when it was paused. It is reacquired on resuming.
-    _suspended_reservation_bytes = 0
+    _bytes_to_reserve_on_resume = 0
     _peeked_request: Message | None = None
-    _row_tracker: RowMemoryTracker | None = None
+    _row_memory_tracker: RowMemoryTracker | None = None
     _waiter: asyncio.Future[None] | None = None
 
-    def __init__(self, context: ServerContext, method: RpcMethod, connection: Any) -> None:
+    def __init__(self, context: EtcdServerContext, method: RpcMethod, connection: Any) -> None:
         self.context = context
         self.method = method
         self.connection = connection
-        self.reservation = MemoryReservation(context.budget)
+        self.memory = RequestMemoryTracker(context.budget)
         uses_stream_limit = method.has_small_requests or method.server_streaming
         self.max_message_bytes = (
             context.max_stream_message_bytes if uses_stream_limit else context.max_message_bytes
@@ -264,7 +264,7 @@ class EtcdCall:
         self.queued_requests: deque[bytes] = deque()
 
     @property
-    def fresh_deadline(self) -> float:
+    def deadline_from_now(self) -> float:
         """The deadline for an operation that starts now."""
         return self.context.time() + self.context.timeout_s
 
@@ -279,7 +279,7 @@ class EtcdCall:
         }
 
     @property
-    def has_stale_admission(self) -> bool:
+    def is_no_longer_allowed(self) -> bool:
         """Whether the cluster has started to require credentials, or become sharded, during the call.
 
         The checks that admitted the call then no longer hold. etcd's API doesn't support sharded stores.
@@ -294,11 +294,11 @@ class EtcdCall:
 
         Also clear ``operation`` and ``audit_query``, for a stream's next request.
         """
-        audit_log = self.context.audit
+        audit_log = self.context.audit_log
         stats = self.context.request_metrics.stats
         method = self.method
         # The number of requests that this one represents in the sampled statistics; None to skip it.
-        sample_weight = stats.sample_request(self.started_s)
+        sample_weight = stats.sample_request(self.started_at_s)
         if (audit_log is not None or sample_weight is not None) and not method.is_probe:
             record = self._make_audit_record(error)
             status = 200 if error is None else error.status
@@ -323,16 +323,16 @@ class EtcdCall:
         # The record takes the user from ``database``, which is unset if the call failed before
         # authentication.
         database = None if self.method.allows_anonymous and error else getattr(self, "database", None)
-        commands: list[UserCommand] = [] if self.operation is None else [Etcd(self.operation)]
+        commands: list[RequestCommand] = [] if self.operation is None else [Etcd(self.operation)]
         record = AuditRecord(
             self.connection.client, "POST", self.method.grpc_path, self.audit_query, database, commands
         )
 
         # A stream's start time is left out, because it says nothing about the duration of one message.
         if not self.method.client_streaming:
-            record.started_s = self.started_s
-        if self.admitted_s:
-            record.phase_end_times = (("login", self.admitted_s),)
+            record.started_at_s = self.started_at_s
+        if self.admitted_at_s:
+            record.phase_end_times = (("login", self.admitted_at_s),)
         return record
 
     # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
@@ -355,7 +355,7 @@ class EtcdCall:
             self.token, self.connection.transport
         )
 
-    async def authenticate(self, deadline: float) -> UserDatabase:
+    async def authenticate(self, deadline: float) -> AuthorizedDatabase:
         """Authenticate by token, or else by client certificate. Set and return the user's ``database``."""
         if self.token:
             database = await self.context.authenticator.authenticate_etcd_token(self.token, deadline)
@@ -364,7 +364,7 @@ class EtcdCall:
         self.database = database
         return database
 
-    def _authenticate_certificate(self) -> UserDatabase:
+    def _authenticate_certificate(self) -> AuthorizedDatabase:
         if self.connection.transport is None:
             raise ConnectionResetError("the client is gone")
         try:
@@ -385,11 +385,11 @@ class EtcdCall:
             return
         self.queued_requests.append(request)
         if self.method.client_streaming:
-            self.reservation.add_received_bytes(len(request) + _MESSAGE_OVERHEAD_BYTES)
+            self.memory.adjust_received_bytes(len(request) + _MESSAGE_OVERHEAD_BYTES)
             max_bytes = (
                 MAX_UNRESERVED_BYTES if self.context.budget.is_exhausted else _MAX_QUEUED_REQUEST_BYTES
             )
-            if self.reservation.received_bytes > min(max_bytes, self.max_queued_request_bytes):
+            if self.memory.received_bytes > min(max_bytes, self.max_queued_request_bytes):
                 self.abort(
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
                 )
@@ -439,7 +439,7 @@ class EtcdCall:
         data = self.queued_requests.popleft()
         is_stream = self.method.client_streaming
         if is_stream:
-            self.reservation.add_received_bytes(-len(data) - _MESSAGE_OVERHEAD_BYTES)
+            self.memory.adjust_received_bytes(-len(data) - _MESSAGE_OVERHEAD_BYTES)
         if self.uses_compression:
             data = self.decompress(data)
         self.request_bytes = len(data)
@@ -506,15 +506,15 @@ class EtcdCall:
 
     # -- responses -----------------------------------------------------------------------------------------
 
-    def count_response_memory(self, item_count: int, size_bytes: int) -> None:
+    def charge_response_memory(self, item_count: int, size_bytes: int) -> None:
         """Charge additional keys and bytes of the next response to the byte budget."""
-        self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
+        self.memory.adjust_response_bytes(size_bytes + item_count * ITEM_OVERHEAD_BYTES)
 
-    def count_response_memory_or_fail(self, item_count: int, size_bytes: int) -> None:
+    def charge_response_memory_or_fail(self, item_count: int, size_bytes: int) -> None:
         """Like ``charge_response_memory``, but fail a large response if the budget runs out."""
-        self.reservation.add_response_bytes(size_bytes + item_count * ITEM_BYTES)
+        self.memory.adjust_response_bytes(size_bytes + item_count * ITEM_OVERHEAD_BYTES)
         if self.context.budget.is_exhausted and self._is_response_large:
-            if self.reservation.response_bytes > self.context.limits.max_buffer_bytes // 2:
+            if self.memory.response_bytes > self.context.limits.max_buffer_bytes // 2:
                 text = (
                     "raftkv: the response needs too much memory, for its number of keys or for values that "
                     "have been replaced: read in pages (limit), or raise --max-buffer-bytes"
@@ -522,13 +522,13 @@ class EtcdCall:
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             self.context.budget.check_capacity()
 
-    def get_row_tracker(self) -> RowMemoryTracker:
+    def get_row_memory_tracker(self) -> RowMemoryTracker:
         """Return the memory tracker for the keys and values that this call reads. It is created lazily."""
-        if self._row_tracker is None:
-            self._row_tracker = RowMemoryTracker(
-                self.reservation.reserve, self.count_response_memory_or_fail, self.abort
+        if self._row_memory_tracker is None:
+            self._row_memory_tracker = RowMemoryTracker(
+                self.memory.reserve, self.charge_response_memory_or_fail, self.abort
             )
-        return self._row_tracker
+        return self._row_memory_tracker
 
     def check_write_response_fits(self) -> None:
         """Raise an error if other requests have left no memory for the response to an applied write."""
@@ -536,7 +536,7 @@ class EtcdCall:
         if (
             budget.is_exhausted
             and self._is_response_large
-            and budget.is_exhausted_excluding(self.reservation.response_bytes)
+            and budget.is_exhausted_excluding(self.memory.response_bytes)
         ):
             text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
             raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
@@ -546,28 +546,28 @@ class EtcdCall:
         threshold_bytes = (
             _SLOW_READER_RESPONSE_BYTES if self.connection.unread_bytes else MAX_UNRESERVED_BYTES
         )
-        return self.reservation.response_bytes > threshold_bytes
+        return self.memory.response_bytes > threshold_bytes
 
     def release_all_memory(self) -> None:
         """Release all of the call's memory. Call this when the call has finished."""
-        if self._row_tracker is not None:
-            self._row_tracker.close()
-            self._row_tracker = None
-        self.reservation.release()
+        if self._row_memory_tracker is not None:
+            self._row_memory_tracker.close()
+            self._row_memory_tracker = None
+        self.memory.release_all()
 
     def release_response_memory(self) -> None:
         """Release all memory except the request's, before the handler is retried."""
-        received_bytes = self.reservation.received_bytes
+        received_bytes = self.memory.received_bytes
         self.release_all_memory()
-        self.reservation.add_received_bytes(received_bytes)
+        self.memory.adjust_received_bytes(received_bytes)
 
     @property
     def is_response_chunked(self) -> bool:
         """Whether the next response is encoded in chunks, so that it may contain a ``LazyRepeatedField``."""
-        return self.reservation.response_bytes > MAX_UNRESERVED_BYTES
+        return self.memory.response_bytes > MAX_UNRESERVED_BYTES
 
     async def encode_response(self, response: Fields) -> list[Chunk]:
-        if self.reservation.response_bytes <= MAX_UNRESERVED_BYTES:
+        if self.memory.response_bytes <= MAX_UNRESERVED_BYTES:
             return [self.codec.encode(self.method.response_type, response)]
         chunks = self.codec.encode_chunks(self.method.response_type, response, self.encode_or_defer_chunk)
         return list(filter(None, await TimeSlicer().collect(chunks)))
@@ -580,15 +580,15 @@ class EtcdCall:
         """
         data = encode()
         budget_bytes = self.context.limits.max_buffer_bytes
-        response_bytes = self.reservation.response_bytes
+        response_bytes = self.memory.response_bytes
         node_has_capacity = self.context.budget.used_bytes < budget_bytes // 2
         is_small_response = response_bytes <= MAX_UNRESERVED_BYTES
         is_within_share = response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
         if is_small_response or (node_has_capacity and is_within_share):
-            self.count_response_memory(item_count=0, size_bytes=len(data))
+            self.charge_response_memory(item_count=0, size_bytes=len(data))
             return data
         # Charge only the overhead of the ``DeferredChunk``.
-        self.count_response_memory(item_count=1, size_bytes=0)
+        self.charge_response_memory(item_count=1, size_bytes=0)
         return DeferredChunk(len(data), encode)
 
     async def send(self, response: Fields) -> None:
@@ -598,7 +598,7 @@ class EtcdCall:
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
         """Write an encoded message, and then return its memory to the byte budget."""
         await self.write_message(chunks)
-        self.reservation.add_response_bytes(-self.reservation.response_bytes)
+        self.memory.adjust_response_bytes(-self.memory.response_bytes)
 
     async def write_message(self, chunks: Sequence[Chunk]) -> None:
         """Write one encoded message, with backpressure. Raises ConnectionError if the client is gone."""
@@ -623,13 +623,13 @@ class EtcdCall:
         self.writing_since_s = self.context.time()
         try:
             await self.write_part(chunks, remaining_bytes)
-            if self._suspended_reservation_bytes:
-                await self.reservation.wait_and_reserve(self._suspended_reservation_bytes)
+            if self._bytes_to_reserve_on_resume:
+                await self.memory.wait_and_reserve(self._bytes_to_reserve_on_resume)
         finally:
             self.writing_since_s = inf
             self.context.budget.paused_stream_bytes -= self.paused_bytes
             self.paused_bytes = 0
-            self._suspended_reservation_bytes = 0
+            self._bytes_to_reserve_on_resume = 0
 
     @property
     def is_paused(self) -> bool:
@@ -644,18 +644,18 @@ class EtcdCall:
         ends if the stream no longer fits.
         """
         budget = self.context.budget
-        sending_bytes = max(self.unsent_bytes, self.reservation.response_bytes)
-        stream_bytes = sending_bytes + self.reservation.received_bytes + OUTPUT_BUFFER_BYTES
+        sending_bytes = max(self.unsent_bytes, self.memory.response_bytes)
+        stream_bytes = sending_bytes + self.memory.received_bytes + OUTPUT_BUFFER_BYTES
         other_streams_bytes = budget.paused_stream_bytes - self.paused_bytes
         fits = other_streams_bytes + stream_bytes <= budget.max_paused_stream_bytes
         self.paused_bytes = stream_bytes if fits else 0
         budget.paused_stream_bytes = other_streams_bytes + self.paused_bytes
         if self.is_paused:
             self.was_paused = True
-            self._suspended_reservation_bytes = max(
-                self._suspended_reservation_bytes, self.reservation.reserved_bytes
+            self._bytes_to_reserve_on_resume = max(
+                self._bytes_to_reserve_on_resume, self.memory.reserved_bytes
             )
-            self.reservation.release_reservation()
+            self.memory.release_reservation()
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain.

@@ -28,7 +28,7 @@ logger = get_logger(__name__)
 _PATH_RE = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 
 
-class EtcdApi:
+class EtcdApiExtension:
     """The ``api.extension.ApiExtension`` for etcd's JSON gateway and gRPC."""
 
     def __init__(self, port_context: ClientPortContext) -> None:

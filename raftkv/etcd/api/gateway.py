@@ -24,7 +24,7 @@ from raftkv.api.http.exchange import HttpExchange, is_websocket_handshake
 from raftkv.api.http.formats import check_browser_body_type
 from raftkv.base.logs import get_logger
 from raftkv.database.etcd.alarms import ALARM_NAMES
-from raftkv.database.large_requests import LARGE_BYTES
+from raftkv.database.large_requests import LARGE_PAYLOAD_BYTES
 from raftkv.errors import BadRequest, Outcome, RaftkvError, TimedOut
 from raftkv.etcd.api.calls import JSON_METHODS, EtcdCall, RpcMethod
 from raftkv.etcd.api.maintenance import ETCD_CLUSTER_VERSION, ETCD_VERSION
@@ -69,7 +69,7 @@ class JsonGateway:
             exchange.audit_record.skip_audit_log = True
             if http_request.method not in ("GET", "HEAD"):
                 return _make_status_text_response(405, Allow="GET")
-            return await self._handle_probe(http_request)
+            return await self._handle_version_or_health(http_request)
         # Redirect a path with repeated slashes, or a bare ``/v3`` or ``/v3beta``, to its canonical form.
         if "//" in path or path.count("/") == 1:
             canonical_path = re.sub("/+", "/", path) if "//" in path else f"{path}/"
@@ -87,7 +87,7 @@ class JsonGateway:
         call_class = _WebSocketCall if is_websocket else _HttpCall
         return await call_class(self.server, method, exchange).serve()
 
-    async def _handle_probe(self, http_request: web.BaseRequest) -> web.Response:
+    async def _handle_version_or_health(self, http_request: web.BaseRequest) -> web.Response:
         if http_request.path == "/version":
             versions = {
                 "etcdserver": ETCD_VERSION,
@@ -174,13 +174,13 @@ class _HttpCall(EtcdCall):
         if self.method.is_long_running or self.method.server_streaming:
             # Cancel the call when the client disconnects or the node shuts down. If ``is_abandoned`` is set,
             # that has already happened.
-            connection.tasks_to_cancel.add(call_task)
+            connection.tasks_to_cancel_on_disconnect.add(call_task)
             if connection.is_abandoned:
                 self.abort(GrpcError(StatusCode.CANCELED, "context canceled"))
         try:
             await self._server.run_call(self)
         finally:
-            connection.tasks_to_cancel.discard(call_task)
+            connection.tasks_to_cancel_on_disconnect.discard(call_task)
             connection.is_watcher = False
             connection.has_pausable_streams = False
             reader_task.cancel()
@@ -301,7 +301,7 @@ class _WebSocketCall(_HttpCall):
         self.is_mid_message = remaining_bytes > 0
         size_bytes = sum(map(len, chunks))
         is_whole_message = not is_continuation and remaining_bytes == 0
-        if (is_whole_message and size_bytes <= LARGE_BYTES) or self._socket.closed:
+        if (is_whole_message and size_bytes <= LARGE_PAYLOAD_BYTES) or self._socket.closed:
             await self._socket.send_frame(b"".join(chunks), WSMsgType.TEXT)
         else:
             # aiohttp can only send whole messages, so write the fragments directly. Each part must be a

@@ -23,7 +23,7 @@ import ngh2
 
 from raftkv.api.http.connection_limits import LOW_MEMORY_STALL_TIMEOUT_S, ConnectionRegistry
 from raftkv.database.auth.usage import UsageLimiter
-from raftkv.database.large_requests import TimeSlicer, call_in_batches
+from raftkv.database.large_requests import TimeSlicer, spread_calls_over_loop_iterations
 from raftkv.errors import Outcome, Overloaded
 from raftkv.etcd.api.authority import MAX_HEADERS_BYTES, AuthorityHeaderRewriter
 from raftkv.etcd.api.calls import GRPC_METHODS, OUTPUT_BUFFER_BYTES, EtcdCall
@@ -43,10 +43,10 @@ _MAX_RESPONSE_BYTES = (1 << 32) - 1
 _RESPONSE_HEADERS = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK_TRAILERS = ((b"grpc-status", b"0"),)
 # The characters that need no percent-encoding in ``grpc-message``.
-_PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_UNESCAPED_MESSAGE_CHARS = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
 # Applies to the connection, and to each stream.
-_WINDOW_BYTES = 4 << 20
+_FLOW_CONTROL_WINDOW_BYTES = 4 << 20
 # An unknown method's path is truncated to this length in the error message.
 _MAX_REPORTED_PATH_BYTES = 200
 
@@ -61,7 +61,10 @@ _BASE_CALL_BYTES = 4 << 10
 
 # Concurrent calls per connection that are accepted even if the byte budget is exhausted.
 _GUARANTEED_CALLS = 8
-_SETTINGS = {ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000, ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES}
+_SETTINGS = {
+    ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000,
+    ngh2.Setting.INITIAL_WINDOW_SIZE: _FLOW_CONTROL_WINDOW_BYTES,
+}
 _CONFIGURATION = ngh2.Configuration(
     # (burst, resets per second). The limit is high because clients close every watch with a reset.
     stream_reset_rate_limit=(20_000, 2_000),
@@ -70,13 +73,13 @@ _CONFIGURATION = ngh2.Configuration(
 
 
 class GrpcConnection(asyncio.Protocol):
-    """One gRPC client's HTTP/2 connection. Implements ``connection_limits.ClientConnection``.
+    """One gRPC client's HTTP/2 connection. Implements ``connection_limits.ManagedConnection``.
 
     ``client`` is the client's address. As in etcd, a connection may stay idle indefinitely, unless its slot
     is needed for other clients (``ConnectionRegistry.evict_idle_connections``).
     """
 
-    # Flags of the ``ClientConnection`` interface.
+    # Flags of the ``ManagedConnection`` interface.
     has_sent_nothing = False
     is_watcher = False
     lacks_certificate = False
@@ -96,7 +99,7 @@ class GrpcConnection(asyncio.Protocol):
         self._receive_buffer = bytearray()
         self._authority_rewriter = AuthorityHeaderRewriter()
         self._loop = asyncio.get_running_loop()
-        self._last_active_s = self._loop.time()
+        self._last_active_at_s = self._loop.time()
         self._is_writing_paused = False
         self._is_flush_scheduled = False
 
@@ -104,7 +107,7 @@ class GrpcConnection(asyncio.Protocol):
         self.transport = transport
         self._registry.register(self, transport)
         self.http2.initiate_connection(_SETTINGS)
-        self.http2.set_local_window_size(_WINDOW_BYTES)
+        self.http2.set_local_window_size(_FLOW_CONTROL_WINDOW_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
@@ -139,7 +142,7 @@ class GrpcConnection(asyncio.Protocol):
         event loop iteration.
         """
         slicer = TimeSlicer()
-        self._last_active_s = self._loop.time()
+        self._last_active_at_s = self._loop.time()
         while data := bytes(self._receive_buffer[:_READ_BYTES]):
             del self._receive_buffer[:_READ_BYTES]
             try:
@@ -198,7 +201,7 @@ class GrpcConnection(asyncio.Protocol):
             call.needs_leader = headers.get(b"hasleader") == b"true"
             call.uses_compression = headers.get(b"grpc-encoding") == b"gzip"
             if not method.is_long_running:
-                call.reservation.add_received_bytes(_BASE_CALL_BYTES)
+                call.memory.adjust_received_bytes(_BASE_CALL_BYTES)
             server.start_call(call)
 
     def _reject_stream(self, stream_id: int, error: GrpcError) -> None:
@@ -218,7 +221,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def _flush(self) -> None:
         self._is_flush_scheduled = False
-        self._last_active_s = self._loop.time()
+        self._last_active_at_s = self._loop.time()
         if self.transport is None or self.transport.is_closing():
             return
         try:
@@ -252,7 +255,7 @@ class GrpcConnection(asyncio.Protocol):
         self._is_writing_paused = False
         self.flush_soon()
 
-    # -- the ``ClientConnection`` interface ----------------------------------------------------------------
+    # -- the ``ManagedConnection`` interface ----------------------------------------------------------------
 
     @property
     def has_pausable_streams(self) -> bool:
@@ -270,7 +273,7 @@ class GrpcConnection(asyncio.Protocol):
     @property
     def idle_since_s(self) -> float | None:
         """The event loop time of the last activity, or None while there are calls or unsent responses."""
-        return None if self.calls or self.queued_bytes else self._last_active_s
+        return None if self.calls or self.queued_bytes else self._last_active_at_s
 
     def drain(self) -> None:
         """Send GOAWAY, so the client sends new calls elsewhere and learns which calls weren't received."""
@@ -291,7 +294,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def cancel_for_shutdown(self) -> None:
         """Cancel all calls, because the node is shutting down or the connection is lost."""
-        call_in_batches(_GrpcCall.cancel, self.calls.values())
+        spread_calls_over_loop_iterations(_GrpcCall.cancel, self.calls.values())
 
 
 class _GzippedRequest(bytes):
@@ -311,7 +314,7 @@ class _GrpcCall(EtcdCall):
 
     def release_request_memory(self) -> None:
         self._partial_message = None
-        self.reservation.add_received_bytes(-self.reservation.received_bytes)
+        self.memory.adjust_received_bytes(-self.memory.received_bytes)
 
     def on_data_received(self, data: bytes, *, is_last: bool) -> None:
         if self.abort_error is None and not self.is_half_closed:
@@ -348,14 +351,14 @@ class _GrpcCall(EtcdCall):
         if consumed_bytes or self._partial_message is None:
             self._partial_message = bytearray(data[consumed_bytes:]) if consumed_bytes < len(data) else None
         if len(data) > _BASE_CALL_BYTES:
-            self._count_request_memory(len(data))
+            self._charge_request_memory_up_to(len(data))
 
-    def _count_request_memory(self, size_bytes: int) -> None:
+    def _charge_request_memory_up_to(self, size_bytes: int) -> None:
         """Increase the request's share of the byte budget to ``size_bytes``. May raise ``Overloaded``."""
-        charged_bytes = self.reservation.received_bytes
+        charged_bytes = self.memory.received_bytes
         if size_bytes > max(charged_bytes, _BASE_CALL_BYTES) and not self.method.has_small_requests:
             self.context.budget.check_capacity()
-            self.reservation.add_received_bytes(size_bytes - charged_bytes)
+            self.memory.adjust_received_bytes(size_bytes - charged_bytes)
 
     def decompress(self, request: bytes) -> bytes:
         if type(request) is not _GzippedRequest:
@@ -368,7 +371,7 @@ class _GrpcCall(EtcdCall):
                 text = f"grpc: received message after decompression larger than max {max_bytes}"
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             if decompressor.eof and not decompressor.unused_data:
-                self._count_request_memory(len(message))
+                self._charge_request_memory_up_to(len(message))
                 return message
         raise GrpcError(
             StatusCode.INTERNAL, "grpc: failed to decompress the received message: it isn't valid gzip"
@@ -435,7 +438,7 @@ class _GrpcCall(EtcdCall):
                     while http2.queued_body_size(self.stream_id) >= queued_bytes:
                         await self.wait_until_woken()
                     return
-            holds_awaited_memory = budget.has_waiters and self.reservation.reserved_bytes > 0
+            holds_awaited_memory = budget.has_waiters and self.memory.reserved_bytes > 0
             blocks_other_calls = budget.is_exhausted or holds_awaited_memory
             if not self.is_paused and (blocks_other_calls or self.context.time() >= deadline):
                 # etcd's Go client resumes the stream after this error code.
@@ -480,5 +483,5 @@ class _GrpcCall(EtcdCall):
 def _make_error_trailers(error: GrpcError) -> tuple[tuple[bytes, bytes], ...]:
     return (
         (b"grpc-status", b"%d" % error.grpc_code),
-        (b"grpc-message", quote(error.detail, _PRINTABLE).encode()),
+        (b"grpc-message", quote(error.detail, _UNESCAPED_MESSAGE_CHARS).encode()),
     )

@@ -18,21 +18,21 @@ from typing import Any, assert_never
 from raftkv.api.http.parameters import parse_key
 from raftkv.database import Consistency
 from raftkv.database.large_requests import (
-    LARGE_BYTES,
+    LARGE_PAYLOAD_BYTES,
     TimeSlicer,
     pause_if_large_request,
     yield_to_event_loop,
 )
 from raftkv.errors import QuotaExceeded, RevisionCompacted, WorkBudgetExceeded
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
-from raftkv.etcd.api.maintenance import activate_no_space_alarm, check_alarms
+from raftkv.etcd.api.maintenance import activate_no_space_alarm, check_alarms_allow_write
 from raftkv.etcd.api.status import invalid_argument_error
 from raftkv.etcd.formats.messages import (
     Fields,
     LazyRepeatedField,
     Message,
     make_key_value,
-    make_key_values,
+    rows_to_key_values,
     split_into_batches,
 )
 from raftkv.state_machine.commands import cost
@@ -59,7 +59,7 @@ _WriteSet = tuple[set[bytes], list[KeyRange]]
 # The limit for a whole transaction. etcd allows 128 operations per list, and more in nested transactions.
 MAX_OPERATIONS = 5_000
 # Yield to the event loop before converting a result with at least this many keys.
-_MANY_ITEMS = 100
+_YIELD_THRESHOLD_ITEMS = 100
 _STALE = Consistency("stale")
 
 # The next three tables are keyed by the numeric values of etcd's protobuf enums.
@@ -90,13 +90,13 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
 
     # Try the fast path for a single key first. It returns None if the query needs a range read.
     if (result := call.database.etcd.try_read_single_key(query)) is None:
-        result = await call.database.etcd.read_range(query, call.get_row_tracker())
+        result = await call.database.etcd.read_range(query, call.get_row_memory_tracker())
         kvs = await _build_kvs_field(call, result.items)
     else:
         # The result has at most one item.
         for key, item in result.items:
-            call.reservation.reserve(len(item.value))
-            call.count_response_memory_or_fail(item_count=1, size_bytes=len(item.value))
+            call.memory.reserve(len(item.value))
+            call.charge_response_memory_or_fail(item_count=1, size_bytes=len(item.value))
             kvs = [make_key_value(key, item)]
     return {
         "header": call.make_header(result.revision),
@@ -117,7 +117,7 @@ async def stream_range(call: EtcdCall, request: Message) -> None:
     query = _parse_range_request(request)
     call.operation = query
     await _wait_for_consistency(call, is_serializable=request.serializable)
-    result = await call.database.etcd.read_range(query, call.get_row_tracker())
+    result = await call.database.etcd.read_range(query, call.get_row_memory_tracker())
     slicer = TimeSlicer()
     pages = _iter_pages(result.items)
     # Send each page only once the next is known, so that the last page can be recognized.
@@ -146,8 +146,10 @@ async def delete_range(call: EtcdCall, request: Message) -> Fields:
     operation = _parse_delete_request(request)
     call.operation = operation
     _reserve_result_memory(call, operation)
-    await check_alarms(call, needs_space=False)
-    result = await _count_result_memory(call, await call.database.etcd.write(operation, call.fresh_deadline))
+    await check_alarms_allow_write(call, needs_space=False)
+    result = await _charge_result_memory(
+        call, await call.database.etcd.write(operation, call.deadline_from_now)
+    )
     return await _build_response(call, operation, result, call.make_header(result.revision))
 
 
@@ -164,15 +166,15 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
             min_cost = operation.min_cost
             work_budget = call.context.limits.work_budget
             if min_cost > work_budget:
-                raise WorkBudgetExceeded(cost.format_budget_error(work_budget, min_cost))
-            await _check_write_conflicts([operation], TimeSlicer())
-        if call.request_bytes > LARGE_BYTES:
+                raise WorkBudgetExceeded(cost.format_over_budget_message(work_budget, min_cost))
+            await _collect_and_check_write_set([operation], TimeSlicer())
+        if call.request_bytes > LARGE_PAYLOAD_BYTES:
             await pause_if_large_request(call.request_bytes)
         result = await apply_write(call, operation, parser.adds_bytes)
     else:
         is_serializable = parser.has_serializable_read and not parser.has_linearizable_read
         await _wait_for_consistency(call, is_serializable=is_serializable)
-        result = await call.database.etcd.read_txn(operation, call.get_row_tracker())
+        result = await call.database.etcd.read_txn(operation, call.get_row_memory_tracker())
     return await _build_response(call, operation, result, call.make_header(result.revision))
 
 
@@ -180,13 +182,13 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
 async def compact(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     database.etcd.require_admin()
-    await database.service.read_barrier(call.fresh_deadline)
+    await database.node_interface.read_barrier(call.deadline_from_now)
     # ``oldest_revision`` is 0 if nothing was compacted yet.
     compacted_revision = database.etcd.oldest_revision
     min_revision = compacted_revision + 1 if compacted_revision else 0
     if request.revision < min_revision:
         raise RevisionCompacted("the revision is already compacted")
-    result: CompactResult = await database.execute(Compact(request.revision), deadline=call.fresh_deadline)
+    result: CompactResult = await database.execute(Compact(request.revision), deadline=call.deadline_from_now)
     return {"header": call.make_header(result.revision)}
 
 
@@ -199,7 +201,7 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
     database = call.database
     call.operation = operation
     if database.etcd.alarms:
-        await check_alarms(call, needs_space=adds_bytes > 0)
+        await check_alarms_allow_write(call, needs_space=adds_bytes > 0)
     try:
         match operation:
             # Use the native ``Put`` command if possible, because it is cheaper for every node to apply.
@@ -207,10 +209,10 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
                 operation.value is not None and operation.lease == 0 and not operation.with_previous
             ):
                 return await database.execute(
-                    Put(operation.key, operation.value), deadline=call.fresh_deadline
+                    Put(operation.key, operation.value), deadline=call.deadline_from_now
                 )
-        return await _count_result_memory(
-            call, await database.etcd.write(operation, call.fresh_deadline, adds_bytes)
+        return await _charge_result_memory(
+            call, await database.etcd.write(operation, call.deadline_from_now, adds_bytes)
         )
     except QuotaExceeded:
         await activate_no_space_alarm(call)
@@ -218,34 +220,34 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
 
 
 def _reserve_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
-    call.reservation.reserve(call.database.estimate_result_bytes(Etcd(operation)))
+    call.memory.reserve(call.database.estimate_result_bytes(Etcd(operation)))
 
 
-async def _count_result_memory(call: EtcdCall, result: Any) -> Any:
+async def _charge_result_memory(call: EtcdCall, result: Any) -> Any:
     """Charge a write's result to the byte budget, and return the result.
 
     Reads don't need this, because their results are charged as they are read.
     """
     if type(result) is TxnResult:
         for nested_result in result.results or ():
-            await _count_result_memory(call, nested_result)
+            await _charge_result_memory(call, nested_result)
     elif items := result.items:
         # A ``RangeCollector`` holds the items in pages, which only refer to the store's keys and values.
         if isinstance(items, RangeCollector):
             sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.iter_pages())
             # Charge the overhead of at most two pages of items, because they are converted page by page. Two
             # pages are enough for the response to be treated as large, and so encoded in chunks.
-            call.count_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
+            call.charge_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
         else:
-            call.count_response_memory(len(items), sum(map(_key_value_size_bytes, items)))
+            call.charge_response_memory(len(items), sum(map(_key_value_size_bytes, items)))
     return result
 
 
 def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
     """Wait until a read may run: a stale read if ``is_serializable``, and otherwise a linearizable one."""
     if is_serializable:
-        return call.database.wait_until_fresh(_STALE, call.fresh_deadline)
-    return call.shared_read_barrier or call.context.service.read_barrier(call.fresh_deadline)
+        return call.database.wait_until_fresh(_STALE, call.deadline_from_now)
+    return call.shared_read_barrier or call.context.service.read_barrier(call.deadline_from_now)
 
 
 # -- requests ----------------------------------------------------------------------------------------------
@@ -395,7 +397,7 @@ class _TxnParser:
                 raise invalid_argument_error("key not found")
 
 
-async def _check_write_conflicts(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
+async def _collect_and_check_write_set(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
     """Return a branch's write set. Raise if one operation puts a key that another puts or deletes.
 
     For example, ``[put b, delete a..c]`` conflicts. ``[txn(then: put b, else: delete a..c)]`` doesn't,
@@ -412,8 +414,8 @@ async def _check_write_conflicts(branch: Sequence[EtcdOperation], slicer: TimeSl
                 pass
             case EtcdTxn():
                 # Only one of the two branches runs, so they can't conflict with each other.
-                then_puts, then_deletes = await _check_write_conflicts(operation.then, slicer)
-                else_puts, else_deletes = await _check_write_conflicts(operation.otherwise, slicer)
+                then_puts, then_deletes = await _collect_and_check_write_set(operation.then, slicer)
+                else_puts, else_deletes = await _collect_and_check_write_set(operation.otherwise, slicer)
                 await slicer.maybe_yield()
                 write_sets.append((then_puts | else_puts, then_deletes + else_deletes))
             case _:
@@ -461,7 +463,7 @@ async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any,
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     items = result.items
     # Charge the response's own overhead as one item without data.
-    call.count_response_memory(item_count=1, size_bytes=0)
+    call.charge_response_memory(item_count=1, size_bytes=0)
     kvs = await _build_kvs_field(call, items) if items else None
     match operation:
         case EtcdPut():
@@ -476,7 +478,7 @@ async def _build_response(call: EtcdCall, operation: EtcdOperation, result: Any,
 
 async def _build_kvs_field(call: EtcdCall, items: KeyItemPairs) -> list[Fields] | LazyRepeatedField:
     """Convert ``items`` to ``KeyValue`` messages, lazily if the response is encoded in chunks."""
-    if len(items) >= _MANY_ITEMS:
+    if len(items) >= _YIELD_THRESHOLD_ITEMS:
         # Yield first, because many calls that waited for the same command may resume together.
         await yield_to_event_loop()
     if call.is_response_chunked and items:
@@ -499,5 +501,5 @@ def _key_value_size_bytes(pair: KeyItem) -> int:
 
 def _to_key_value_messages(pairs: Iterable[KeyItem]) -> list[Fields]:
     if isinstance(pairs, RowPage):
-        return make_key_values(pairs.keys, pairs.rows, keys_only=pairs.keys_only)
+        return rows_to_key_values(pairs.keys, pairs.rows, keys_only=pairs.keys_only)
     return list(starmap(make_key_value, pairs))

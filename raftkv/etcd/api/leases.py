@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.api.http.memory_reservation import ITEM_BYTES
+from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import NoSuchLease
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
-from raftkv.etcd.api.maintenance import check_alarms
+from raftkv.etcd.api.maintenance import check_alarms_allow_write
 from raftkv.etcd.api.status import GrpcError, StatusCode
 from raftkv.etcd.formats.messages import Fields, LazyRepeatedField, Message, split_into_batches
 from raftkv.state_machine.commands.commands import KeepAlive, Revoke
@@ -30,14 +30,14 @@ async def grant_lease(call: EtcdCall, request: Message) -> Fields:
     ttl_s = max(_MIN_TTL_S, request.TTL)
     if ttl_s * 1000 > MAX_ETCD_TTL_MS:
         raise GrpcError(StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL")
-    await check_alarms(call, needs_space=True)
-    granted = await call.database.etcd.grant_lease(ttl_s * 1000, request.ID, call.fresh_deadline)
+    await check_alarms_allow_write(call, needs_space=True)
+    granted = await call.database.etcd.grant_lease(ttl_s * 1000, request.ID, call.deadline_from_now)
     return {"header": call.make_header(), "ID": granted.lease, "TTL": ttl_s}
 
 
 @rpc_method("etcdserverpb.Lease.LeaseRevoke", "lease/revoke", "kv/lease/revoke")
 async def revoke_lease(call: EtcdCall, request: Message) -> Fields:
-    revoked: RevokeResult = await call.database.execute(Revoke(request.ID), deadline=call.fresh_deadline)
+    revoked: RevokeResult = await call.database.execute(Revoke(request.ID), deadline=call.deadline_from_now)
     return {"header": call.make_header(revoked.revision)}
 
 
@@ -48,7 +48,7 @@ async def keep_alive(call: EtcdCall) -> None:
     async def renew(lease_id: int) -> Fields:
         try:
             renewed: LeaseResult = await call.database.execute(
-                KeepAlive(lease_id), deadline=call.fresh_deadline
+                KeepAlive(lease_id), deadline=call.deadline_from_now
             )
             ttl_s = _ttl_to_seconds(renewed.ttl_ms)
         except NoSuchLease:
@@ -75,7 +75,7 @@ async def keep_alive(call: EtcdCall) -> None:
 
 @rpc_method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)
 async def time_to_live(call: EtcdCall, request: Message) -> Fields:
-    await call.database.etcd.catch_up(call.fresh_deadline)
+    await call.database.etcd.catch_up(call.deadline_from_now)
 
     # As in etcd, a permission is required only to list the lease's keys. ``call.context.database`` skips the
     # permission checks of ``call.database``.
@@ -86,8 +86,8 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     keys = list(call.database.iter_leased_keys(request.ID, FIRST_KEY)) if request.keys else []
     size_bytes = _REFERENCE_BYTES * len(keys) + sum(map(len, keys))
     # Reserve memory for the response, and then charge it as used.
-    call.reservation.reserve(size_bytes)
-    call.count_response_memory_or_fail(item_count=1, size_bytes=size_bytes)
+    call.memory.reserve(size_bytes)
+    call.charge_response_memory_or_fail(item_count=1, size_bytes=size_bytes)
     return {
         "header": call.make_header(),
         "ID": request.ID,
@@ -102,10 +102,10 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Lease.LeaseLeases", "lease/leases", "kv/lease/leases", is_read=True)
 async def list_leases(call: EtcdCall, request: Message) -> Fields:
-    await call.database.etcd.catch_up(call.fresh_deadline)
-    call.reservation.reserve(ITEM_BYTES * call.context.database.statistics().leases)
+    await call.database.etcd.catch_up(call.deadline_from_now)
+    call.memory.reserve(ITEM_OVERHEAD_BYTES * call.context.database.statistics().leases)
     lease_ids = await call.database.etcd.list_lease_ids()
-    call.count_response_memory_or_fail(item_count=len(lease_ids), size_bytes=0)
+    call.charge_response_memory_or_fail(item_count=len(lease_ids), size_bytes=0)
     return {
         "header": call.make_header(),
         "leases": await TimeSlicer().collect({"ID": lease_id} for lease_id in lease_ids),

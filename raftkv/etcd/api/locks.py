@@ -111,12 +111,14 @@ async def resign(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("v3electionpb.Election.Leader", "election/leader", is_read=True)
 async def get_leader(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.read_barrier(call.fresh_deadline)
+    await call.database.node_interface.read_barrier(call.deadline_from_now)
     revision = call.database.revision
-    if (leader := await _read_first_key(call, _make_oldest_candidate_query(call, request.name))) is None:
+    if (
+        leader := await _read_first_key_and_item(call, _make_oldest_candidate_query(call, request.name))
+    ) is None:
         raise GrpcError(StatusCode.UNKNOWN, "election: no leader")
     key, item = leader
-    call.reservation.reserve(len(item.value))
+    call.memory.reserve(len(item.value))
     return {"header": call.make_header(revision), "kv": make_key_value(key, item)}
 
 
@@ -127,14 +129,14 @@ async def observe(call: EtcdCall, request: Message) -> None:
     An observer that falls behind the in-memory history skips ahead to the current leader. The stream ends if
     the cluster starts to require credentials, or becomes sharded.
     """
-    await call.database.service.read_barrier(call.fresh_deadline)
+    await call.database.node_interface.read_barrier(call.deadline_from_now)
     query = _make_oldest_candidate_query(call, request.name)
     # The leader that was sent last; None while there is no leader.
     leader: _LeaderVersion | None = None
-    while not call.has_stale_admission:
+    while not call.is_no_longer_allowed:
         with _open_watch(call, query.start, query.end) as watch, suppress(CompactedError, RevisionCompacted):
             leader = await _send_leader_if_changed(call, query, leader)
-            while not call.has_stale_admission:
+            while not call.is_no_longer_allowed:
                 changes, has_more = watch.pull_changes()
                 last_read_revision = 0
                 slicer = TimeSlicer()
@@ -168,7 +170,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease: int, value: byte
     if not has_client_lease:
         # ``lease=0`` requests a random id.
         lease = (
-            await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, lease=0, deadline=call.fresh_deadline)
+            await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, lease=0, deadline=call.deadline_from_now)
         ).lease
     key = parse_writable_key(call, b"%b/%x" % (name, lease))
     enqueue_task = asyncio.ensure_future(
@@ -189,7 +191,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease: int, value: byte
             enqueue_result = await enqueue_task
             if not has_client_lease:
                 # Revoking the lease deletes the key.
-                await call.context.database.execute(Revoke(lease), deadline=call.fresh_deadline)
+                await call.context.database.execute(Revoke(lease), deadline=call.deadline_from_now)
             elif holder_item := await _leave_queue_unless_first(call, query, key):
                 # The key wasn't deleted, because it holds the lock by now.
                 if call.context.request_metrics.is_draining:
@@ -202,7 +204,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease: int, value: byte
                     # The user has lost the permission to unlock, so delete the key if this call created it.
                     # An older key stays, because an earlier call may have acquired the lock with it.
                     delete = _make_guarded_delete(key, create_revision=enqueue_result.revision)
-                    await call.context.database.etcd.write(delete, call.fresh_deadline)
+                    await call.context.database.etcd.write(delete, call.deadline_from_now)
         raise
 
 
@@ -240,7 +242,7 @@ async def _leave_queue_unless_first(call: EtcdCall, query: EtcdRange, key: bytes
         )
         delete = _make_guarded_delete(key, item.create_revision)
         await database.etcd.write(
-            EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.fresh_deadline
+            EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.deadline_from_now
         )
     item_after = database.get_local(key)
     if item and item_after and item_after.create_revision == item.create_revision:
@@ -263,7 +265,7 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
         predecessor_query = replace(
             query, order=SortOrder.DESCEND, max_create=candidate_item.create_revision - 1, keys_only=True
         )
-        if (predecessor := await _read_first_key(call, predecessor_query)) is None:
+        if (predecessor := await _read_first_key_and_item(call, predecessor_query)) is None:
             # Confirm with the Raft leader, because the key's lease may have expired or been revoked.
             if await _try_read_barrier(call) and get_metadata(key) == candidate_item:
                 return key, candidate_item
@@ -289,7 +291,7 @@ async def _try_read_barrier(call: EtcdCall) -> bool:
     The call must keep waiting instead of failing, because it couldn't leave the queue either.
     """
     try:
-        await call.database.service.read_barrier(call.fresh_deadline)
+        await call.database.node_interface.read_barrier(call.deadline_from_now)
     except (NoQuorum, TimedOut, TooManyRequests):
         await asyncio.sleep(_BARRIER_RETRY_S)
         return False
@@ -301,23 +303,23 @@ async def _send_leader_if_changed(
 ) -> _LeaderVersion | None:
     """Send the election's leader unless it equals ``last_sent``. Return it, or None if there is none."""
     try:
-        while (leader := await _read_first_key(call, query)) is not None:
+        while (leader := await _read_first_key_and_item(call, query)) is not None:
             key, item = leader
             current = _LeaderVersion(key, item.mod_revision)
             size_bytes = len(item.value)
             if current == last_sent:
                 return current
-            if call.reservation.try_reserve(size_bytes):
+            if call.memory.try_reserve(size_bytes):
                 # Both the value and the encoded message stay in memory until they are sent.
                 call.unsent_bytes = 2 * size_bytes
                 await call.send({"header": call.make_header(query.revision), "kv": make_key_value(*leader)})
                 return current
             # Drop the value while waiting for memory, and read it again afterwards.
             del leader, item
-            await call.reservation.wait_and_reserve(size_bytes)
+            await call.memory.wait_and_reserve(size_bytes)
         return None
     finally:
-        call.reservation.release_reservation()
+        call.memory.release_reservation()
 
 
 def _make_oldest_candidate_query(call: EtcdCall, name: bytes) -> EtcdRange:
@@ -326,7 +328,7 @@ def _make_oldest_candidate_query(call: EtcdCall, name: bytes) -> EtcdRange:
     return EtcdRange(prefix, prefix_end(prefix), limit=1, order=SortOrder.ASCEND, sort_by=SortTarget.CREATE)
 
 
-async def _read_first_key(call: EtcdCall, query: EtcdRange) -> KeyItem | None:
+async def _read_first_key_and_item(call: EtcdCall, query: EtcdRange) -> KeyItem | None:
     result = await call.database.etcd.read_range(query)
     return next(iter(result.items), None)
 

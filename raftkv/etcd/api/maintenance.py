@@ -36,8 +36,8 @@ _NO_QUOTA_BYTES = (1 << 63) - 1
 @rpc_method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, reports_status=True)
 async def get_status(call: EtcdCall, request: Message) -> Fields:
     database = call.database
-    service = call.database.service
-    status = database.node.status()
+    service = call.database.node_interface
+    status = database.privileged_node.status()
     # Report at least one page of etcd's database format (bbolt), even for an empty store.
     size_bytes = max(bolt.PAGE_BYTES, database.statistics().size_bytes)
     errors = [] if service.leader else ["etcdserver: no leader"]
@@ -77,14 +77,14 @@ async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
     """Activate or deactivate an alarm, or list the active alarms. An alarm is a (member ID, type) pair."""
     etcd = call.database.etcd
     requested_alarm = (request.memberID, request.alarm)
-    await call.database.service.read_barrier(call.fresh_deadline)
+    await call.database.node_interface.read_barrier(call.deadline_from_now)
     if request.action in (_ACTIVATE, _DEACTIVATE):
         etcd.require_admin()
         should_activate = request.action == _ACTIVATE
         alarms = []
         if request.alarm in ALARM_NAMES and (should_activate or requested_alarm in etcd.alarms):
             alarms = [requested_alarm]
-            await etcd.set_alarm(*requested_alarm, call.fresh_deadline, is_raised=should_activate)
+            await etcd.set_alarm(*requested_alarm, call.deadline_from_now, is_raised=should_activate)
     else:
         alarms = [
             (member, alarm_type)
@@ -97,11 +97,11 @@ async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
     }
 
 
-async def check_alarms(call: EtcdCall, *, needs_space: bool) -> None:
+async def check_alarms_allow_write(call: EtcdCall, *, needs_space: bool) -> None:
     """Raise an error if an active alarm forbids a write. NOSPACE applies only if ``needs_space`` is set."""
     if call.database.etcd.alarms:
         # The alarm may have been deactivated through another node, so catch up with the leader first.
-        await call.database.service.read_barrier(call.fresh_deadline)
+        await call.database.node_interface.read_barrier(call.deadline_from_now)
     alarm_types = {alarm_type for _, alarm_type in call.database.etcd.alarms}
     if CORRUPT in alarm_types:
         raise GrpcError(StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")
@@ -116,7 +116,7 @@ async def activate_no_space_alarm(call: EtcdCall) -> None:
     # If this fails, the next write tries again.
     with suppress(RaftkvError):
         await context.database.etcd.set_alarm(
-            context.member_id, NO_SPACE, call.fresh_deadline, is_raised=True
+            context.member_id, NO_SPACE, call.deadline_from_now, is_raised=True
         )
 
 
@@ -140,7 +140,7 @@ async def hash_keys(call: EtcdCall, request: Message) -> Fields:
 @asynccontextmanager
 async def _open_mvcc_snapshot(call: EtcdCall) -> AsyncIterator[MvccSnapshot]:
     call.database.etcd.require_admin()
-    await call.database.etcd.catch_up(call.fresh_deadline)
+    await call.database.etcd.catch_up(call.deadline_from_now)
     async with (
         call.context.full_scan_semaphore,
         aclosing(await call.database.etcd.open_mvcc_snapshot()) as snapshot,

@@ -25,8 +25,8 @@ from raftkv.etcd.formats.messages import Fields, Message
 @rpc_method("etcdserverpb.Cluster.MemberList", "cluster/member/list", is_read=True, reports_status=True)
 async def list_members(call: EtcdCall, request: Message) -> Fields:
     if request.linearizable:
-        await call.database.service.read_barrier(call.fresh_deadline)
-    return _build_member_list(call)
+        await call.database.node_interface.read_barrier(call.deadline_from_now)
+    return _build_member_list_response(call)
 
 
 @rpc_method("etcdserverpb.Cluster.MemberAdd", "cluster/member/add")
@@ -38,7 +38,7 @@ async def add_member(call: EtcdCall, request: Message) -> Fields:
     call.database.etcd.require_admin()
     node_id = NodeId(f"n{token_hex(4)}")
     address = _parse_peer_address(request)
-    if any(member["address"] == address for member in call.database.node.members()["members"]):
+    if any(member["address"] == address for member in call.database.privileged_node.members()["members"]):
         raise failed_precondition_error("Peer URLs already exists")
     # Every member starts as a learner. With ``promote``, it becomes a voter once it has caught up.
     change = AddLearner(node_id, address, promote=not request.isLearner, replaces=None)
@@ -49,20 +49,20 @@ async def add_member(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
 async def remove_member(call: EtcdCall, request: Message) -> Fields:
-    return await _change_membership(call, RemoveMember(await _resolve_member_id(call, request.ID)))
+    return await _change_membership(call, RemoveMember(await _look_up_node_id_as_admin(call, request.ID)))
 
 
 @rpc_method("etcdserverpb.Cluster.MemberUpdate", "cluster/member/update")
 async def update_member(call: EtcdCall, request: Message) -> Fields:
     return await _change_membership(
-        call, UpdateAddress(await _resolve_member_id(call, request.ID), _parse_peer_address(request))
+        call, UpdateAddress(await _look_up_node_id_as_admin(call, request.ID), _parse_peer_address(request))
     )
 
 
 @rpc_method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
 async def promote_member(call: EtcdCall, request: Message) -> Fields:
-    node_id = await _resolve_member_id(call, request.ID)
-    if node_id not in call.database.node.status()["learners"]:
+    node_id = await _look_up_node_id_as_admin(call, request.ID)
+    if node_id not in call.database.privileged_node.status()["learners"]:
         raise failed_precondition_error("can only promote a learner member")
     return await _change_membership(call, PromoteLearner(node_id))
 
@@ -70,15 +70,15 @@ async def promote_member(call: EtcdCall, request: Message) -> Fields:
 @rpc_method("etcdserverpb.Maintenance.MoveLeader", "maintenance/transfer-leadership")
 async def move_leader(call: EtcdCall, request: Message) -> Fields:
     try:
-        node_id = await _resolve_member_id(call, request.targetID)
+        node_id = await _look_up_node_id_as_admin(call, request.targetID)
     except GrpcError:
         raise failed_precondition_error("bad leader transferee") from None
-    await call.database.node.transfer_leadership(node_id, call.fresh_deadline)
+    await call.database.privileged_node.transfer_leadership(node_id, call.deadline_from_now)
     return {}
 
 
-def _build_member_list(call: EtcdCall) -> Fields:
-    service = call.database.service
+def _build_member_list_response(call: EtcdCall) -> Fields:
+    service = call.database.node_interface
     # Peer addresses have no scheme, so use the scheme of this node's client URL.
     scheme = (service.client_url(service.node_id) or "http").partition(":")[0]
     members = [
@@ -89,7 +89,7 @@ def _build_member_list(call: EtcdCall) -> Fields:
             "clientURLs": list(filter(None, [service.client_url(member["id"])])),
             "isLearner": member["role"] == "learner",
         }
-        for member in call.database.node.members()["members"]
+        for member in call.database.privileged_node.members()["members"]
     ]
     return {
         "header": call.make_header() | {"revision": 0},
@@ -97,11 +97,11 @@ def _build_member_list(call: EtcdCall) -> Fields:
     }
 
 
-async def _resolve_member_id(call: EtcdCall, member_id: int) -> NodeId:
+async def _look_up_node_id_as_admin(call: EtcdCall, member_id: int) -> NodeId:
     """Return the node id for etcd's numeric member ID. Requires admin permissions."""
     call.database.etcd.require_admin()
-    await call.database.service.read_barrier(call.fresh_deadline)
-    for member in _build_member_list(call)["members"]:
+    await call.database.node_interface.read_barrier(call.deadline_from_now)
+    for member in _build_member_list_response(call)["members"]:
         if member["ID"] == member_id:
             return NodeId(member["name"])
     raise GrpcError(StatusCode.NOT_FOUND, "etcdserver: member not found")
@@ -116,5 +116,5 @@ def _parse_peer_address(request: Message) -> str:
 
 
 async def _change_membership(call: EtcdCall, change: MembershipChange) -> Fields:
-    await call.database.node.change_members(change, force=False, deadline=call.fresh_deadline)
-    return _build_member_list(call)
+    await call.database.privileged_node.change_members(change, force=False, deadline=call.deadline_from_now)
+    return _build_member_list_response(call)

@@ -23,7 +23,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from raftkv.etcd.api.calls import EtcdCall, ServerContext
+from raftkv.etcd.api.calls import EtcdCall, EtcdServerContext
 
 # The node's limit on pending requests counts a batch as one request, so batched calls need their own limit.
 # Further calls run individually.
@@ -38,9 +38,11 @@ _ReadBatch = OrderedDict[EtcdCall, None]
 class ReadBatcher:
     """Batches one node's ``Range`` calls. ``run_call`` must run a call to completion without raising."""
 
-    def __init__(self, context: ServerContext, run: Callable[[EtcdCall], Coroutine[Any, Any, None]]) -> None:
+    def __init__(
+        self, context: EtcdServerContext, run_call: Callable[[EtcdCall], Coroutine[Any, Any, None]]
+    ) -> None:
         self._context = context
-        self._run_call = run
+        self._run_call = run_call
         self._loop = asyncio.get_running_loop()
         self._open_batch: _ReadBatch = OrderedDict()
         # The batches that accept no more calls, keyed by the barrier that they are waiting for.
@@ -77,7 +79,7 @@ class ReadBatcher:
             return
         try:
             barrier = asyncio.ensure_future(
-                self._context.service.read_barrier(next(iter(batch)).fresh_deadline)
+                self._context.service.read_barrier(next(iter(batch)).deadline_from_now)
             )
         except Exception:
             # Run the calls individually, so that each gets this error from its own barrier.

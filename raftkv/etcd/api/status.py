@@ -92,7 +92,7 @@ SERVER_STOPPED = "etcdserver: server stopped"
 _TIMED_OUT = StatusCode.UNAVAILABLE, "request timed out"
 _NO_SPACE = StatusCode.RESOURCE_EXHAUSTED, "mvcc: database space exceeded"
 _TOO_MANY_REQUESTS = StatusCode.RESOURCE_EXHAUSTED, "too many requests"
-_ETCD_ERRORS: dict[type[RaftkvError], tuple[StatusCode, str]] = {
+_ETCD_STATUS_BY_ERROR_TYPE: dict[type[RaftkvError], tuple[StatusCode, str]] = {
     errors.KeyNotFound: (StatusCode.INVALID_ARGUMENT, "key not found"),
     errors.FutureRevision: (StatusCode.OUT_OF_RANGE, "mvcc: required revision is a future revision"),
     errors.RevisionCompacted: (StatusCode.OUT_OF_RANGE, "mvcc: required revision has been compacted"),
@@ -123,7 +123,7 @@ def to_grpc_error(error: RaftkvError) -> GrpcError:
     """Convert an error to its etcd equivalent. If there is none, keep raftkv's message."""
     if isinstance(error, GrpcError):
         return error
-    if equivalent := _ETCD_ERRORS.get(type(error)):
+    if equivalent := _ETCD_STATUS_BY_ERROR_TYPE.get(type(error)):
         etcd_code, text = equivalent
         return GrpcError(etcd_code, f"etcdserver: {text}", error.outcome)
     # ``CrossShard`` has HTTP status 400, but here it means that the store is sharded, not that an argument is

@@ -12,7 +12,7 @@ Invariants:
   client isn't reading.
 - A progress notification (a message without events) guarantees that all events up to its revision were sent.
 - An event is identical on all nodes. If this node lacks the history, the watch waits for it or fails.
-- Each event is encoded once for all streams (``ServerContext.event_cache``).
+- Each event is encoded once for all streams (``EtcdServerContext.event_cache``).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftkv.api.http.memory_reservation import MAX_UNRESERVED_BYTES, PAGE_BYTES
-from raftkv.database.large_requests import LARGE_BYTES, TimeSlicer, wait_for_time_slice
+from raftkv.database.large_requests import LARGE_PAYLOAD_BYTES, TimeSlicer, wait_for_time_slice
 from raftkv.database.watching import Change, CompactedError, Watch
 from raftkv.errors import (
     PermissionDenied,
@@ -62,7 +62,7 @@ _FULL_MESSAGE_BYTES = 1 << 20
 _EVENT_OVERHEAD_BYTES = 100
 
 # Memory per change that is waiting to be encoded.
-_REFERENCE_BYTES = 32
+_PENDING_CHANGE_BYTES = 32
 
 # Maximum number of requests to handle between two rounds of event delivery.
 _MAX_REQUESTS_PER_ROUND = 1_000
@@ -76,11 +76,11 @@ _BUDGET_EXEMPT_BYTES = 16 << 10
 # Maximum number of ids that a stream remembers for watches that were cancelled by compaction.
 _MAX_COMPACTED_IDS = 100
 
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 # A watch normally waits indefinitely for a blocked archive. A client that sent etcd's ``hasleader`` metadata
 # (``needs_leader``) prefers an error to an outage, so its stream fails after this long.
-_MAX_BLOCKED_S = 30.0
+_MAX_ARCHIVE_WAIT_S = 30.0
 _ARCHIVE_RETRY_S = 0.5
 
 
@@ -93,7 +93,7 @@ async def watch(call: EtcdCall) -> None:
 async def reject_watches(call: EtcdCall, error: GrpcError) -> None:
     """Reject every watch on a stream that lacks valid credentials, until the request timeout."""
     with suppress(TimeoutError):
-        async with asyncio.timeout_at(call.fresh_deadline):
+        async with asyncio.timeout_at(call.deadline_from_now):
             while (request := await call.receive()) is not None:
                 if request.HasField("create_request"):
                     await call.send(_make_rejection_response(call, error.go_error_text))
@@ -116,7 +116,7 @@ class _WatchSubscription:
 
     id: int
     # The source of the changes. Its ``position`` is the revision up to which they have been pulled.
-    watch: Watch
+    database_watch: Watch
     excluded_types: set[int]
     with_previous: bool
     wants_progress: bool
@@ -128,10 +128,10 @@ class _WatchSubscription:
     # ``database_watch`` only returns later changes.
     initial_changes: Sequence[Change]
     # Sending an event clears this. Each heartbeat, the periodic tick for progress notifications, sets it.
-    is_idle: bool = True
+    is_idle_since_heartbeat: bool = True
     # The event loop time since which the watch has been waiting for a blocked archive.
     blocked_since_s: float | None = None
-    retry_timer: asyncio.TimerHandle | None = None
+    archive_retry_timer: asyncio.TimerHandle | None = None
 
 
 class _WatchStream:
@@ -141,36 +141,36 @@ class _WatchStream:
         self._call = call
         self._subscriptions: dict[int, _WatchSubscription] = {}
         # Ordered set of the watches that may have something to send.
-        self._ready_ids: dict[int, None] = {}
+        self._ready_watch_ids: dict[int, None] = {}
         # As in etcd, the id of a watch that was cancelled by compaction stays in use until the client cancels
         # the watch too.
-        self._compacted_ids = deque[int](maxlen=_MAX_COMPACTED_IDS)
-        self._next_id = 0
+        self._compacted_watch_ids = deque[int](maxlen=_MAX_COMPACTED_IDS)
+        self._next_watch_id = 0
         # Yields to the event loop during long stretches of work.
-        self._slicer = TimeSlicer()
+        self._time_slicer = TimeSlicer()
 
     def close(self) -> None:
         for subscription in self._subscriptions.values():
-            subscription.watch.close()
+            subscription.database_watch.close()
 
     async def run(self) -> None:
         call = self._call
         while True:
             has_runnable_requests = bool(call.queued_requests) and not call.is_throttled
-            if not self._ready_ids and not has_runnable_requests:
+            if not self._ready_watch_ids and not has_runnable_requests:
                 await call.wait_until_woken()
-                self._slicer = TimeSlicer()
+                self._time_slicer = TimeSlicer()
             if admitted_count := call.admit_within_rate_limit(
                 min(len(call.queued_requests), _MAX_REQUESTS_PER_ROUND)
             ):
                 await self._try_catch_up_with_leader()
             for _ in range(admitted_count):
                 await self._handle_request(call.pop_request())
-                await self._slicer.maybe_yield()
-            ready_ids, self._ready_ids = self._ready_ids, {}
+                await self._time_slicer.maybe_yield()
+            ready_ids, self._ready_watch_ids = self._ready_watch_ids, {}
             for watch_id in ready_ids:
                 if watch_id in self._subscriptions:
-                    await self._deliver_next_batch(self._subscriptions[watch_id])
+                    await self._deliver_next_changes(self._subscriptions[watch_id])
 
     async def _try_catch_up_with_leader(self) -> None:
         """Catch up with the leader, so that a new watch skips all changes acknowledged before its creation.
@@ -179,12 +179,12 @@ class _WatchStream:
         terminate the stream's other watches.
         """
         context = self._call.context
-        if not context.is_long_leaderless or context.service.leader is not None:
+        if not context.is_leader_overdue or context.service.leader is not None:
             with suppress(RaftkvError):
-                await self._call.database.service.read_barrier(self._call.fresh_deadline)
+                await self._call.database.node_interface.read_barrier(self._call.deadline_from_now)
 
     def _wake_watch(self, watch_id: int) -> None:
-        self._ready_ids[watch_id] = None
+        self._ready_watch_ids[watch_id] = None
         self._call.wake()
 
     async def _handle_request(self, request: Message) -> None:
@@ -193,8 +193,10 @@ class _WatchStream:
                 await self._create_watch(request.create_request)
             case "cancel_request" if subscription := self._subscriptions.get(request.cancel_request.watch_id):
                 await self._cancel_watch(subscription, self._call.make_header())
-            case "cancel_request" if (watch_id := request.cancel_request.watch_id) in self._compacted_ids:
-                self._compacted_ids.remove(watch_id)
+            case "cancel_request" if (
+                watch_id := request.cancel_request.watch_id
+            ) in self._compacted_watch_ids:
+                self._compacted_watch_ids.remove(watch_id)
                 await self._call.send(
                     {"header": self._call.make_header(), "watch_id": watch_id, "canceled": True}
                 )
@@ -212,10 +214,12 @@ class _WatchStream:
 
         # A watch that was resumed from another node may be ahead of this node, and its client must not see
         # the revision go backwards.
-        is_node_behind = any(subscription.watch.position > revision for subscription in subscriptions)
+        is_node_behind = any(
+            subscription.database_watch.position > revision for subscription in subscriptions
+        )
         for subscription in subscriptions:
-            while subscription.id in self._subscriptions and subscription.watch.position < revision:
-                await self._deliver_next_batch(subscription, until=revision)
+            while subscription.id in self._subscriptions and subscription.database_watch.position < revision:
+                await self._deliver_next_changes(subscription, until_revision=revision)
                 if subscription.blocked_since_s is not None:
                     return
         if not is_node_behind:
@@ -256,7 +260,7 @@ class _WatchStream:
         excluded_types = {_PUT, _DELETE}.intersection(request.filters)
         subscription = _WatchSubscription(
             id=watch_id,
-            watch=database_watch,
+            database_watch=database_watch,
             excluded_types=excluded_types,
             with_previous=request.prev_kv,
             wants_progress=request.progress_notify,
@@ -268,7 +272,7 @@ class _WatchStream:
         database_watch.set_wake_callback(partial(self._wake_watch, subscription.id))
         await call.send({"header": call.make_header(), "watch_id": subscription.id, "created": True})
         if initial_changes:
-            await self._deliver_next_batch(subscription)
+            await self._deliver_next_changes(subscription)
         return None
 
     def _find_rejection_reason(self, request: Message, key: bytes) -> str | None:
@@ -284,47 +288,49 @@ class _WatchStream:
         return None
 
     def _is_id_in_use(self, watch_id: int) -> bool:
-        return watch_id in self._subscriptions or watch_id in self._compacted_ids
+        return watch_id in self._subscriptions or watch_id in self._compacted_watch_ids
 
     def _allocate_watch_id(self) -> int:
-        while self._is_id_in_use(self._next_id):
-            self._next_id += 1
-        self._next_id += 1
-        return self._next_id - 1
+        while self._is_id_in_use(self._next_watch_id):
+            self._next_watch_id += 1
+        self._next_watch_id += 1
+        return self._next_watch_id - 1
 
     async def _cancel_watch(
         self, subscription: _WatchSubscription, header: Fields, **reason_fields: int | str
     ) -> None:
         del self._subscriptions[subscription.id]
-        subscription.watch.close()
+        subscription.database_watch.close()
         await self._call.send(
             {"header": header, "watch_id": subscription.id, "canceled": True, **reason_fields}
         )
 
-    async def _deliver_next_batch(self, subscription: _WatchSubscription, until: int = MAX_REVISION) -> None:
+    async def _deliver_next_changes(
+        self, subscription: _WatchSubscription, until_revision: int = MAX_REVISION
+    ) -> None:
         """Send a watch's next changes, up to ``until_revision``, and release the reserved memory."""
         try:
-            await self._pull_and_send_changes(subscription, until)
+            await self._pull_and_send_changes(subscription, until_revision)
         finally:
-            self._call.reservation.release_reservation()
+            self._call.memory.release_reservation()
             self._call.unsent_bytes = 0
 
     async def _pull_and_send_changes(self, subscription: _WatchSubscription, until_revision: int) -> None:
         """Send the next changes, or retry later if they are unavailable. Cancel a watch that can't go on."""
         call = self._call
-        database_watch = subscription.watch
-        await self._slicer.maybe_yield()
+        database_watch = subscription.database_watch
+        await self._time_slicer.maybe_yield()
         # Send nothing if the cluster has started to require credentials, or become sharded, during the call.
-        while call.has_stale_admission:  # noqa: ASYNC110 - the server is about to abort the call
-            await asyncio.sleep(_POLL_S)
+        while call.is_no_longer_allowed:  # noqa: ASYNC110 - the server is about to abort the call
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
         # If the next changes aren't in memory, load them from the archive. This node may first have to fetch
         # them from its peers (backfill).
         if database_watch.is_awaiting_backfill:
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             return self._wake_watch(subscription.id)
         if prefetch_bytes := database_watch.max_prefetch_bytes:
-            await call.reservation.wait_and_reserve(prefetch_bytes)
+            await call.memory.wait_and_reserve(prefetch_bytes)
         try:
             await database_watch.prefetch_from_archive(with_previous=subscription.with_previous)
         except TimedOut as error:
@@ -353,8 +359,8 @@ class _WatchStream:
         await self._send_as_events(subscription, changes, min(until_revision, database_watch.position))
         # Send the periodic progress notification, if the watch is idle and up to date.
         if database_watch.consume_heartbeat():
-            was_idle = subscription.is_idle
-            subscription.is_idle = True
+            was_idle = subscription.is_idle_since_heartbeat
+            subscription.is_idle_since_heartbeat = True
             if was_idle and subscription.wants_progress and database_watch.position == call.database.revision:
                 await call.send({"header": call.make_header(), "watch_id": subscription.id})
         return None
@@ -365,7 +371,7 @@ class _WatchStream:
         After a compaction at 100, that is 100 if that revision's changes are still available, or else 101.
         """
         call = self._call
-        database_watch = subscription.watch
+        database_watch = subscription.database_watch
         is_in_memory = (
             call.database.etcd.get_changes_at_compact_revision(database_watch.start, database_watch.end)
             is not None
@@ -374,7 +380,7 @@ class _WatchStream:
             restart_revision = compact_revision
         else:
             restart_revision = compact_revision + 1
-        self._compacted_ids.append(subscription.id)
+        self._compacted_watch_ids.append(subscription.id)
         header = call.make_header() | {"revision": 0}
         await self._cancel_watch(subscription, header, compact_revision=restart_revision)
 
@@ -387,11 +393,13 @@ class _WatchStream:
         loop = asyncio.get_running_loop()
         if subscription.blocked_since_s is None:
             subscription.blocked_since_s = loop.time()
-        if self._call.needs_leader and loop.time() >= subscription.blocked_since_s + _MAX_BLOCKED_S:
+        if self._call.needs_leader and loop.time() >= subscription.blocked_since_s + _MAX_ARCHIVE_WAIT_S:
             raise GrpcError(StatusCode.UNAVAILABLE, f"raftkv: {error.detail}")
-        if subscription.retry_timer is not None:
-            subscription.retry_timer.cancel()
-        subscription.retry_timer = loop.call_later(_ARCHIVE_RETRY_S, self._wake_watch, subscription.id)
+        if subscription.archive_retry_timer is not None:
+            subscription.archive_retry_timer.cancel()
+        subscription.archive_retry_timer = loop.call_later(
+            _ARCHIVE_RETRY_S, self._wake_watch, subscription.id
+        )
 
     async def _wait_for_cpu_and_memory(self, changes: Sequence[Change], *, with_previous: bool) -> None:
         """Set the call's ``unsent_bytes``, and wait until the node can afford to send ``changes``."""
@@ -400,19 +408,19 @@ class _WatchStream:
 
         # Estimate the size from the first changes. That suffices for the three thresholds below, because
         # ``max_sample_count`` changes always exceed them.
-        max_sample_count = LARGE_BYTES // _EVENT_OVERHEAD_BYTES + 1
+        max_sample_count = LARGE_PAYLOAD_BYTES // _EVENT_OVERHEAD_BYTES + 1
         sample = changes[:max_sample_count]
         sample_bytes = sum(map(_estimate_event_bytes, sample))
         call.unsent_bytes = sample_bytes * len(changes) // max(1, len(sample))
 
-        if sample_bytes > LARGE_BYTES:
+        if sample_bytes > LARGE_PAYLOAD_BYTES:
             await wait_for_time_slice()
         if sample_bytes > MAX_UNRESERVED_BYTES:
             is_already_encoded = _event_cache_key(call, changes[0], with_previous) in context.event_cache
             if not is_already_encoded:
-                await call.reservation.wait_and_reserve(min(sample_bytes, PAGE_BYTES))
+                await call.memory.wait_and_reserve(min(sample_bytes, PAGE_BYTES))
         while sample_bytes > _BUDGET_EXEMPT_BYTES and context.budget.is_exhausted:
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             await wait_for_time_slice()
 
     async def _send_as_events(
@@ -436,8 +444,8 @@ class _WatchStream:
         revision_count = 0
         last_revision = 0
         for change in changes:
-            if self._slicer.should_yield:
-                await self._slicer.maybe_yield()
+            if self._time_slicer.should_yield:
+                await self._time_slicer.maybe_yield()
             revision, key, _, new_row = change
             event_type = _DELETE if new_row is None else _PUT
             if event_type in excluded_types:
@@ -484,7 +492,7 @@ class _WatchStream:
         makes it miss some. Pass ``_CURRENT_REVISION`` only where etcd does so too: for a message of
         ``_MAX_MESSAGE_REVISIONS`` revisions.
         """
-        subscription.is_idle = False
+        subscription.is_idle_since_heartbeat = False
         call = self._call
         fields = {
             "header": call.make_header(header_revision),
@@ -492,9 +500,9 @@ class _WatchStream:
             "fragment": is_fragment,
         }
         with_previous = subscription.with_previous
-        call.count_response_memory(item_count=1, size_bytes=_REFERENCE_BYTES * len(events))
+        call.charge_response_memory(item_count=1, size_bytes=_PENDING_CHANGE_BYTES * len(events))
         batches = split_into_batches(events, partial(_estimate_event_bytes, with_previous=with_previous))
-        chunks = await self._slicer.collect(
+        chunks = await self._time_slicer.collect(
             call.encode_or_defer_chunk(
                 partial(_encode_events, call, tuple(batch), with_previous=with_previous)
             )

@@ -24,7 +24,7 @@ KeyValuePair = tuple[bytes, bytes]
 _PAGE_HEADER = Struct("<QHHI")
 
 # The fields of ``_MetaPage``.
-_META = Struct("<IIIIQQQQQ")
+_META_PAGE_FORMAT = Struct("<IIIIQQQQQ")
 _CHECKSUM_BYTES = 8
 _PAGE_ID_BYTES = 8
 
@@ -100,10 +100,10 @@ class BoltReader:
     def _read_meta_page(self, offset: int) -> _MetaPage | None:
         """Return the meta page at ``offset``, or None if there is no valid one."""
         start = offset + _PAGE_HEADER.size
-        raw = self._data[start : start + _META.size + _CHECKSUM_BYTES]
-        if raw[_META.size :] != _fnv1a_checksum(raw[: _META.size]):
+        raw = self._data[start : start + _META_PAGE_FORMAT.size + _CHECKSUM_BYTES]
+        if raw[_META_PAGE_FORMAT.size :] != _fnv1a_checksum(raw[: _META_PAGE_FORMAT.size]):
             return None
-        meta = _MetaPage(*_META.unpack_from(raw))
+        meta = _MetaPage(*_META_PAGE_FORMAT.unpack_from(raw))
         return meta if meta.magic == _MAGIC and meta.version == _VERSION else None
 
     def __contains__(self, bucket: bytes) -> bool:
@@ -164,8 +164,10 @@ class BoltWriter:
     functions in ``pair_factories_by_bucket``, which must return a bucket's (key, value) pairs, sorted by key.
     """
 
-    def __init__(self, buckets: Mapping[bytes, Callable[[], Iterable[KeyValuePair]]]) -> None:
-        self._buckets = buckets
+    def __init__(
+        self, pair_factories_by_bucket: Mapping[bytes, Callable[[], Iterable[KeyValuePair]]]
+    ) -> None:
+        self._pair_factories_by_bucket = pair_factories_by_bucket
         self._page_count = self._root_page = 0
 
     @property
@@ -177,10 +179,10 @@ class BoltWriter:
         """Yield the pages of all trees, and record the file's size and root page."""
         self._page_count = _FIRST_TREE_PAGE
         bucket_headers = []
-        for name, get_pairs in sorted(self._buckets.items()):
-            root_page = yield from self._generate_tree_pages(get_pairs(), has_buckets=False)
+        for name, get_pairs in sorted(self._pair_factories_by_bucket.items()):
+            root_page = yield from self._generate_tree_pages(get_pairs(), is_root_tree=False)
             bucket_headers.append((name, _BUCKET_HEADER.pack(root_page, 0)))
-        self._root_page = yield from self._generate_tree_pages(bucket_headers, has_buckets=True)
+        self._root_page = yield from self._generate_tree_pages(bucket_headers, is_root_tree=True)
 
     def iter_pages(self) -> Iterator[bytes]:
         """Yield all pages of the file. ``lay_out_pages`` must have been exhausted before."""
@@ -196,15 +198,15 @@ class BoltWriter:
                 page_count=self._page_count,
                 transaction_id=page_id,
             )
-            packed_meta = _META.pack(*meta_page)
+            packed_meta = _META_PAGE_FORMAT.pack(*meta_page)
             yield _encode_page(
-                page_id, _TYPE_META, count=0, content=packed_meta + _fnv1a_checksum(packed_meta)
+                page_id, _TYPE_META, element_count=0, content=packed_meta + _fnv1a_checksum(packed_meta)
             )
-        yield _encode_page(_FREE_LIST_PAGE, _TYPE_FREE_LIST, count=0, content=b"")
+        yield _encode_page(_FREE_LIST_PAGE, _TYPE_FREE_LIST, element_count=0, content=b"")
         yield from self.lay_out_pages()
 
     def _generate_tree_pages(
-        self, pairs: Iterable[KeyValuePair], *, has_buckets: bool
+        self, pairs: Iterable[KeyValuePair], *, is_root_tree: bool
     ) -> Generator[bytes, None, int]:
         """Yield the pages of a tree from the leaves up, and return the id of its root page.
 
@@ -222,7 +224,7 @@ class BoltWriter:
                     page_id,
                     page_type,
                     len(page_pairs),
-                    _encode_page_body(page_pairs, page_type, has_buckets=has_buckets),
+                    _encode_page_body(page_pairs, page_type, is_root_tree=is_root_tree),
                 )
                 self._page_count += len(page) // PAGE_BYTES
                 yield page
@@ -250,13 +252,13 @@ def _split_into_pages(pairs: Iterable[KeyValuePair]) -> Iterator[list[KeyValuePa
     yield page_pairs
 
 
-def _encode_page_body(pairs: list[KeyValuePair], page_type: int, *, has_buckets: bool) -> bytes:
+def _encode_page_body(pairs: list[KeyValuePair], page_type: int, *, is_root_tree: bool) -> bytes:
     elements = []
     payloads = []
     key_offset = len(pairs) * _LEAF_ELEMENT.size
     for key, value in pairs:
         if page_type == _TYPE_LEAF:
-            elements.append(_LEAF_ELEMENT.pack(has_buckets, key_offset, len(key), len(value)))
+            elements.append(_LEAF_ELEMENT.pack(is_root_tree, key_offset, len(key), len(value)))
             payloads.append(key + value)
         else:
             elements.append(_BRANCH_ELEMENT.pack(key_offset, len(key), int.from_bytes(value, "little")))
@@ -266,10 +268,10 @@ def _encode_page_body(pairs: list[KeyValuePair], page_type: int, *, has_buckets:
     return b"".join(elements + payloads)
 
 
-def _encode_page(page_id: int, page_type: int, count: int, content: bytes) -> bytes:
+def _encode_page(page_id: int, page_type: int, element_count: int, content: bytes) -> bytes:
     """Prefix ``content`` with a page header, and pad the result to whole pages."""
     overflow_page_count = (_PAGE_HEADER.size + len(content) - 1) // PAGE_BYTES
-    header = _PAGE_HEADER.pack(page_id, page_type, count, overflow_page_count)
+    header = _PAGE_HEADER.pack(page_id, page_type, element_count, overflow_page_count)
     return (header + content).ljust((1 + overflow_page_count) * PAGE_BYTES, b"\0")
 
 

@@ -35,7 +35,7 @@ from raftkv.etcd.formats.messages import (
 Converter = Callable[[Any], Any]
 
 # Parsing more JSON values than this would delay other clients.
-_MAX_VALUES = 50_000
+_MAX_VALUES_PER_REQUEST = 50_000
 # Maximum length of the client's input that an error message repeats.
 _MAX_QUOTED_CHARS = 100
 _GO_INT_RANGES = {
@@ -58,11 +58,11 @@ _GO_SYNTAX_ERRORS = {
 }
 
 
-class _FloatLiteral(str):
+class _FloatLiteralText(str):
     """The source text of a JSON number with a decimal point or an exponent."""
 
 
-_raw_decode = json.JSONDecoder(parse_float=_FloatLiteral).raw_decode
+_raw_decode = json.JSONDecoder(parse_float=_FloatLiteralText).raw_decode
 
 
 class JsonCodec:
@@ -72,20 +72,20 @@ class JsonCodec:
 
     def decode(self, descriptor: Descriptor, data: bytes) -> Message:
         """Decode the first JSON value in ``data``, ignoring the rest. Empty input is an empty message."""
-        if len(data) > _MAX_VALUES and _estimate_value_count(data) > _MAX_VALUES:
+        if len(data) > _MAX_VALUES_PER_REQUEST and _estimate_value_count(data) > _MAX_VALUES_PER_REQUEST:
             raise ValueError("etcdserver: request is too large")
         try:
             try:
-                return self.from_document(descriptor, msgspec.json.decode(data))
+                return self.decode_parsed_json(descriptor, msgspec.json.decode(data))
             except ValueError:
                 # Fall back to the slower parser, which allows trailing text and preserves float literals.
-                return self.from_document(
-                    descriptor, _parse_first_value(data.decode("utf-8", "replace").strip() or "{}")
+                return self.decode_parsed_json(
+                    descriptor, _parse_first_json_value(data.decode("utf-8", "replace").strip() or "{}")
                 )
         except RecursionError:
             raise ValueError("exceeded max depth") from None
 
-    def from_document(self, descriptor: Descriptor, document: Any) -> Message:
+    def decode_parsed_json(self, descriptor: Descriptor, document: Any) -> Message:
         """Convert already parsed JSON to a message."""
         return get_message_class(descriptor)(**_json_to_fields(descriptor, document))
 
@@ -219,7 +219,7 @@ def _estimate_value_count(data: bytes) -> int:
     return len(data) - len(data.translate(None, b",[{"))
 
 
-def _parse_first_value(text: str) -> Any:
+def _parse_first_json_value(text: str) -> Any:
     """Parse the first JSON value in ``text``. A syntax error raises ValueError with Go's message."""
     try:
         return _raw_decode(text)[0]
@@ -307,20 +307,20 @@ def _decode_integer(go_type: str, value: Any) -> int:
     if type(value) is str:
         if not (text := value.strip()):
             raise ValueError("unexpected end of JSON input")
-        value = _parse_first_value(text)
+        value = _parse_first_json_value(text)
         # Reject any text after the number.
         if type(value) is int and text != str(value) and text != "-0":
             raise ValueError(f"invalid character {text[len(str(value))]!r} after top-level value")
-        if type(value) is _FloatLiteral and text != value:
+        if type(value) is _FloatLiteralText and text != value:
             raise ValueError(f"invalid character {text[len(value)]!r} after top-level value")
-    if type(value) is _FloatLiteral:
+    if type(value) is _FloatLiteralText:
         value = _to_int_if_exact(value)
     if type(value) is not int or value not in _GO_INT_RANGES[go_type]:
         raise _type_mismatch_error(_JSON_TYPE_NAMES.get(type(value), f"number {value}"), go_type)
     return value
 
 
-def _to_int_if_exact(literal: _FloatLiteral) -> int | _FloatLiteral:
+def _to_int_if_exact(literal: _FloatLiteralText) -> int | _FloatLiteralText:
     """Return ``literal`` as an int if it is a whole number of at most 20 digits, otherwise unchanged."""
     with suppress(InvalidOperation):
         number = Decimal(literal)

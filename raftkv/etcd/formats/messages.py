@@ -32,11 +32,11 @@ Fields = dict[str, Any]
 """The fields of a message, ordered by field number. Fields that are None are omitted."""
 
 # A batch of a repeated field ends at either of these limits.
-_BATCH_ITEMS = 200
-_BATCH_BYTES = 256 << 10
+_MAX_BATCH_ELEMENTS = 200
+_MAX_BATCH_BYTES = 256 << 10
 
 # Protobuf's wire type for nested messages. It occupies the low 3 bits of a field's tag.
-_LENGTH_DELIMITED = 2
+_WIRE_TYPE_LENGTH_DELIMITED = 2
 
 # NB: not the default pool, because a program that embeds a node may also use an etcd client library, which
 # registers the same message names.
@@ -70,7 +70,7 @@ def make_key_value(key: bytes, item: Item) -> Fields:
     }
 
 
-def make_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
+def rows_to_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
     """Like ``make_key_value``, but for many *rows*: the packed form of a key's value and metadata.
 
     Rows are unpacked directly, because creating an ``Item`` takes as long as encoding it.
@@ -175,7 +175,7 @@ class ProtobufCodec:
 
     def __init__(self) -> None:
         # The last response header, and its encoding as the first field of a message.
-        self._last_header: tuple[Fields | None, bytes] = None, b""
+        self._header_cache: tuple[Fields | None, bytes] = None, b""
 
     def decode(self, descriptor: Descriptor, data: bytes) -> Message:
         try:
@@ -190,10 +190,10 @@ class ProtobufCodec:
         if header is None:
             encoded: bytes = message_class(**fields).SerializeToString()
             return encoded
-        cached_header, encoded = self._last_header
+        cached_header, encoded = self._header_cache
         if header != cached_header:
             encoded = message_class(header=header).SerializeToString()
-            self._last_header = header.copy(), encoded
+            self._header_cache = header.copy(), encoded
         other_fields = fields.copy()
         del other_fields["header"]
         if other_fields:
@@ -227,7 +227,7 @@ class ProtobufCodec:
             if chunk:
                 nested_chunks.append(chunk)
             yield b""
-        tag = (field.number << 3) | _LENGTH_DELIMITED
+        tag = (field.number << 3) | _WIRE_TYPE_LENGTH_DELIMITED
         yield _encode_varint(tag) + _encode_varint(sum(map(len, nested_chunks)))
         yield from nested_chunks
 
@@ -257,7 +257,7 @@ def split_into_batches(values: Iterable[Any], size_of: Callable[[Any], int]) -> 
     for value in values:
         batch.append(value)
         size_bytes += size_of(value)
-        if len(batch) == _BATCH_ITEMS or size_bytes >= _BATCH_BYTES:
+        if len(batch) == _MAX_BATCH_ELEMENTS or size_bytes >= _MAX_BATCH_BYTES:
             yield batch
             batch = []
             size_bytes = 0

@@ -27,7 +27,7 @@ metadata, or None if the key was deleted.
 
 KEY_BUCKET = b"key"
 # A key in the ``key`` bucket: revision, "_", sub-revision. Tombstones have an additional "t" suffix.
-_REVISION_KEY = Struct(">QcQ")
+_REVISION_KEY_FORMAT = Struct(">QcQ")
 _REVISION_NUMBER_BYTES = 8
 _DIGEST_BYTES = 32
 # Every bbolt page size is a multiple of this.
@@ -44,7 +44,7 @@ _KeyValue = find_message_class("mvccpb.KeyValue")
 _Lease = find_message_class("mvccpb.StoredLease")
 
 
-class EtcdSnapshot:
+class EtcdSnapshotReader:
     """Reads a snapshot from bytes or an ``mmap``.
 
     Methods raise ValueError if they detect corruption. The message doesn't name the file ("its checksum is
@@ -69,21 +69,21 @@ class EtcdSnapshot:
         self.roles = self._decode_bucket(b"authRoles", find_message_class("authpb.Role"))
         # Maps each lease id to its TTL in seconds.
         self.lease_ttls_s = {lease.ID: lease.TTL for lease in self._decode_bucket(b"lease", _Lease)}
-        self.version_count = self._reader.count_keys(KEY_BUCKET)
+        self.key_version_count = self._reader.count_keys(KEY_BUCKET)
 
     def _decode_bucket(self, bucket: bytes, message_class: Any) -> list[Message]:
         return [_decode_message(message_class, value) for _, value in self._reader.iter_bucket(bucket)]
 
-    def iter_versions(self) -> Iterator[KeyVersion]:
+    def iter_key_versions(self) -> Iterator[KeyVersion]:
         for revision_key, value in self._reader.iter_bucket(KEY_BUCKET):
-            if len(revision_key) < _REVISION_KEY.size:
+            if len(revision_key) < _REVISION_KEY_FORMAT.size:
                 raise ValueError("a revision is corrupt")
-            revision, _, sub_revision = _REVISION_KEY.unpack_from(revision_key)
+            revision, _, sub_revision = _REVISION_KEY_FORMAT.unpack_from(revision_key)
             # ``etcdutl snapshot restore --bump-revision`` leaves an empty record at the compacted revision.
             if not value and revision <= self.compact_revision:
                 continue
             key_value = _decode_message(_KeyValue, value)
-            is_tombstone = len(revision_key) > _REVISION_KEY.size
+            is_tombstone = len(revision_key) > _REVISION_KEY_FORMAT.size
             row = None if is_tombstone else key_value_to_row(key_value, sub_revision)
             yield revision, sub_revision, key_value.key, row
 
@@ -109,7 +109,7 @@ def encode_key_bucket(versions: Iterable[KeyVersion]) -> Iterator[bolt.KeyValueP
     # Reuse the message: setting its fields takes half as long as creating another.
     kv = _KeyValue()
     for revision, sub_revision, key, row in versions:
-        revision_key = _REVISION_KEY.pack(revision, b"_", sub_revision)
+        revision_key = _REVISION_KEY_FORMAT.pack(revision, b"_", sub_revision)
         if row is None:
             yield revision_key + b"t", _KeyValue(key=key).SerializeToString()
             continue
@@ -129,7 +129,7 @@ def make_snapshot_writer(
     ``leases`` is a sorted list of (id, TTL in seconds).
     """
     meta_pairs = [
-        (name, _REVISION_KEY.pack(compact_revision, b"_", 0))
+        (name, _REVISION_KEY_FORMAT.pack(compact_revision, b"_", 0))
         for name in _COMPACT_REVISION_KEYS
         if compact_revision
     ]

@@ -10,6 +10,6 @@ class ImportFailed(Exception):
 class EtcdSourceError(ImportFailed):
     """A request to etcd failed. ``grpc_code`` is 0 if there is no gRPC status, as after a timeout."""
 
-    def __init__(self, message: str, code: int = 0) -> None:
+    def __init__(self, message: str, grpc_code: int = 0) -> None:
         super().__init__(message)
-        self.code = code
+        self.grpc_code = grpc_code

@@ -18,8 +18,8 @@ except ImportError:
     raise NotInstalled(f"Reading a running etcd needs gRPC. {format_install_hint('etcd')}") from None
 
 # A call fails if no data arrives for this long.
-_TIMEOUT_S = 10.0
-_WINDOW_BYTES = 4 << 20
+_SOCKET_TIMEOUT_S = 10.0
+_FLOW_CONTROL_WINDOW_BYTES = 4 << 20
 _READ_BYTES = 256 << 10
 
 # Each gRPC message is prefixed with a compression flag (1 byte) and its length (4 bytes).
@@ -40,14 +40,14 @@ def call_grpc(
     headers |= {"content-type": "application/grpc", "te": "trailers"} | (
         {"token": auth_token} if auth_token else {}
     )
-    http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})
-    http2.set_local_window_size(_WINDOW_BYTES)
+    http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: _FLOW_CONTROL_WINDOW_BYTES})
+    http2.set_local_window_size(_FLOW_CONTROL_WINDOW_BYTES)
     stream_id = http2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])
     # Padding the length to five bytes leaves the compression flag at 0.
     http2.send_data(stream_id, len(request).to_bytes(_PREFIX_BYTES) + request, end_stream=True)
     with ExitStack() as stack:
         address = target.hostname, target.port or (443 if target.scheme == "https" else 80)
-        connection = stack.enter_context(socket.create_connection(address, _TIMEOUT_S))
+        connection = stack.enter_context(socket.create_connection(address, _SOCKET_TIMEOUT_S))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if target.scheme == "https":
             context = tls_loader.get_context()

@@ -28,18 +28,18 @@ from raftkv.client.sync.client import Client
 from raftkv.errors import BadRequest
 from raftkv.etcd.formats.json_format import JsonCodec
 from raftkv.etcd.formats.messages import find_message_class
-from raftkv.etcd.formats.snapshot_file import EtcdSnapshot, KeyVersion
+from raftkv.etcd.formats.snapshot_file import EtcdSnapshotReader, KeyVersion
 from raftkv.etcd.importing.errors import EtcdSourceError, ImportFailed
 from raftkv.etcd.importing.security_check import (
     SecuritySettings,
     find_security_downgrades,
     probe_security_settings,
 )
-from raftkv.etcd.importing.source import EtcdSource
+from raftkv.etcd.importing.source import EtcdSourceClient
 from raftkv.state_machine.commands.commands import encode
-from raftkv.state_machine.commands.cost import SHORT_WORK
+from raftkv.state_machine.commands.cost import SHORT_COMMAND_STEPS
 from raftkv.state_machine.commands.etcd import (
-    ANY_IMPORT,
+    WILDCARD_IMPORT_ID,
     BeginImport,
     CompactImport,
     EtcdImport,
@@ -54,19 +54,19 @@ from raftkv.state_machine.store.row import to_stored_key
 
 # Maximum number of changes or leases per part. ``SHORT_COMMAND_STEPS`` is the amount of work that a command
 # can do without noticeably delaying other clients.
-_MAX_PART_CHANGES = SHORT_WORK // 2
+_MAX_PART_CHANGES = SHORT_COMMAND_STEPS // 2
 
 # The higher limit for a part that contains only one revision.
-_MAX_SINGLE_REVISION_CHANGES = SHORT_WORK
+_MAX_SINGLE_REVISION_CHANGES = SHORT_COMMAND_STEPS
 _MAX_PART_BYTES = 1 << 20
 
 # Overhead per change, in addition to its key and row.
 _CHANGE_OVERHEAD_BYTES = 20
 
 # Polling interval for leases and compactions, which watches don't report.
-_CHECK_INTERVAL_S = 1.0
+_SYNC_INTERVAL_S = 1.0
 # How long to wait for a queued revision, and before reconnecting the watch.
-_POLL_S = 0.1
+_WATCH_POLL_INTERVAL_S = 0.1
 
 # The final catch-up fails if it makes no progress for this long.
 _CATCH_UP_TIMEOUT_S = 30.0
@@ -74,8 +74,8 @@ _MAX_QUEUED_REVISIONS = 500
 
 # Carries one revision per item from the watch thread, or the exception that stopped the thread.
 ChangeQueue = queue.Queue[list[KeyVersion] | Exception]
-AdvanceProgress = Callable[[int], None]
-ShowProgress = Callable[[str, int | None], AbstractContextManager[AdvanceProgress]]
+ProgressCallback = Callable[[int], None]
+ProgressDisplayFactory = Callable[[str, int | None], AbstractContextManager[ProgressCallback]]
 """Opens a progress display, given a label such as "bytes downloaded" and the total, if known.
 
 The display yields a callback that advances it by an amount.
@@ -83,21 +83,21 @@ The display yields a callback that advances it by an amount.
 
 
 @contextmanager
-def open_snapshot(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
+def open_snapshot(file: IO[bytes], name: str) -> Iterator[EtcdSnapshotReader]:
     """Open a snapshot file.
 
     Raises ``ImportFailed`` if the file is corrupt, even if that is only detected inside the ``with`` block.
     """
     try:
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            yield EtcdSnapshot(data)
+            yield EtcdSnapshotReader(data)
     except ValueError as error:
         raise ImportFailed(f"can't import {name}: {error}") from None
 
 
 def finish_pending_import(client: Client) -> int:
     """Finish an import that another process started, and return the store's revision."""
-    command = EtcdImport(id=ANY_IMPORT, number=1, part=FinishImport())
+    command = EtcdImport(id=WILDCARD_IMPORT_ID, number=1, part=FinishImport())
     return client.imports.send(encode(command)).revision
 
 
@@ -107,7 +107,9 @@ class EtcdImporter:
     These methods raise ``ImportFailed`` and ``RaftkvError``.
     """
 
-    def __init__(self, client: Client, progress: ShowProgress, notify: Callable[[str], None]) -> None:
+    def __init__(
+        self, client: Client, show_progress: ProgressDisplayFactory, notify: Callable[[str], None]
+    ) -> None:
         """Create an importer. ``notify`` receives warnings and status messages for the operator."""
         # The etcd revision up to which all changes have been copied. An empty etcd is at revision 1.
         self.copied_revision = 1
@@ -116,11 +118,11 @@ class EtcdImporter:
         # Whether this import has enabled authentication on the target cluster.
         self.has_enabled_auth = False
         # A message for each item that wasn't imported, with the reason.
-        self.skipped: list[str] = []
+        self.skip_messages: list[str] = []
         # A message for each security feature that etcd uses and the target cluster doesn't.
-        self.warnings: list[str] = []
+        self.security_warnings: list[str] = []
         self._client = client
-        self._show_progress = progress
+        self._show_progress = show_progress
         self._notify = notify
         # A random positive number that distinguishes this import's parts from those of any other.
         self._import_id = 1 + secrets.randbits(62)
@@ -128,7 +130,7 @@ class EtcdImporter:
         self._compact_revision = 0
 
     @contextmanager
-    def download_snapshot(self, source: EtcdSource) -> Iterator[EtcdSnapshot]:
+    def download_snapshot(self, source: EtcdSourceClient) -> Iterator[EtcdSnapshotReader]:
         """Download and open a snapshot of a running etcd.
 
         Only a snapshot contains the password hashes and the sub-revisions of old keys (their order within a
@@ -142,7 +144,7 @@ class EtcdImporter:
             with open_snapshot(file, "the snapshot of etcd") as snapshot:
                 yield snapshot
 
-    def load_snapshot(self, snapshot: EtcdSnapshot, source: EtcdSource | None = None) -> None:
+    def import_snapshot(self, snapshot: EtcdSnapshotReader, source: EtcdSourceClient | None = None) -> None:
         """Import a snapshot. ``source`` is the etcd that it came from, or None if it came from a file."""
         # The snapshot from which ``finish`` copies users and roles. They stay readable after its file is
         # closed.
@@ -154,12 +156,14 @@ class EtcdImporter:
         self._warn_if_target_less_secure(snapshot, source)
         self._advance_compact_revision(snapshot.compact_revision)
         self._sync_leases(snapshot.lease_ttls_s)
-        with self._show_progress("changes imported", snapshot.version_count) as advance:
-            self._import_versions(snapshot.iter_versions(), advance)
+        with self._show_progress("changes imported", snapshot.key_version_count) as advance:
+            self._import_key_versions(snapshot.iter_key_versions(), advance)
         # Tell the cluster that the initial copy is complete.
         self._send_part(FollowImport())
 
-    def _warn_if_target_less_secure(self, snapshot: EtcdSnapshot, source: EtcdSource | None) -> None:
+    def _warn_if_target_less_secure(
+        self, snapshot: EtcdSnapshotReader, source: EtcdSourceClient | None
+    ) -> None:
         """Warn if the target cluster is less secure than etcd.
 
         This runs before any key is copied, so that the operator can still abort the import.
@@ -170,8 +174,8 @@ class EtcdImporter:
             uses_tls=None if source is None else source.uses_tls,
         )
         target_settings = probe_security_settings(self._client)
-        self.warnings = find_security_downgrades(etcd_settings, target_settings)
-        for warning in self.warnings:
+        self.security_warnings = find_security_downgrades(etcd_settings, target_settings)
+        for warning in self.security_warnings:
             self._notify(f"Warning: {warning}.")
         if etcd_settings.requires_credentials and not target_settings.requires_credentials:
             self._notify(
@@ -216,8 +220,8 @@ class EtcdImporter:
             self._send_part(ImportLeases(changed_ttls_ms[start : start + _MAX_PART_CHANGES]))
         self.lease_ttls_s = lease_ttls_s
 
-    def _import_versions(
-        self, versions: Iterable[KeyVersion], advance: AdvanceProgress = lambda _: None
+    def _import_key_versions(
+        self, versions: Iterable[KeyVersion], advance: ProgressCallback = lambda _: None
     ) -> None:
         for part in _split_into_parts(versions):
             self._send_part(ImportChanges(part))
@@ -228,16 +232,16 @@ class EtcdImporter:
 
     # -- following -----------------------------------------------------------------------------------------
 
-    def follow_changes(self, source: EtcdSource, cutover: threading.Event) -> None:
+    def follow_changes(self, source: EtcdSourceClient, cutover: threading.Event) -> None:
         """Copy etcd's changes continuously until ``cutover`` is set, and then catch up one last time."""
         change_queue = ChangeQueue(_MAX_QUEUED_REVISIONS)
         # None while syncing succeeds. The operator is notified only when this changes.
         failure_message: str | None = None
         threading.Thread(
-            target=_watch_source, args=(source, self.copied_revision, change_queue), daemon=True
+            target=_enqueue_source_changes, args=(source, self.copied_revision, change_queue), daemon=True
         ).start()
         while not cutover.is_set():
-            next_sync_at_s = time.monotonic() + _CHECK_INTERVAL_S
+            next_sync_at_s = time.monotonic() + _SYNC_INTERVAL_S
             while time.monotonic() < next_sync_at_s and not cutover.is_set():
                 self._import_queued_changes(change_queue)
             previous_failure_message = failure_message
@@ -256,7 +260,7 @@ class EtcdImporter:
                 "read-only. Run the import again, or accept this with: raftkv import finish"
             ) from None
 
-    def _catch_up_for_cutover(self, source: EtcdSource, change_queue: ChangeQueue) -> None:
+    def _catch_up_for_cutover(self, source: EtcdSourceClient, change_queue: ChangeQueue) -> None:
         """Copy everything up to etcd's current revision, as the last step before the cutover."""
         if source.has_accounts() or self._accounts_snapshot.users or self._accounts_snapshot.roles:
             # The users and roles may have changed since the first snapshot.
@@ -271,11 +275,11 @@ class EtcdImporter:
                 raise EtcdSourceError("timed out waiting for etcd's latest changes")
         self._sync_compaction_and_leases(source)
         if source.fetch_revision() > self.copied_revision:
-            self.skipped.append(
+            self.skip_messages.append(
                 f"changes after revision {self.copied_revision}: a client is still writing to etcd"
             )
 
-    def _sync_compaction_and_leases(self, source: EtcdSource) -> None:
+    def _sync_compaction_and_leases(self, source: EtcdSourceClient) -> None:
         self._advance_compact_revision(
             source.find_compact_revision(self._compact_revision, self.copied_revision)
         )
@@ -286,16 +290,16 @@ class EtcdImporter:
         versions: list[KeyVersion] = []
         with suppress(queue.Empty):
             while len(versions) < _MAX_PART_CHANGES:
-                item = change_queue.get(block=not versions, timeout=_POLL_S)
+                item = change_queue.get(block=not versions, timeout=_WATCH_POLL_INTERVAL_S)
                 if isinstance(item, Exception):
                     raise item
                 versions += item
-        self._import_versions(versions)
+        self._import_key_versions(versions)
         return bool(versions)
 
     # -- users and roles (copied last, because they can still change in etcd during the import) ------------
 
-    def copy_accounts(self, snapshot: EtcdSnapshot, *, may_exist: bool) -> None:
+    def copy_accounts(self, snapshot: EtcdSnapshotReader, *, may_exist: bool) -> None:
         """Copy users and roles. Set ``may_exist`` if an earlier attempt may have created some of them."""
         self._accounts_may_exist = may_exist
         imported_roles = {"root"}
@@ -344,7 +348,7 @@ class EtcdImporter:
         try:
             self._client.imports.change_account(path, body, may_exist=self._accounts_may_exist)
         except (BadRequest, Unreachable) as error:
-            self.skipped.append(f"{description}: {error}")
+            self.skip_messages.append(f"{description}: {error}")
             return False
         return True
 
@@ -390,7 +394,7 @@ def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int
         yield part
 
 
-def _watch_source(source: EtcdSource, after_revision: int, change_queue: ChangeQueue) -> None:
+def _enqueue_source_changes(source: EtcdSourceClient, after_revision: int, change_queue: ChangeQueue) -> None:
     """Feed etcd's changes into the queue, reconnecting as needed. Runs in a daemon thread."""
     try:
         while True:
@@ -399,6 +403,6 @@ def _watch_source(source: EtcdSource, after_revision: int, change_queue: ChangeQ
                 for versions in source.watch_changes(after_revision):
                     change_queue.put(versions)
                     after_revision, _, _, _ = versions[0]
-            time.sleep(_POLL_S)
+            time.sleep(_WATCH_POLL_INTERVAL_S)
     except Exception as error:
         change_queue.put(error)

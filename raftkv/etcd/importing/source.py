@@ -25,14 +25,14 @@ _DELETE_EVENT_TYPE = 1
 _NO_CLUSTER_ID = 0
 
 
-class EtcdSource:
+class EtcdSourceClient:
     """Reads from a running etcd. Failed calls raise ``EtcdSourceError``. Pass ``user=""`` for no login."""
 
-    def __init__(self, urls: Sequence[str], tls: TlsSettings, user: str, password: str) -> None:
+    def __init__(self, urls: Sequence[str], tls_settings: TlsSettings, user: str, password: str) -> None:
         # Calls go to the first URL. The list is rotated after a failure.
         self._urls = list(urls)
-        self._tls_settings = tls
-        self._tls_loader = TlsContextLoader(tls)
+        self._tls_settings = tls_settings
+        self._tls_loader = TlsContextLoader(tls_settings)
         self._credentials = {"name": user, "password": password} if user else None
         # Empty until the next login.
         self._auth_token = ""
@@ -50,7 +50,7 @@ class EtcdSource:
             try:
                 return bool(self.fetch_revision(read_at_revision=max(1, revision)))
             except EtcdSourceError as error:
-                if error.code != _OUT_OF_RANGE:
+                if error.grpc_code != _OUT_OF_RANGE:
                     raise
                 return False
 
@@ -82,11 +82,11 @@ class EtcdSource:
             return False
         try:
             tls_without_certificate = TlsSettings(self._tls_settings.ca)
-            EtcdSource(self._urls[:1], tls_without_certificate, user="", password="").fetch_revision()
+            EtcdSourceClient(self._urls[:1], tls_without_certificate, user="", password="").fetch_revision()
         except EtcdSourceError as error:
             # Without a certificate, etcd aborts the TLS handshake. If the source is itself a raftkv cluster,
             # it rejects the call instead.
-            return error.code in (_NO_STATUS, _UNAUTHENTICATED)
+            return error.grpc_code in (_NO_STATUS, _UNAUTHENTICATED)
         return False
 
     def has_accounts(self) -> bool:
@@ -132,7 +132,7 @@ class EtcdSource:
                 (response,) = self._call_current_member(method_name, request)
                 return response
             except EtcdSourceError as error:
-                if error.code == _OUT_OF_RANGE or not retries_left:
+                if error.grpc_code == _OUT_OF_RANGE or not retries_left:
                     raise
                 self._auth_token = ""
                 self._urls = [*self._urls[1:], self._urls[0]]
@@ -154,7 +154,7 @@ class EtcdSource:
             if "user name" not in str(error) and "permission denied" not in str(error):
                 raise
             hint = "Use --etcd-user or --etcd-cert, for a user with the role root"
-            raise EtcdSourceError(f"{error}. {hint}", error.code) from None
+            raise EtcdSourceError(f"{error}. {hint}", error.grpc_code) from None
         except OSError as error:
             raise EtcdSourceError(f"can't reach etcd at {url}: {error}") from None
         except ValueError:

@@ -22,7 +22,7 @@ from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover
 from raftkv.storage.segment import EXIT_CONFIG, EXIT_CORRUPT, FileOwner
 from raftkv.storage.snapshot_files import SnapshotStore
-from raftkv.storage.startup import choose_snapshot, recover_complete_log
+from raftkv.storage.startup import choose_snapshot, recover_and_check_truncation
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     if allow_shortened_log:
         recovery = recover(files, directory, owner)
     else:
-        recovery, _ = recover_complete_log(files, directory, owner)
+        recovery, _ = recover_and_check_truncation(files, directory, owner)
     snapshots = SnapshotStore(files, directory, owner)
     log = recovery.log
     if log.is_repairing:
@@ -106,7 +106,7 @@ def _entries_after_snapshot(log: RecoveredLog, snapshot: SnapshotMeta) -> Sequen
 
     The result is empty if the log doesn't contain the snapshot's last entry.
     """
-    if log.summary.term_at(snapshot.index) != snapshot.term:
+    if log.term_tracker.term_at(snapshot.index) != snapshot.term:
         return ()
     # ``log.entries`` starts with the entry after ``log.boundary``.
     return log.entries[snapshot.index - log.boundary.index :]

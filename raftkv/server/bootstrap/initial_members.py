@@ -31,11 +31,11 @@ from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
     RestorePoint,
+    build_local_description,
     build_new_cluster,
     choose_common_restore_time,
     cluster_creator_id,
     decode_bootstrap_message,
-    describe_local_member,
     encode_bootstrap_message,
     find_blocking_members,
     format_rejection_advice,
@@ -48,7 +48,7 @@ from raftkv.storage.segment import EXIT_CORRUPT
 
 logger = get_logger(__name__)
 
-QueryMember = Callable[[str, bytes], Awaitable[bytes]]
+BootstrapRequestSender = Callable[[str, bytes], Awaitable[bytes]]
 """A function that sends a request to the initial member at an address, and returns the response.
 
 Raises OSError (including TimeoutError) or ValueError if no response arrives within a few seconds.
@@ -83,13 +83,16 @@ class ClusterExistsError(FatalNodeError):
     """The cluster already exists, and has rejected this node as an initial member."""
 
     def __init__(
-        self, rejection: BootstrapRejected, local_member: InitialMember, former_ids: Sequence[str] = ()
+        self,
+        rejection: BootstrapRejected,
+        local_member: InitialMember,
+        ancestor_cluster_ids: Sequence[str] = (),
     ) -> None:
-        super().__init__(format_rejection_advice(rejection, local_member, former_ids), EXIT_CORRUPT)
+        super().__init__(format_rejection_advice(rejection, local_member, ancestor_cluster_ids), EXIT_CORRUPT)
         self.cluster_id = rejection.cluster_id
 
 
-class RestorePointMismatch(Exception):
+class RestorePointMismatchError(Exception):
     """This node must restore the backup at ``restore_time`` to match the other initial members' data."""
 
     def __init__(self, restore_time: str) -> None:
@@ -105,9 +108,9 @@ class ClusterBootstrap:
         config: Config,
         identity: NodeIdentity,
         *,
-        query_member: QueryMember,
+        send_request: BootstrapRequestSender,
         create_log: Callable[[InitialClusterState], Awaitable[NodeIdentity]],
-        new_id: Callable[[], str],
+        generate_id: Callable[[], str],
         restore_point: RestorePoint | None = None,
         replaced_cluster_ids: tuple[str, ...] = (),
     ) -> None:
@@ -120,7 +123,7 @@ class ClusterBootstrap:
             replaced_cluster_ids: The clusters that the node belonged to before that restore, newest first.
                 Only the creator's list is used, because 0.3.0 nodes reject new fields in bootstrap messages.
         """
-        self._local_member = describe_local_member(config, identity, restore_point)
+        self._local_member = build_local_description(config, identity, restore_point)
         self._restore_point = restore_point
         self._restores_latest = config.restores_latest
         self._peer_addresses = {
@@ -135,9 +138,9 @@ class ClusterBootstrap:
 
         # The lowest revision at which the restored data may start, or 0 to keep its revision.
         self._min_revision = restored_data.min_revision if restored_data else 0
-        self._send_request = query_member
+        self._send_request = send_request
         self._create_log = create_log
-        self._generate_id = new_id
+        self._generate_id = generate_id
 
         # Each peer's description, from the latest poll that it sent to this node.
         self._received_descriptions: dict[NodeId, InitialMember] = {}
@@ -293,10 +296,10 @@ class ClusterBootstrap:
     ) -> None:
         """Raise ``RestorePointMismatchError`` if this node must restore again to match its peers' data."""
         restore_time = choose_common_restore_time(
-            [self._local_member, *restored_peers], restore_point, latest=self._restores_latest
+            [self._local_member, *restored_peers], restore_point, restores_latest=self._restores_latest
         )
         if restore_time:
-            raise RestorePointMismatch(restore_time)
+            raise RestorePointMismatchError(restore_time)
 
     async def _query_member(
         self, node: NodeId, request: bytes

@@ -167,9 +167,9 @@ async def bootstrap_cluster(
     bootstrap = ClusterBootstrap(
         config,
         identity,
-        query_member=discovery.query_initial_member,
+        send_request=discovery.query_initial_member,
         create_log=create_log,
-        new_id=lambda: random_id(files),
+        generate_id=lambda: random_id(files),
         restore_point=restore_point,
         replaced_cluster_ids=replaced_cluster_ids,
     )

@@ -34,14 +34,18 @@ from raftkv.consensus.lineage import MAX_REPLACED_IDS
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import ClusterDiscovery
-from raftkv.server.bootstrap.initial_members import BootstrapPhase, ClusterExistsError, RestorePointMismatch
+from raftkv.server.bootstrap.initial_members import (
+    BootstrapPhase,
+    ClusterExistsError,
+    RestorePointMismatchError,
+)
 from raftkv.server.bootstrap.rules import (
     BootstrapMessage,
     BootstrapRejected,
     InitialMember,
     RestorePoint,
+    build_local_description,
     decode_bootstrap_message,
-    describe_local_member,
     encode_bootstrap_message,
 )
 from raftkv.storage.bootstrap import load_or_create_identity
@@ -53,7 +57,7 @@ from raftkv.storage.staging import (
     discard_staged_data,
     maybe_install_staged_data,
     read_cluster_id_history,
-    replaced_cluster_ids,
+    read_replaced_cluster_ids,
 )
 
 logger = get_logger(__name__)
@@ -75,13 +79,13 @@ class _RestoreMarker(msgspec.Struct, frozen=True):
     moment: RestorePoint
 
 
-class _SubprocessFailed(ChildProcessError):
+class _SubprocessFailedError(ChildProcessError):
     def __init__(self, reason: str, exit_code: int) -> None:
         super().__init__(reason)
         self.exit_code = exit_code
 
 
-class RestoreInProgress:
+class RestoringPhase:
     """The ``BootstrapPhase`` of a node that is reading the backup."""
 
     is_ready = False
@@ -111,7 +115,7 @@ async def restore_or_join(
         discard_staged_data(config.data_dir)
         return await joining.join_or_bootstrap(config, files, discovery_context, on_waiting)
     async with discovery_context as discovery:
-        identity = await _StartupRestore(config, files, discovery, on_waiting).run()
+        identity = await _StartupRestorer(config, files, discovery, on_waiting).run()
     maybe_install_staged_data(files, config.data_dir)
     return identity
 
@@ -142,9 +146,11 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
     arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
     try:
         output = await _run_python_module("raftkv", "restore", *arguments, "--", config.restore_from)
-    except _SubprocessFailed as error:
+    except _SubprocessFailedError as error:
         is_disk_full = error.exit_code == EXIT_UNUSABLE
-        raise _make_restore_error(str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP) from None
+        raise _make_restore_failed_error(
+            str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP
+        ) from None
     result = msgspec.json.decode(output)
     for warning in result["warnings"]:
         text = warning.replace("--bump-revision", "--restore-bump-revision")
@@ -190,18 +196,20 @@ async def _run_python_module(module: str, *arguments: str) -> bytes:
     if child.returncode:
         # Keep the text after the last "Error: ", or all of the output if there is none.
         _, _, reason = stderr.decode(errors="replace").strip().rpartition("Error: ")
-        raise _SubprocessFailed(reason or f"{module} ended with status {child.returncode}", child.returncode)
+        raise _SubprocessFailedError(
+            reason or f"{module} ended with status {child.returncode}", child.returncode
+        )
     return stdout
 
 
-def _make_restore_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> FatalNodeError:
+def _make_restore_failed_error(reason: str, exit_code: int = EXIT_NO_BACKUP) -> FatalNodeError:
     return FatalNodeError(
         f"the backup can't be restored, so this node doesn't start. Its data wasn't changed. {reason}",
         exit_code,
     )
 
 
-class _StartupRestore:
+class _StartupRestorer:
     """Restores a backup into the staging directory, and bootstraps a cluster from it."""
 
     def __init__(
@@ -248,7 +256,7 @@ class _StartupRestore:
                     restore_point=restore_point,
                     replaced_cluster_ids=old_cluster_ids,
                 )
-            except RestorePointMismatch as mismatch:
+            except RestorePointMismatchError as mismatch:
                 restore_point = await self._restore_to_staging(mismatch.restore_time)
             else:
                 await write_restore_receipt(config)
@@ -283,7 +291,7 @@ class _StartupRestore:
         config = self._config
         fingerprint = self._config.restore_mark
         # This description only serves to query the others, so it has a throwaway directory id.
-        local_member = describe_local_member(config, NodeIdentity(config.node_id, random_id(self._files)))
+        local_member = build_local_description(config, NodeIdentity(config.node_id, random_id(self._files)))
 
         async def query_member(address: str) -> BootstrapMessage | None:
             try:
@@ -304,11 +312,11 @@ class _StartupRestore:
     async def _restore_to_staging(self, restore_time: str) -> RestorePoint:
         """Replace the staged data with the backup as of ``restore_time``, and then write the marker file."""
         config = self._config
-        phase = RestoreInProgress()
+        phase = RestoringPhase()
         # The clusters whose data earlier restores have moved aside.
-        moved_aside_ids = replaced_cluster_ids(self._files, config.data_dir)
+        moved_aside_ids = read_replaced_cluster_ids(self._files, config.data_dir)
         if any(_is_restored_cluster(config, cluster_id) for cluster_id in moved_aside_ids):
-            raise _make_restore_error(
+            raise _make_restore_failed_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
                 "to a new value on all members"

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftkv.config import Config
-from raftkv.consensus.lineage import new_lineage
+from raftkv.consensus.lineage import build_lineage
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import (
     check_address,
@@ -108,7 +108,7 @@ BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
 # -- creating the cluster ----------------------------------------------------------------------------------
 
 
-def describe_local_member(
+def build_local_description(
     config: Config, identity: NodeIdentity, restore_point: RestorePoint | None = None
 ) -> InitialMember:
     """Return the description of this node for the other initial members."""
@@ -158,7 +158,7 @@ def find_blocking_members(
 
 
 def choose_common_restore_time(
-    initial_members: Sequence[InitialMember], local_point: RestorePoint, *, latest: bool
+    initial_members: Sequence[InitialMember], local_point: RestorePoint, *, restores_latest: bool
 ) -> str | None:
     """Return the time that this node must restore instead of ``local_point``, or None to keep its data.
 
@@ -170,7 +170,7 @@ def choose_common_restore_time(
       measured from when the first member started restoring.
     """
     times = [member.moment for member in initial_members]
-    common_time = max(times) if latest else min(times)
+    common_time = max(times) if restores_latest else min(times)
     has_identical_data = len({member.checksum for member in initial_members}) == 1
     if not common_time or has_identical_data:
         return None
@@ -184,7 +184,7 @@ def choose_common_restore_time(
 def build_new_cluster(
     initial_members: Sequence[InitialMember],
     cluster_id: str,
-    former_ids: Sequence[str],
+    ancestor_cluster_ids: Sequence[str],
     min_revision: int = 0,
     replaced_cluster_ids: Sequence[str] = (),
 ) -> InitialClusterState:
@@ -203,7 +203,7 @@ def build_new_cluster(
         base_membership.voters,
         addresses=base_membership.addresses,
         incarnations=tuple(incarnations),
-        cluster_ids=new_lineage(cluster_id, former_ids, replaced_cluster_ids),
+        cluster_ids=build_lineage(cluster_id, ancestor_cluster_ids, replaced_cluster_ids),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
     feature_level = min(member.level for member in initial_members)
@@ -232,7 +232,7 @@ def is_listed_in_cluster(new_cluster: InitialClusterState, initial_member: Initi
 # -- admitting a late initial member -----------------------------------------------------------------------
 
 
-class _Rejection(NamedTuple):
+class _RejectionCause(NamedTuple):
     """Why an initial member may not join."""
 
     # Completes the sentence "Cluster X exists already, and ...".
@@ -260,10 +260,10 @@ def decide_admission(
     and with the same data directory.
     """
     membership = memberships[-1]
-    cause = _find_rejection(initial_member, membership, has_started=has_started)
+    cause = _find_rejection_cause(initial_member, membership, has_started=has_started)
     if cause is not None:
         may_still_be_admitted = any(
-            _find_rejection(initial_member, possible_membership, has_started=has_started) is None
+            _find_rejection_cause(initial_member, possible_membership, has_started=has_started) is None
             for possible_membership in memberships
         )
         if may_still_be_admitted:
@@ -283,30 +283,30 @@ def decide_admission(
     return InitialClusterState(cluster_id, dict(membership.addresses), entries)
 
 
-def _find_rejection(
+def _find_rejection_cause(
     initial_member: InitialMember, membership: Membership, *, has_started: bool
-) -> _Rejection | None:
+) -> _RejectionCause | None:
     """Return why ``membership`` rejects the initial member, or None if it may join."""
     node = initial_member.node
     incarnation = membership.get_incarnation(node)
     if node not in membership.members:
-        return _Rejection(f"{node} is not a member of it", is_member=False)
+        return _RejectionCause(f"{node} is not a member of it", is_member=False)
 
     # A node that was added later can't use --cluster: it would wait for initial members that no longer
     # respond.
     if incarnation is None:
-        return _Rejection(f"{node} was added to it later", is_member=False)
+        return _RejectionCause(f"{node} was added to it later", is_member=False)
     if incarnation.directory != initial_member.directory:
-        return _Rejection(f"another data directory is registered for {node}", is_member=True)
+        return _RejectionCause(f"another data directory is registered for {node}", is_member=True)
     has_registered_startup = incarnation.number != 0
     if has_registered_startup or has_started:
         reason = f"{node} has started in it before, and its data directory is empty or an older copy now"
-        return _Rejection(reason, is_member=True)
+        return _RejectionCause(reason, is_member=True)
     return None
 
 
 def format_rejection_advice(
-    rejection: BootstrapRejected, initial_member: InitialMember, former_ids: Sequence[str] = ()
+    rejection: BootstrapRejected, initial_member: InitialMember, ancestor_cluster_ids: Sequence[str] = ()
 ) -> str:
     """Return the message that tells the operator of a rejected initial member what to do.
 
@@ -316,7 +316,7 @@ def format_rejection_advice(
     node = initial_member.node
     url = rejection.client_url
     address = initial_member.address
-    if rejection.cluster_id in former_ids:
+    if rejection.cluster_id in ancestor_cluster_ids:
         return (
             f"This node was restored from a backup of cluster {rejection.cluster_id}, which is still running "
             f"at {url} . Stop all nodes of that cluster, then start this node again. Nothing was changed"
@@ -393,7 +393,7 @@ def _parse_initial_member(
     restore: str = "",
     moment: str = "",
 ) -> InitialMember:
-    member_ids = tuple(_validate_name(member_id) for member_id in initial_members)
+    member_ids = tuple(_validate_id(member_id) for member_id in initial_members)
     if (
         type(level) is not int
         or not member_ids
@@ -403,8 +403,8 @@ def _parse_initial_member(
         raise ValueError("expected an integer level, and sorted, unique member ids that include the sender")
     valid_checksum = _validate_text(checksum)
     return InitialMember(
-        _validate_name(node),
-        _validate_name(directory),
+        _validate_id(node),
+        _validate_id(directory),
         _validate_address(address),
         member_ids,
         valid_checksum,
@@ -416,7 +416,7 @@ def _parse_initial_member(
 
 def _parse_rejection(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> BootstrapRejected:
     return BootstrapRejected(
-        _validate_name(cluster_id), _validate_text(reason), _validate_text(client_url), bool(is_member)
+        _validate_id(cluster_id), _validate_text(reason), _validate_text(client_url), bool(is_member)
     )
 
 
@@ -434,11 +434,11 @@ def _parse_new_cluster(
         if kind is EntryKind.CONFIG:
             # Decoded only to validate it.
             decode_membership(data)
-    valid_contacts = {_validate_name(node): _validate_address(address) for node, address in contacts.items()}
-    return InitialClusterState(_validate_name(cluster_id), valid_contacts, decoded_entries, min_revision)
+    valid_contacts = {_validate_id(node): _validate_address(address) for node, address in contacts.items()}
+    return InitialClusterState(_validate_id(cluster_id), valid_contacts, decoded_entries, min_revision)
 
 
-def _validate_name(value: Any) -> NodeId:
+def _validate_id(value: Any) -> NodeId:
     return check_id(_validate_text(value))
 
 

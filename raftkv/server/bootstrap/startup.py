@@ -36,7 +36,7 @@ from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, format_member_replacement_advice, record_incarnation
 from raftkv.storage.manifest import try_read_manifest
 from raftkv.storage.repair import execute_repair, plan_repair, remove_discarded_files
-from raftkv.storage.salvage import NotRepairable
+from raftkv.storage.salvage import UnrepairableLogError
 from raftkv.storage.segment import (
     EXIT_CONFIG,
     EXIT_CORRUPT,
@@ -61,7 +61,7 @@ class StartupState:
 
     files: FileSystem
     wal: Wal
-    incarnation: int
+    incarnation_number: int
     # The persisted term and vote.
     hard_state: HardState
 
@@ -72,7 +72,7 @@ class StartupState:
     wal_boundary: SnapshotMeta
 
     machine: KvMachine
-    snapshots: SnapshotStore
+    snapshot_store: SnapshotStore
 
     # The last entry that ``machine`` has applied, or NO_SNAPSHOT if the machine is empty.
     last_applied: SnapshotMeta
@@ -84,7 +84,7 @@ class StartupState:
     snapshot_bytes: int
 
     # Where the log ended before it lost entries to corruption. See ``storage/repair.py``.
-    lost_end: LogEnd
+    lost_log_end: LogEnd
 
     # The corruption detected during this startup. Each finding names the file, the offset and the problem.
     corruption_findings: tuple[str, ...]
@@ -144,16 +144,16 @@ def load_startup_state(
         identity=identity,
         files=files,
         wal=storage.wal,
-        incarnation=storage.wal.incarnation,
+        incarnation_number=storage.wal.incarnation,
         hard_state=recovered_log.hard_state,
         log=log,
         wal_boundary=recovered_log.boundary,
         machine=machine,
-        snapshots=storage.snapshots,
+        snapshot_store=storage.snapshots,
         last_applied=last_applied,
         membership=membership,
         snapshot_bytes=snapshot_bytes,
-        lost_end=recovered_log.log_end_before_repair,
+        lost_log_end=recovered_log.log_end_before_repair,
         corruption_findings=findings,
     )
 
@@ -214,7 +214,7 @@ def _open_or_repair_storage(
         owner.node_id,
         segment_bytes=config.segment_bytes,
         # A repair needs a copy of the term and vote at the end of every WAL write.
-        repeats_state=config.repair,
+        repeats_hard_state=config.repair,
     )
     try:
         return open_files(), ""
@@ -231,7 +231,7 @@ def _open_or_repair_storage(
         remove_discarded_files(files, directory, owner)
     try:
         repair_plan = plan_repair(files, directory, identity)
-    except NotRepairable as repair_error:
+    except UnrepairableLogError as repair_error:
         logger.error("The damage can't be repaired", reason=str(repair_error))
         raise corruption from None
     if is_log_discarded:
@@ -260,12 +260,12 @@ def make_consensus_node(
         now_ms=environment.clock() * 1000,
         hard_state=state.hard_state,
         log=state.log,
-        applied=state.last_applied.index,
+        last_applied=state.last_applied.index,
         timing=config.timing,
         limits=limits,
         election=PaxosElection if config.consensus == "paxos" else RaftElection,
-        directory=state.identity.directory,
-        lost_end=state.lost_end,
+        directory_id=state.identity.directory,
+        lost_log_end=state.lost_log_end,
     )
 
 

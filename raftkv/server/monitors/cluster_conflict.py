@@ -62,7 +62,7 @@ class ClusterConflictMonitor:
                 members=list(self._node.membership.members),
             )
 
-    def on_foreign_hello(self, hello: Hello) -> None:
+    def on_other_cluster_hello(self, hello: Hello) -> None:
         """Handle a handshake that a member of another cluster has addressed to this node's id."""
         if not self._stops_on_conflict:
             return

@@ -24,16 +24,16 @@ from raftkv.server.snapshots.throttle import TokenBucket
 from raftkv.storage.identity import IDENTITY_NAME, write_identity
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.repair import remove_quarantined_segments
-from raftkv.storage.scrub import CorruptFile, scrub
+from raftkv.storage.scrub import CorruptFileReport, scrub
 from raftkv.storage.segment import translate_disk_errors
 
 logger = get_logger(__name__)
 
 SCRUB_BYTES_PER_S = 4 << 20
-_POLL_S = 0.25
+_POLL_INTERVAL_S = 0.25
 
 # The maximum delay before the next scrub while a corrupt file remains.
-_RETRY_S = 60.0
+_MAX_RETRY_DELAY_S = 60.0
 
 
 class CorruptionMonitor:
@@ -66,7 +66,7 @@ class CorruptionMonitor:
 
         self._pre_repair_log_may_exist = True
 
-        self._checked_bytes = 0
+        self._scrubbed_bytes = 0
 
     @property
     def should_run(self) -> bool:
@@ -81,14 +81,14 @@ class CorruptionMonitor:
             "last_found": self._last_finding,
             "files": sorted(path.name for path in self._corrupt_paths),
             "scrubs": self._scrub_count,
-            "scrubbed_bytes": self._checked_bytes,
+            "scrubbed_bytes": self._scrubbed_bytes,
         }
 
     async def run(self) -> None:
         """Wait for a repair in progress, and then scrub periodically, unless the scrub interval is 0."""
-        await self._finish_repair()
+        await self._wait_for_repair_and_clean_up()
         while interval_s := self._context.config.scrub_interval_s:
-            await asyncio.sleep(min(interval_s, _RETRY_S) if self._corrupt_paths else interval_s)
+            await asyncio.sleep(min(interval_s, _MAX_RETRY_DELAY_S) if self._corrupt_paths else interval_s)
             if self._pre_repair_log_may_exist:
                 await self._remove_pre_repair_log()
             try:
@@ -98,7 +98,7 @@ class CorruptionMonitor:
             except (FatalNodeError, SnapshotFailed) as error:
                 logger.error("Scrubbing failed, retrying", reason=str(error))
 
-    async def _finish_repair(self) -> None:
+    async def _wait_for_repair_and_clean_up(self) -> None:
         """Wait until the node has recovered any entries that it lost, and then remove the old log."""
         if self._node.is_repairing:
             logger.warning(
@@ -107,7 +107,7 @@ class CorruptionMonitor:
                 last_index=self._node.log.last_index,
             )
             while self._node.is_repairing:  # noqa: ASYNC110 - no event to wait for
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
             logger.info("Repair complete", last_index=self._node.log.last_index)
         await self._remove_pre_repair_log()
 
@@ -121,21 +121,21 @@ class CorruptionMonitor:
 
     async def _scrub(self) -> None:
         """Check all files once, at a limited rate, and update the set of corrupt files."""
-        results = scrub(self._files, self._snapshots.files, self._wal.synced_path_and_offset)
+        results = scrub(self._files, self._snapshots.snapshot_store, self._wal.synced_path_and_offset)
         rate_limiter = TokenBucket(SCRUB_BYTES_PER_S)
         corrupt_paths = set()
         while (result := await self._io_thread.run(lambda: next(results, None))) is not None:
             match result:
-                case CorruptFile():
+                case CorruptFileReport():
                     corrupt_paths.add(result.path)
                     self._record_corruption(result)
                 case scrubbed_bytes:
-                    self._checked_bytes += scrubbed_bytes
+                    self._scrubbed_bytes += scrubbed_bytes
                     await rate_limiter.acquire(scrubbed_bytes)
         self._corrupt_paths = corrupt_paths
         self._scrub_count += 1
 
-    def _record_corruption(self, corrupt_file: CorruptFile) -> None:
+    def _record_corruption(self, corrupt_file: CorruptFileReport) -> None:
         if corrupt_file.path not in self._corrupt_paths:
             self._corrupt_paths.add(corrupt_file.path)
             self._finding_count += 1
@@ -158,7 +158,7 @@ class CorruptionMonitor:
                 await self._wait_for_log_writer()
             elif path not in corrupt_segments:
                 # Any other file that isn't a log segment is a snapshot. Rename it, so that it isn't used.
-                await self._snapshots.quarantine(path)
+                await self._snapshots.quarantine_snapshot(path)
         if corrupt_segments:
             await self._replace_segments_with_snapshot(corrupt_segments[-1])
         elif any(path.suffix == ".snap" for path in paths):
@@ -181,7 +181,7 @@ class CorruptionMonitor:
         # leader may truncate the log meanwhile, hence the ``min``.
         end_index = log.last_index
         while replica.last_applied < min(end_index, log.last_index):  # noqa: ASYNC110 - no event to wait for
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         await self._snapshots.replace_log_with_snapshot()
         await self._wait_for_log_writer()
 

@@ -49,7 +49,7 @@ class ChecksumMismatch:
     agreeing_count: int
 
 
-def find_checksum_mismatch(
+def find_worst_checksum_mismatch(
     local_checksums: ChecksumsByRevision,
     peer_checksums: Mapping[NodeId, ChecksumsByRevision],
     members: Collection[NodeId],
@@ -89,7 +89,7 @@ class DivergenceMonitor:
 
         self._has_seen_opposing_majority = False
 
-        self.alarm: str | None = None
+        self.alarm_message: str | None = None
 
     def status_fields(self) -> ChecksumReport:
         """Return the checksum fields of this node's status report."""
@@ -115,9 +115,9 @@ class DivergenceMonitor:
         # Discard the checksums of nodes that are no longer members.
         self._checksums_by_node = {local_id: self._checksums_by_node[local_id], **peer_checksums}
         if not members.issuperset(self._alarm_members):
-            self.alarm = None
+            self.alarm_message = None
             self._alarm_members = ()
-        mismatch = find_checksum_mismatch(self._checksums_by_node[local_id], peer_checksums, members)
+        mismatch = find_worst_checksum_mismatch(self._checksums_by_node[local_id], peer_checksums, members)
         if mismatch is not None:
             self._handle_mismatch(mismatch, majority_size(len(members)))
 
@@ -145,10 +145,10 @@ class DivergenceMonitor:
             verdict = f"a majority agrees that {local_id} is right"
         else:
             verdict = "no majority agrees on either"
-        if self.alarm is None:
-            self.alarm = f"{problem}; {verdict}"
+        if self.alarm_message is None:
+            self.alarm_message = f"{problem}; {verdict}"
             self._alarm_members = mismatch.differing_members
-            logger.error("This node's data differs from another member's", alarm=self.alarm)
+            logger.error("This node's data differs from another member's", alarm=self.alarm_message)
 
     def _record_checksums(self, node: NodeId, report: Mapping[str, Any]) -> None:
         """Record the checksums in a status report, ignoring invalid fields, as a peer may send any JSON."""

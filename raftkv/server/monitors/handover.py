@@ -108,7 +108,7 @@ class ArchiveHandoverGuard:
         self._context = context
         self._node = context.replica.node
         self._archive = archive
-        self._node.set_removal_check(self.check_membership_change)
+        self._node.set_removal_check(self.find_membership_change_blocker)
 
     def status_fields(self) -> dict[str, Any]:
         """Return the status report fields that describe the local archive's coverage."""
@@ -117,7 +117,7 @@ class ArchiveHandoverGuard:
             report[_BLOCKED_FIELD] = True
         return report
 
-    def describe_replacement_blocker(self, node: NodeId) -> dict[str, str]:
+    def replacement_blocker_fields(self, node: NodeId) -> dict[str, str]:
         """Return the member list field that explains why the learner ``node`` can't replace a member yet.
 
         The field is "blocked" if an operator must intervene, and "waiting" otherwise. The result is empty if
@@ -126,12 +126,12 @@ class ArchiveHandoverGuard:
         learner = self._node.membership.get_learner(node)
         if learner is None or learner.is_forced or learner.replaces is None:
             return {}
-        blocker = self.check_membership_change(promote_learner(self._node.membership, learner))
+        blocker = self.find_membership_change_blocker(promote_learner(self._node.membership, learner))
         if blocker is None:
             return {}
         return {"blocked" if blocker.is_permanent else "waiting": blocker.reason}
 
-    def check_membership_change(self, target: Membership) -> RemovalBlocker | None:
+    def find_membership_change_blocker(self, target: Membership) -> RemovalBlocker | None:
         """Return a blocker if changing the membership to ``target`` would lose history, otherwise None."""
         current = self._node.membership
         leaving_ids = [node for node in current.members if node not in target.members]

@@ -66,7 +66,7 @@ class LeaderHousekeeper:
                 "Enabled the features that all members support", feature_level=self._logged_feature_level
             )
 
-    def on_disk_space_measured(self, *, is_low: bool) -> None:
+    def on_disk_space_measured(self, *, is_cluster_low: bool) -> None:
         """Decide whether to drop the history to save disk space.
 
         The history is dropped while no majority of the members has disk space for writes
@@ -74,7 +74,7 @@ class LeaderHousekeeper:
         member while another member's disk is full doesn't lose the history.
         """
         now_s = asyncio.get_running_loop().time()
-        if not is_low:
+        if not is_cluster_low:
             self._low_space_since_s = None
         elif self._low_space_since_s is None:
             self._low_space_since_s = now_s
@@ -141,12 +141,12 @@ class LeaderHousekeeper:
         config = self._context.config
         last_import = machine.etcd.last_import
         has_recent_import = (
-            bool(last_import.id) and cluster_time_ms < last_import.last_part_ms + config.history_ms
+            bool(last_import.id) and cluster_time_ms < last_import.last_part_at_ms + config.history_ms
         )
         if last_import.is_running or has_recent_import:
             # After an import from etcd, the whole history is needed to compare the copy with its source.
             return None
-        revision = history.compactable_revision(
+        revision = history.find_compactable_revision(
             config.history_changes, cluster_time_ms - config.history_ms, self.max_history_bytes
         )
         revision = max(revision, self.min_trim_revision)

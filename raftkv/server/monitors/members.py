@@ -89,7 +89,7 @@ class MemberTracker:
         return self._node.node_id in self._node.membership.members
 
     @property
-    def knows_members(self) -> bool:
+    def has_been_added(self) -> bool:
         """Whether the local log has reached the entry that added this node.
 
         Before that entry, the log's membership is either empty or outdated.
@@ -98,7 +98,7 @@ class MemberTracker:
 
     def start(self) -> None:
         self._update_peer_connections()
-        if not (self.knows_members or self._node.is_repairing or self._context.config.add_self):
+        if not (self.has_been_added or self._node.is_repairing or self._context.config.add_self):
             local_id = self._node.node_id
             logger.info(
                 "Waiting to be added to the cluster", run=f"raftkv member add {local_id} {self._peer_address}"
@@ -220,7 +220,7 @@ class MemberTracker:
 
         Nothing is logged with ``--add-self``, which resolves the conflict automatically.
         """
-        if self._has_logged_id_conflict or self.knows_members or self._context.config.add_self:
+        if self._has_logged_id_conflict or self.has_been_added or self._context.config.add_self:
             return
         if any(code is CloseCode.WRONG_DATA for code, _ in self._network.get_rejections().values()):
             local_id = self._node.node_id
@@ -246,7 +246,7 @@ class MemberTracker:
 
     # -- status --------------------------------------------------------------------------------------------
 
-    def describe_members(self, local_report: Mapping[str, Any], peers: list[PeerView]) -> dict[str, Any]:
+    def build_member_list(self, local_report: Mapping[str, Any], peers: list[PeerView]) -> dict[str, Any]:
         """Return this node's view of all members, as JSON types.
 
         ``local_report`` is this node's status report.
@@ -283,7 +283,7 @@ class MemberTracker:
             else:
                 # A leader relies on replication responses instead of status reports, as it does when it
                 # validates a membership change.
-                silent_ms = now_ms - progress.last_contact_ms
+                silent_ms = now_ms - progress.last_contact_at_ms
                 is_responsive = progress.has_responded and silent_ms <= node.timing.election_timeout_min_ms
             version = report.get("version")
             row: dict[str, Any] = {

@@ -50,7 +50,7 @@ _MAX_REPORT_AGE_MS = 2_000.0
 _MAX_LAG_SAMPLES = 8
 
 
-class _MemberMemory(NamedTuple):
+class _MemberMemorySize(NamedTuple):
     """A member's memory size. Sorts by size."""
 
     size_bytes: int
@@ -69,7 +69,7 @@ class MemoryMonitor:
         self._housekeeper = housekeeper
 
         # None until a memory size is known.
-        self._smallest_member: _MemberMemory | None = None
+        self._smallest_memory: _MemberMemorySize | None = None
 
         # The state of the local log, as of the last call to ``_update_backpressure``.
         self._is_log_at_limit = False
@@ -83,8 +83,8 @@ class MemoryMonitor:
         context = self._context
         node = context.replica.node
         smallest = member_with_least_memory(node.membership, context.config.node_id, context.memory_bytes)
-        if smallest != self._smallest_member and smallest is not None:
-            self._smallest_member = smallest
+        if smallest != self._smallest_memory and smallest is not None:
+            self._smallest_memory = smallest
             self._apply_budget(smallest.size_bytes, smallest.member)
         self._commit_index_samples.append(node.commit_index)
         self._update_backpressure()
@@ -146,7 +146,7 @@ class MemoryMonitor:
     def _set_replication_paused(self, is_paused: bool) -> None:
         if is_paused == self._context.replica.node.is_replication_paused:
             return
-        self._context.driver.pause_replication(is_paused)
+        self._context.driver.set_replication_paused(is_paused)
         if is_paused:
             logger.warning("Replication paused until the snapshot is finished: the log is full")
         else:
@@ -223,9 +223,9 @@ def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]
 
 def member_with_least_memory(
     membership: Membership, local_id: NodeId, local_bytes: int
-) -> _MemberMemory | None:
+) -> _MemberMemorySize | None:
     """Return the member with the least memory, or None if no member has a known limit."""
     sizes = {node: incarnation.memory_bytes for node, incarnation in membership.incarnations}
     sizes[local_id] = local_bytes
-    known_sizes = (_MemberMemory(size_bytes, node) for node, size_bytes in sizes.items() if size_bytes)
+    known_sizes = (_MemberMemorySize(size_bytes, node) for node, size_bytes in sizes.items() if size_bytes)
     return min(known_sizes, default=None)

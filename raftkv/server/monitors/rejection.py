@@ -35,7 +35,7 @@ _REMOVAL_GRACE_S = 3.0
 _NO_MEMBERSHIP_INDEX = -1
 
 
-def build_members_report(node: ConsensusNode) -> MembershipReport:
+def build_membership_report(node: ConsensusNode) -> MembershipReport:
     """Return the status report fields that describe the committed membership.
 
     Members that were down use these fields to learn of removals and replacements.

@@ -39,11 +39,11 @@ from raftkv.base.cluster_id import (
     WRONG_CLUSTER_STATUS,
 )
 from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE
-from raftkv.client.http.credentials import HEADER as AUTHORIZATION
+from raftkv.client.http.credentials import AUTHORIZATION_HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.transport import IdleConnectionClosed, NoResponse, RequestNotSent, StreamingResponse
-from raftkv.client.requests import BufferedResponse, parse_error
-from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
+from raftkv.client.requests import BufferedResponse, parse_error_response
+from raftkv.database.sharding.locator import ForwardedRequest, GroupHttpResponse
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import (
     IdempotencyKeyReleased,
@@ -61,7 +61,7 @@ from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK_HEADERS = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
-_HEALTH_CHECK = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=True)
+_HEALTH_CHECK_REQUEST = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=True)
 
 # A node needs no health check for this long after its last response.
 _HEALTH_TTL_S = 1.0
@@ -102,7 +102,7 @@ class _RemoteNode:
     # tried in ascending order of this time.
     deprioritized_at_s: float = -inf
     failure_reason: str = "no response in time"
-    health_check: asyncio.Task[None] | None = None
+    health_check_task: asyncio.Task[None] | None = None
 
     def record_failure(self, reason: object) -> None:
         self.responded_at_s = -inf
@@ -132,7 +132,7 @@ class HttpGroupTransport:
 
         # The limit on streams and long-polling requests, so that they can't fill the forwarding pool. The
         # caller enforces it.
-        self.max_waiting = max_connections // 2
+        self.max_long_running_requests = max_connections // 2
 
         # The RPCs that move shards have a separate pool.
         rpc_connections = max_connections // 4
@@ -149,7 +149,7 @@ class HttpGroupTransport:
 
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
-    ) -> GroupResponse:
+    ) -> GroupHttpResponse:
         """Send ``request`` to one of the nodes at ``urls``, with failover (see the module docstring).
 
         ``identity`` is the group that must respond, or None for any cluster. An error response is normally
@@ -182,7 +182,7 @@ class HttpGroupTransport:
         # Set once an attempt at a write may have been applied. Later failures must not hide that.
         unknown_outcome_error: RaftkvError | None = None
         # The latest node-specific error response, which is returned if no other node succeeds.
-        last_error_response: GroupResponse | None = None
+        last_error_response: GroupHttpResponse | None = None
         # The search for a live node must not use up the time that a long poll may wait.
         while node := await self._find_live_node(
             untried_nodes, deadline - request.remaining_wait_s(_now()), _HEALTH_CHECK_STAGGER_S
@@ -209,7 +209,7 @@ class HttpGroupTransport:
                 if response.error is not None and response.error.outcome is Outcome.APPLIED:
                     return response
                 if response.error is None or not _is_node_specific_error(response.error):
-                    if unknown_outcome_error is not None and not _is_definitive_response(response):
+                    if unknown_outcome_error is not None and not _settles_earlier_attempts(response):
                         raise unknown_outcome_error
                     return response
                 node.deprioritized_at_s = _now()
@@ -248,7 +248,7 @@ class HttpGroupTransport:
         pool: GroupConnectionPool,
         request: ForwardedRequest,
         deadline: float,
-    ) -> GroupResponse:
+    ) -> GroupHttpResponse:
         """Send ``request`` to ``node``, and return the response.
 
         An idempotent request is aborted if ``node`` hangs while one of ``fallback_nodes`` is alive. Raises
@@ -324,8 +324,8 @@ class HttpGroupTransport:
             has_more_nodes = round_number < len(nodes)
             if round_number <= len(nodes):
                 new_candidate = candidates[-1]
-                if not is_alive(new_candidate) and new_candidate.health_check is None:
-                    new_candidate.health_check = asyncio.create_task(self._check_health(new_candidate))
+                if not is_alive(new_candidate) and new_candidate.health_check_task is None:
+                    new_candidate.health_check_task = asyncio.create_task(self._check_health(new_candidate))
 
             checks = _running_health_checks(candidates)
             if checks and not any(map(is_alive, candidates)):
@@ -350,14 +350,14 @@ class HttpGroupTransport:
             while response is None:
                 with suppress(IdleConnectionClosed):
                     response = await self._send_and_verify_responder(
-                        node, self._health_check_pool, _HEALTH_CHECK, _HEALTH_CHECK_TIMEOUT_S
+                        node, self._health_check_pool, _HEALTH_CHECK_REQUEST, _HEALTH_CHECK_TIMEOUT_S
                     )
             with closing(response):
                 await response.read()
         except (RequestNotSent, NoResponse, Overloaded) as error:
             node.record_failure(error)
         finally:
-            node.health_check = None
+            node.health_check_task = None
 
     async def _abort_if_hung(
         self, node: _RemoteNode, fallback_nodes: Sequence[_RemoteNode], cancel_scope: asyncio.Timeout
@@ -403,7 +403,7 @@ class _HttpGroupRpcChannel:
 
 
 def _running_health_checks(nodes: Iterable[_RemoteNode]) -> list[asyncio.Task[None]]:
-    return [node.health_check for node in nodes if node.health_check is not None]
+    return [node.health_check_task for node in nodes if node.health_check_task is not None]
 
 
 def _with_time_limits(request: ForwardedRequest, remaining_s: float) -> ForwardedRequest:
@@ -421,23 +421,23 @@ def _with_time_limits(request: ForwardedRequest, remaining_s: float) -> Forwarde
 
 async def _to_group_response(
     node: _RemoteNode, request: ForwardedRequest, response: StreamingResponse
-) -> GroupResponse:
+) -> GroupHttpResponse:
     """Wrap ``response``. A raftkv error is read and parsed, and any other body is streamed to the caller."""
     status = response.status
     headers = response.headers
     if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
-        return GroupResponse(status, headers, _stream_body(node, request, response), response.close)
+        return GroupHttpResponse(status, headers, _stream_body(node, request, response), response.close)
     with closing(response):
         body = await response.read()
-    error = parse_error(BufferedResponse(node.url, status, headers, body))
+    error = parse_error_response(BufferedResponse(node.url, status, headers, body))
 
     # A HEAD response has no body, so a moved shard can be recognized only by the header.
     if not body and MOVED_HEADER in headers:
         error = ShardMoved("another group serves the shard")
-    return GroupResponse(status, headers, _single_chunk_stream(body), close=lambda: None, error=error)
+    return GroupHttpResponse(status, headers, _single_chunk_stream(body), close=lambda: None, error=error)
 
 
-def _is_definitive_response(response: GroupResponse) -> bool:
+def _settles_earlier_attempts(response: GroupHttpResponse) -> bool:
     """Return whether the response to a retried write also settles the outcome of the earlier attempts.
 
     ``IdempotencyKeyReleased`` doesn't. It means that the stored result is gone, for example because a copy of

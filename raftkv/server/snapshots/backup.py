@@ -32,7 +32,7 @@ _UNKNOWN_TIME_MS = 0
 _LOOP_SHARE = 0.2
 
 
-class StateMachineBackup(Iterator[bytes]):
+class BackupStream(Iterator[bytes]):
     """An iterator over the chunks of a snapshot file, which are encoded on demand.
 
     Implements ``database.node_interface.StreamingBackup``. ``owner`` identifies this node. ``meta`` is the
@@ -41,19 +41,19 @@ class StateMachineBackup(Iterator[bytes]):
     """
 
     def __init__(
-        self, owner: FileOwner, meta: SnapshotMeta, export: StateExporter, members: bytes = b""
+        self, owner: FileOwner, meta: SnapshotMeta, exporter: StateExporter, encoded_membership: bytes = b""
     ) -> None:
-        self.name = f"raftkv-{owner.cluster_id}-{export.revision}.snap"
-        self.revision = export.revision
-        self.keys = export.key_count
-        self._export = export
+        self.name = f"raftkv-{owner.cluster_id}-{exporter.revision}.snap"
+        self.revision = exporter.revision
+        self.keys = exporter.key_count
+        self._exporter = exporter
         self._throttle = EventLoopThrottle(_LOOP_SHARE)
-        self._chunks = _encode_snapshot(SnapshotEncoder(owner, meta), members, export)
+        self._chunks = _encode_snapshot(SnapshotEncoder(owner, meta), encoded_membership, exporter)
 
     @property
     def retained_bytes(self) -> int:
         """The size of the old values that are held for this backup, because their keys have since changed."""
-        return self._export.retained_bytes
+        return self._exporter.retained_bytes
 
     def __next__(self) -> bytes:
         with self._throttle.measure_work():
@@ -63,11 +63,11 @@ class StateMachineBackup(Iterator[bytes]):
         await self._throttle.pause()
 
     def close(self) -> None:
-        self._export.close()
+        self._exporter.close()
         self._chunks.close()
 
 
-def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine) -> StateMachineBackup:
+def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine) -> BackupStream:
     """Start a backup of the current state of ``machine``, the state machine of ``replica``.
 
     Raises the same errors as ``NodeInterface.backup``.
@@ -92,9 +92,7 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
     except RuntimeError as error:
         # Too many exports are open.
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
-    return StateMachineBackup(
-        owner, meta, exporter, encode_membership(replica.node.membership_at(applied_index))
-    )
+    return BackupStream(owner, meta, exporter, encode_membership(replica.node.membership_at(applied_index)))
 
 
 def read_log_excerpt(

@@ -53,16 +53,16 @@ class SnapshotCoordinator:
         self._context = context
         self._replica = context.replica
         self._io_thread = io_thread
-        self.files = startup_state.snapshots
+        self.snapshot_store = startup_state.snapshot_store
         self.policy = SnapshotPolicy(context.config, context.machine.store, startup_state.snapshot_bytes)
         self.retention = LogRetention(asyncio.get_running_loop().time)
         self.exporter = SnapshotExporter(
-            context, self.files, io_thread, is_urgent=lambda: self.is_log_at_limit
+            context, self.snapshot_store, io_thread, is_urgent=lambda: self.is_log_at_limit
         )
         self._compactor = LogCompactor(context, self.policy, self.retention)
 
         self._task: asyncio.Task[DurableSnapshot | SnapshotFailed] | None = None
-        self._stopped = False
+        self._is_stopped = False
 
         # The newest usable snapshot on disk. Its index is 0 if there is none.
         self.newest = DurableSnapshot(startup_state.last_applied, startup_state.snapshot_bytes)
@@ -75,7 +75,7 @@ class SnapshotCoordinator:
 
         # The index up to which ``discard_log`` has deleted the WAL without a snapshot. Normally None, and
         # reset to None once a snapshot covers that index.
-        self.discarded_index: Index | None = None
+        self.discarded_through_index: Index | None = None
 
         # Whether a snapshot from the leader is being written.
         self.is_receiving = False
@@ -92,7 +92,7 @@ class SnapshotCoordinator:
         """Count the entries that this turn has committed, and start a snapshot if one is due."""
         if ready.installed_snapshot is not None:
             self._compactor.applied_bytes = 0
-            self.policy.reset_growth()
+            self.policy.reset_log_growth()
             self._disk_full_rejection_at_s = None
         if not ready.committed:
             return
@@ -102,7 +102,7 @@ class SnapshotCoordinator:
             size_bytes += entry_bytes
             self.largest_entry_bytes = max(self.largest_entry_bytes, entry_bytes)
         self._compactor.applied_bytes += size_bytes
-        self.policy.add_growth(size_bytes, len(ready.committed))
+        self.policy.add_log_growth(size_bytes, len(ready.committed))
         if self.policy.should_snapshot(self.newest.size_bytes):
             self._get_or_start_task()
 
@@ -131,12 +131,12 @@ class SnapshotCoordinator:
 
     def stop(self) -> None:
         """Cancel the snapshot in progress, and start no more snapshots."""
-        self._stopped = True
+        self._is_stopped = True
         self.cancel_snapshot()
 
     def _get_or_start_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
         """Return the snapshot task, starting it if necessary. None if a stopping or empty node has none."""
-        if self._task is None and not self._stopped and self._replica.last_applied > 0:
+        if self._task is None and not self._is_stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
             self._task = asyncio.create_task(self._export_and_prune(), name="snapshot")
             self._task.add_done_callback(self._on_task_done)
@@ -156,7 +156,7 @@ class SnapshotCoordinator:
                 with suppress(FatalNodeError):
                     await self._verify_newest_and_prune()
             snapshot = await self.exporter.export()
-            self.policy.subtract_growth(covered_bytes, covered_entries)
+            self.policy.subtract_log_growth(covered_bytes, covered_entries)
             await self.record_and_prune(snapshot)
             return snapshot
         except asyncio.CancelledError:
@@ -174,7 +174,7 @@ class SnapshotCoordinator:
 
     def create_writer(self, meta: SnapshotMeta, encoded_membership: bytes) -> AsyncSnapshotWriter:
         """Return a writer for a new snapshot file."""
-        return AsyncSnapshotWriter(self._io_thread, self.files, meta, encoded_membership)
+        return AsyncSnapshotWriter(self._io_thread, self.snapshot_store, meta, encoded_membership)
 
     def record_disk_full_rejection(self) -> None:
         """Record that the leader's snapshot didn't fit on the disk."""
@@ -199,11 +199,11 @@ class SnapshotCoordinator:
     def record_snapshot(self, snapshot: DurableSnapshot) -> None:
         """Make ``snapshot`` the newest, unless it is outdated. Idempotent."""
         # After ``discard_log``, only a snapshot that covers the discarded entries is usable.
-        min_index = self.discarded_index or self.newest.meta.index
+        min_index = self.discarded_through_index or self.newest.meta.index
         if snapshot is not self.newest and snapshot.meta.index >= min_index:
             self.older_snapshot_bytes = self.newest.size_bytes
             self.newest = snapshot
-            self.discarded_index = None
+            self.discarded_through_index = None
             self.policy.schedule_next(snapshot.size_bytes)
 
     async def record_and_prune(self, snapshot: DurableSnapshot) -> None:
@@ -213,9 +213,9 @@ class SnapshotCoordinator:
         """
         self.record_snapshot(snapshot)
         compactable_index = await self._compactor.compact(snapshot.meta.index)
-        await self._prune_files(compactable_index, retain=self.policy.retained_snapshot_count)
+        await self._prune_files(compactable_index, retain_count=self.policy.retained_snapshot_count)
 
-    async def reclaim_disk_space(self) -> None:
+    async def prune_to_newest_snapshot(self) -> None:
         """Delete the files that the newest snapshot replaces, unless a snapshot is being taken.
 
         Raises ``FatalNodeError`` if the newest snapshot is corrupt, or the disk fails.
@@ -228,19 +228,19 @@ class SnapshotCoordinator:
         newest_meta = self.newest.meta
         if newest_meta.index <= self._verified_index:
             return
-        await self._io_thread.run(lambda: self.files.verify(newest_meta))
+        await self._io_thread.run(lambda: self.snapshot_store.verify(newest_meta))
         compactable_index = await self._compactor.compact(newest_meta.index)
-        await self._prune_files(compactable_index, retain=1)
+        await self._prune_files(compactable_index, retain_count=1)
         self._verified_index = newest_meta.index
 
-    async def _prune_files(self, compactable_index: Index, *, retain: int) -> None:
+    async def _prune_files(self, compactable_index: Index, *, retain_count: int) -> None:
         """Keep the newest ``retain_count`` snapshots, and prune the WAL at most to ``compactable_index``."""
-        await self._io_thread.run(lambda: self.files.retain_newest(retain))
-        if retain == 1:
+        await self._io_thread.run(lambda: self.snapshot_store.remove_all_but_newest(retain_count))
+        if retain_count == 1:
             self.older_snapshot_bytes = 0
-        retained = await self._io_thread.run(self.files.list_metadata)
+        retained = await self._io_thread.run(self.snapshot_store.list_metadata)
         # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
-        if len(retained) >= retain:
+        if len(retained) >= retain_count:
             prune_index = self.policy.wal_prune_index(retained, compactable_index)
             self._context.log_writer.finalize_and_remove_through(prune_index, lambda: None)
 
@@ -252,21 +252,21 @@ class SnapshotCoordinator:
         Raises ``SnapshotFailed``, or ``FatalNodeError`` if the snapshot is corrupt too.
         """
         meta = (await self.take_snapshot()).meta
-        await self._io_thread.run(lambda: self.files.verify(meta))
-        await self._prune_files(min(meta.index, self._replica.last_applied), retain=1)
+        await self._io_thread.run(lambda: self.snapshot_store.verify(meta))
+        await self._prune_files(min(meta.index, self._replica.last_applied), retain_count=1)
 
-    async def quarantine(self, path: Path) -> None:
+    async def quarantine_snapshot(self, path: Path) -> None:
         """Rename a corrupt snapshot. If it is the newest, a new snapshot is taken when needed."""
         if path.name == snapshot_name(self.newest.meta):
             self.newest = NO_DURABLE_SNAPSHOT
         try:
-            await self._io_thread.run(lambda: self.files.quarantine(path))
+            await self._io_thread.run(lambda: self.snapshot_store.quarantine(path))
         except FatalNodeError as error:
             logger.error("Can't rename a corrupt snapshot", reason=str(error))
 
     @property
     def is_log_discarded(self) -> bool:
-        return self.discarded_index is not None
+        return self.discarded_through_index is not None
 
     def discard_log(self, index: Index) -> None:
         """Delete the WAL up to ``index``, although no snapshot covers it (decision 114).
@@ -274,7 +274,7 @@ class SnapshotCoordinator:
         This is a last resort on a full disk. The last segment still records the term, the vote and the end of
         the log. If the node restarts before the next snapshot, it must recover its data from the leader.
         """
-        self.discarded_index = index
+        self.discarded_through_index = index
         self.newest = NO_DURABLE_SNAPSHOT
         self.older_snapshot_bytes = 0
         self._context.log_writer.discard_through(index)
@@ -284,8 +284,8 @@ class SnapshotCoordinator:
 
         Raises ``FatalNodeError`` if the disk fails.
         """
-        if self.is_log_discarded and not self.is_writing:
-            await self._io_thread.run(self.files.remove_all)
+        if self.is_log_discarded and not self.is_taking_or_receiving:
+            await self._io_thread.run(self.snapshot_store.remove_all)
 
     # -- backpressure --------------------------------------------------------------------------------------
 
@@ -296,12 +296,12 @@ class SnapshotCoordinator:
     @property
     def is_log_at_limit(self) -> bool:
         """Whether the log exceeds its memory budget, and a snapshot in progress will shrink it."""
-        return self._task is not None and self._compactor.memory_bytes > self.policy.max_log_bytes
+        return self._task is not None and self._compactor.memory_bytes > self.policy.log_budget_bytes
 
     @property
     def is_log_over_hard_limit(self) -> bool:
         """Whether the log also exceeds the headroom above its budget, while a snapshot is in progress."""
-        return self._task is not None and self._compactor.memory_bytes > self.policy.hard_max_log_bytes
+        return self._task is not None and self._compactor.memory_bytes > self.policy.log_hard_limit_bytes
 
     @property
     def is_stalled(self) -> bool:
@@ -317,7 +317,7 @@ class SnapshotCoordinator:
         return self._task is not None
 
     @property
-    def is_writing(self) -> bool:
+    def is_taking_or_receiving(self) -> bool:
         """Whether a snapshot is being taken or received."""
         return self.is_taking_snapshot or self.is_receiving
 
@@ -339,7 +339,7 @@ class SnapshotCoordinator:
             "log_grown_bytes": self.policy.grown_bytes,
         }
 
-    def log_status(self) -> LogStatus:
+    def in_memory_log_status(self) -> LogStatus:
         """Return the size of the log in memory."""
         log = self._replica.node.log
         return {

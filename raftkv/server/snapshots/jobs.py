@@ -12,7 +12,7 @@ from raftkv.server.snapshots.receiving import SnapshotReceiver
 from raftkv.server.snapshots.sending import SnapshotSender
 
 
-class SnapshotJobs:
+class SnapshotSubsystem:
     """Owns the snapshot coordinator, sender and receiver, and their I/O threads."""
 
     def __init__(

@@ -27,7 +27,7 @@ BACKUP_PEER_ID = NodeId("(backup)")
 
 
 @dataclass(slots=True, eq=False)
-class _InflightSnapshot:
+class _SnapshotLogHold:
     """Keeps the entries after ``index`` while ``peer`` receives and installs a snapshot up to that index."""
 
     peer: NodeId
@@ -36,7 +36,7 @@ class _InflightSnapshot:
     expires_at_s: float = float("inf")
 
 
-class _LastProgress(NamedTuple):
+class _AckProgress(NamedTuple):
     """The index that a member or the backup has acknowledged, and when that index last changed."""
 
     acked_index: Index
@@ -52,14 +52,14 @@ class LogRetention:
     def __init__(self, clock: Callable[[], float]) -> None:
         """``clock`` returns the time in seconds."""
         self._clock = clock
-        self._inflight_snapshots: list[_InflightSnapshot] = []
-        self._last_progress: dict[NodeId, _LastProgress] = {}
+        self._snapshot_holds: list[_SnapshotLogHold] = []
+        self._last_progress: dict[NodeId, _AckProgress] = {}
 
     def record_backup_progress(self, index: Index) -> None:
         """Record that a continuous backup has requested the entries after ``index``."""
         previous = self._last_progress.get(BACKUP_PEER_ID)
         if previous is None or previous.acked_index != index:
-            self._last_progress[BACKUP_PEER_ID] = _LastProgress(index, self._clock())
+            self._last_progress[BACKUP_PEER_ID] = _AckProgress(index, self._clock())
 
     @contextmanager
     def retain_while_sending(self, peer: NodeId, index: Index) -> Iterator[None]:
@@ -68,16 +68,16 @@ class LogRetention:
         An exception in the block means that the snapshot didn't arrive, and ends the retention. Otherwise,
         the retention lasts for up to ``STALL_TIMEOUT_S`` more, so that the peer can install the snapshot.
         """
-        hold = _InflightSnapshot(peer, index)
-        self._inflight_snapshots.append(hold)
+        hold = _SnapshotLogHold(peer, index)
+        self._snapshot_holds.append(hold)
         try:
             yield
         except BaseException:
-            self._inflight_snapshots.remove(hold)
+            self._snapshot_holds.remove(hold)
             raise
         hold.expires_at_s = self._clock() + STALL_TIMEOUT_S
 
-    def retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
+    def refresh_retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
         """Return, for each member and the backup, the index after which it still needs the log.
 
         ``log_boundary`` is the index of the last compacted entry. Members that are behind it are omitted,
@@ -96,12 +96,12 @@ class LogRetention:
         for peer, follower in leader.progress.items():
             previous = self._last_progress.get(peer)
             if previous is None or previous.acked_index != follower.match_index:
-                self._last_progress[peer] = _LastProgress(follower.match_index, now_s)
+                self._last_progress[peer] = _AckProgress(follower.match_index, now_s)
             if follower.has_responded and self._last_progress[peer].is_recent(now_s):
                 needed_after[peer] = follower.match_index
-        self._inflight_snapshots = [hold for hold in self._inflight_snapshots if now_s < hold.expires_at_s]
+        self._snapshot_holds = [hold for hold in self._snapshot_holds if now_s < hold.expires_at_s]
         # Until a peer has installed its snapshot, it needs the entries after that snapshot.
-        for hold in self._inflight_snapshots:
+        for hold in self._snapshot_holds:
             recipient = leader.progress.get(hold.peer)
             is_installed = recipient is not None and recipient.match_index >= hold.index
             if not is_installed:

@@ -20,8 +20,8 @@ class EventLoopThrottle:
 
     def __init__(self, share: float, clock: Callable[[], float] = perf_counter) -> None:
         self._clock = clock
-        self._pause_ratio = 1 / share - 1
-        self._worked_s = 0.0
+        self._pause_to_work_ratio = 1 / share - 1
+        self._work_since_pause_s = 0.0
 
         self.longest_step_s = 0.0
 
@@ -32,13 +32,13 @@ class EventLoopThrottle:
             yield
         finally:
             elapsed_s = self._clock() - started_at_s
-            self._worked_s += elapsed_s
+            self._work_since_pause_s += elapsed_s
             self.longest_step_s = max(self.longest_step_s, elapsed_s)
 
     async def pause(self, *, is_urgent: bool = False) -> None:
         """Sleep in proportion to the work since the last pause, or just yield if ``is_urgent``."""
-        pause_s = self._worked_s * self._pause_ratio
-        self._worked_s = 0.0
+        pause_s = self._work_since_pause_s * self._pause_to_work_ratio
+        self._work_since_pause_s = 0.0
         await asyncio.sleep(0 if is_urgent else pause_s)
 
 

@@ -28,8 +28,8 @@ from raftkv.state_machine.commands.commands import (
     KeepAlive,
     Once,
     OnceForClient,
+    RequestCommand,
     Revoke,
-    UserCommand,
 )
 from raftkv.state_machine.commands.operations import (
     Compare,
@@ -49,17 +49,17 @@ from raftkv.state_machine.commands.operations import (
 from raftkv.state_machine.idempotency.numbered_keys import make_idempotent
 
 # A fixed lease id that clients request again and again.
-REUSED_LEASE = 77
+REUSED_LEASE_ID = 77
 
 # In a grant, this id lets the state machine choose one.
-_ANY_LEASE = 0
+_AUTO_LEASE_ID = 0
 # In a put, this id means that the key has no lease.
 _NO_LEASE = 0
 
 _MAX_QUEUED_RETRIES = 8
 _MAX_ATTEMPTS = 4
 _MAX_TXN_DEPTH = 3
-_INCREMENT = 3
+_INCREMENT_AMOUNT = 3
 
 # The relative frequency of each kind of command. "once" has an idempotency key.
 _COMMAND_WEIGHTS = {
@@ -87,12 +87,12 @@ _EXPENSIVE_RANGE_END = b"s"
 class GeneratedCommand:
     """A client's command, with what is needed to retry it and to check its response."""
 
-    data: UserCommand | Once | OnceForClient
+    data: RequestCommand | Once | OnceForClient
 
     # The highest acknowledged revision when the command was first sent.
     min_revision: int
 
-    first_sent_ms: float
+    first_sent_at_ms: float
 
     # A unique value that is written if and only if the command is applied. Only a single put without an
     # idempotency key has one.
@@ -122,7 +122,7 @@ class CommandGenerator:
         self._plan = plan
 
         # The ids of the most recently granted or renewed leases.
-        self.recent_leases = deque([REUSED_LEASE], maxlen=8)
+        self.recent_leases = deque([REUSED_LEASE_ID], maxlen=8)
 
         # The first result received for each idempotency key. The simulated clients fill this in.
         self.first_results: dict[str, Any] = {}
@@ -130,7 +130,7 @@ class CommandGenerator:
         # Recent commands whose numbered keys were released. Delayed duplicates are drawn from these.
         self._released_commands: deque[GeneratedCommand] = deque(maxlen=20)
         # Simulate two client programs, each with several concurrent writes.
-        self._key_generators = [self._create_idempotency_key_generator() for _ in range(2)]
+        self._idempotency_key_generators = [self._create_idempotency_key_generator() for _ in range(2)]
 
         # A counter that makes values, idempotency keys and lease ids unique.
         self._unique_counter = 0
@@ -219,12 +219,12 @@ class CommandGenerator:
 
     def _allocate_numbered_key(self) -> tuple[str, Callable[[], object]]:
         """Return a random client's next idempotency key, and the function that releases the key."""
-        client_index = self._random.randrange(len(self._key_generators))
+        client_index = self._random.randrange(len(self._idempotency_key_generators))
         if self._random.random() < 0.05:
             # Simulate that the client program exits and a new one starts.
-            self._key_generators[client_index] = self._create_idempotency_key_generator()
+            self._idempotency_key_generators[client_index] = self._create_idempotency_key_generator()
         # The key stays allocated across retries, so a ``with`` block can't be used.
-        allocation = self._key_generators[client_index].allocate_key()
+        allocation = self._idempotency_key_generators[client_index].allocate_key()
         return allocation.__enter__(), partial(allocation.__exit__, None, None, None)
 
     def _draw_single_or_batch(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand | Batch:
@@ -253,7 +253,13 @@ class CommandGenerator:
                 # The state machine assigns lease ids above the highest id so far. Client-chosen ids are at
                 # least 1000 apart, so that the assigned ids don't reach the next one.
                 lease = random.choice(
-                    (_ANY_LEASE, _ANY_LEASE, _ANY_LEASE, 1000 * self._unique_counter, REUSED_LEASE)
+                    (
+                        _AUTO_LEASE_ID,
+                        _AUTO_LEASE_ID,
+                        _AUTO_LEASE_ID,
+                        1000 * self._unique_counter,
+                        REUSED_LEASE_ID,
+                    )
                 )
                 return Grant(lease, random.choice(self._plan.features.ttl_choices_ms))
             case "expensive":
@@ -305,7 +311,7 @@ class CommandGenerator:
         """Return an increment, usually of a key that only ever holds numbers."""
         is_number = self._random.random() < 0.85
         key = self._draw_counter_key() if is_number else self.draw_key()
-        return Increment(key, by=_INCREMENT)
+        return Increment(key, by=_INCREMENT_AMOUNT)
 
     def _draw_delete_range(self) -> Operation:
         start = self.draw_key()
@@ -320,7 +326,7 @@ class CommandGenerator:
         if target is CompareTarget.VALUE:
             # Compare a counter with a value that it can actually reach.
             key = self._draw_counter_key()
-            operand = b"%d" % (_INCREMENT * random.randrange(9))
+            operand = b"%d" % (_INCREMENT_AMOUNT * random.randrange(9))
         elif target is CompareTarget.EXISTS:
             operand = random.randrange(2)
         # None compares a single key, and b"" a range without an upper bound.
@@ -358,7 +364,7 @@ class CommandGenerator:
                 later_operations: list[Operation] = [
                     DeleteRange(random.choice(_EXPENSIVE_KEYS), _EXPENSIVE_RANGE_END),
                     GetRange(_EXPENSIVE_KEYS[0], _EXPENSIVE_RANGE_END, random.choice((5, 100))),
-                    Increment(b"n0", by=_INCREMENT),
+                    Increment(b"n0", by=_INCREMENT_AMOUNT),
                 ]
                 puts = self._draw_expensive_puts(lease)[:3]
                 return Txn(compares=[], then=[*puts, *random.sample(later_operations, 2)], otherwise=[])

@@ -19,11 +19,11 @@ from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.checks.model_state import (
     ABSENT,
     ROW_COST,
-    ClientResults,
     IdempotencyModel,
-    KeyHistory,
+    KeyspaceHistory,
     KeyVersion,
     ModelBudgetExceeded,
+    ModelClientRecord,
     ModelWorkBudget,
     compute_read_cost,
     count_whole_kibibytes,
@@ -54,7 +54,7 @@ from raftkv.state_machine.commands.cost import (
     PLAIN_COST,
     RANGE_COST,
     ROW_VISIT_COST,
-    SHORT_WORK,
+    SHORT_COMMAND_STEPS,
     WRITE_KIB_COST,
 )
 from raftkv.state_machine.commands.operations import (
@@ -94,7 +94,7 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# Two thresholds keep a log entry short. Both are fractions of its work limit, capped at ``SHORT_WORK`` (about
+# Two thresholds keep a log entry short. Both are fractions of its work limit, capped at ``SHORT_COMMAND_STEPS`` (about
 # 10 ms of work). With a limit of 8,000 steps, the entry stops revoking expired leases once it has used 1,000.
 # Beyond 2,000, it postpones all commands except lease renewals and those that are exempt from the budget.
 _EXPIRY_WORK_DIVISOR = 8
@@ -108,7 +108,7 @@ _MAX_NUMBER_CHARACTERS = 20
 _NUMBER_LIMIT = 1 << 63
 
 # In a grant, this id requests the next free one.
-_ANY_LEASE = 0
+_AUTO_LEASE_ID = 0
 
 # Every key in a job queue's range is a job, except for three kinds of markers, which are attached to a
 # worker's lease. The examples are for a range that starts at "q/".
@@ -132,14 +132,14 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 
 class ModelLease(NamedTuple):
     ttl_ms: int
-    expires_ms: int  # a point in cluster time, the clock that log entries carry
+    expires_at_ms: int  # a point in cluster time, the clock that log entries carry
 
     # Whether a put with a TTL created the lease. An implicit lease is removed together with its key.
     is_implicit: bool
     user: str
 
 
-class ModelSummary(NamedTuple):
+class ModelStateSummary(NamedTuple):
     """The model's state after a log entry, without the keys, for comparison with the real state machine."""
 
     revision: int = 0
@@ -152,7 +152,7 @@ class ModelSummary(NamedTuple):
 
     idempotency_key_count: int = 0
     # The results stored for clients' retries, by client.
-    clients: Mapping[str, ClientResults] = {}
+    clients: Mapping[str, ModelClientRecord] = {}
 
 
 class _CommandAborted(Exception):
@@ -167,7 +167,7 @@ class StoreModel:
     """A model of the store that executes commands to predict their results and the resulting state."""
 
     def __init__(self) -> None:
-        self.keys = KeyHistory()
+        self.keys = KeyspaceHistory()
         self.idempotency = IdempotencyModel()
 
         # Called with the id of each lease that expires.
@@ -191,8 +191,8 @@ class StoreModel:
         self._pending_changes: dict[bytes, KeyVersion] = {}
         self._pending_values: list[bytes] = []
 
-    def summarize(self) -> ModelSummary:
-        return ModelSummary(
+    def summarize(self) -> ModelStateSummary:
+        return ModelStateSummary(
             revision=self.keys.revision,
             feature_level=self._feature_level,
             time_ms=self._time_ms,
@@ -219,11 +219,11 @@ class StoreModel:
         self._entry_work_used = 0
         self._time_ms = time_ms
         expired = [
-            (lease.expires_ms, lease_id)
+            (lease.expires_at_ms, lease_id)
             for lease_id, lease in self._leases.items()
-            if lease.expires_ms <= time_ms
+            if lease.expires_at_ms <= time_ms
         ]
-        expiry_threshold = min(work_limit, SHORT_WORK) // _EXPIRY_WORK_DIVISOR
+        expiry_threshold = min(work_limit, SHORT_COMMAND_STEPS) // _EXPIRY_WORK_DIVISOR
         for _, lease_id in sorted(expired):
             if self._entry_work_used >= expiry_threshold:
                 break
@@ -247,7 +247,7 @@ class StoreModel:
         """
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
-        postpone_threshold = min(self._work_limit, SHORT_WORK) // _POSTPONE_WORK_DIVISOR
+        postpone_threshold = min(self._work_limit, SHORT_COMMAND_STEPS) // _POSTPONE_WORK_DIVISOR
         if self._entry_work_used > postpone_threshold and not isinstance(command, KeepAlive):
             return PostponedResult(command)
         budget = ModelWorkBudget(self._work_limit)
@@ -300,14 +300,14 @@ class StoreModel:
     def _renew_lease(self, lease_id: int) -> LeaseResult:
         lease = self._leases[lease_id]
         expires_ms = self._time_ms + lease.ttl_ms
-        self._leases = {**self._leases, lease_id: lease._replace(expires_ms=expires_ms)}
+        self._leases = {**self._leases, lease_id: lease._replace(expires_at_ms=expires_ms)}
         return LeaseResult(lease_id, lease.ttl_ms, expires_ms)
 
     def _execute_in_batch(self, command: Command, budget: ModelWorkBudget) -> Result:
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
         # The batch's fixed cost per command already covers a read of less than a KiB.
-        if isinstance(command, Get) and not compute_read_cost([self._get_current_version(command.key)]):
+        if isinstance(command, Get) and not compute_read_cost([self._get_key_state(command.key)]):
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
         return self._execute_with_budget(command, budget)
 
@@ -378,28 +378,28 @@ class StoreModel:
                     + WRITE_KIB_COST * count_whole_kibibytes(value)
                     + (GRANT_COST if ttl_ms else 0)
                 )
-                return self._put(key, value, condition, lease, ttl_ms)
+                return self._execute_put(key, value, condition, lease, ttl_ms)
             case Delete(key, condition):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
                 self._abort_if_condition_unmet(key, condition)
-                existed = self._get_current_version(key).value is not None
+                existed = self._get_key_state(key).value is not None
                 if existed:
-                    self._remove_key(key)
+                    self._stage_delete(key)
                 return DeleteResult(int(existed), self._current_revision)
             case Get(key):
                 self._budget.spend(OPERATION_COST)
-                current = self._get_current_version(key)
+                current = self._get_key_state(key)
                 self._budget.spend(compute_read_cost([current]))
                 return GetResult(None if current.value is None else _to_item(current), self._current_revision)
             case GetRange(start, end, limit, reverse, keys_only):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
-                return self._get_range(start, end, limit, reverse=reverse, keys_only=keys_only)
+                return self._execute_get_range(start, end, limit, reverse=reverse, keys_only=keys_only)
             case DeleteRange(start, end, limit):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
-                return self._delete_range(start, end, limit)
+                return self._execute_delete_range(start, end, limit)
             case Increment(key, by):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
-                return self._increment(key, by)
+                return self._execute_increment(key, by)
             case Claim(start, end, lease, waiter):
                 # A claim changes two keys: the job and its claim key.
                 self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
@@ -425,19 +425,19 @@ class StoreModel:
             case _:
                 assert_never(command)
 
-    def _put(
+    def _execute_put(
         self, key: bytes, value: bytes, condition: Condition | None, lease: int, ttl_ms: int
     ) -> PutResult:
         self._abort_if_condition_unmet(key, condition)
         if ttl_ms:
-            lease = self._grant_lease(_ANY_LEASE, ttl_ms, is_implicit=True)
+            lease = self._grant_lease(_AUTO_LEASE_ID, ttl_ms, is_implicit=True)
         elif lease and lease not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
         self._pending_values.append(value)
-        version = self._set_key(key, value, lease)
+        version = self._stage_write(key, value, lease)
         return PutResult(self.keys.revision + 1, version, lease)
 
-    def _get_range(
+    def _execute_get_range(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool
     ) -> RangeResult:
         rows = [(key, _to_item(key_state)) for key, key_state in self._read_range(start, end)]
@@ -449,19 +449,19 @@ class StoreModel:
         has_more = len(rows) > limit
         return RangeResult(tuple(rows[:limit]), has_more, self._current_revision)
 
-    def _delete_range(self, start: bytes, end: bytes | None, limit: int) -> DeleteResult:
+    def _execute_delete_range(self, start: bytes, end: bytes | None, limit: int) -> DeleteResult:
         """Delete up to ``limit`` keys, or fewer to fit the budget. A limit of 0 means the whole range."""
         rows = self._read_range(start, end)
         is_paginated = limit != 0
         candidates = rows[:limit] if is_paginated else rows
         row_leases = [key_state.lease for _, key_state in candidates]
-        delete_count = self._budget.spend_on_range_delete(row_leases, is_page=is_paginated)
+        delete_count = self._budget.spend_on_range_delete(row_leases, is_paginated=is_paginated)
         for key, _ in rows[:delete_count]:
-            self._remove_key(key)
+            self._stage_delete(key)
         return DeleteResult(delete_count, self._current_revision, more=delete_count < len(rows))
 
-    def _increment(self, key: bytes, by: int) -> IncrementResult:
-        current = self._get_current_version(key)
+    def _execute_increment(self, key: bytes, by: int) -> IncrementResult:
+        current = self._get_key_state(key)
         self._budget.spend(compute_read_cost([current]))
         digits = b"0" if current.value is None else current.value
         if len(digits) > _MAX_NUMBER_CHARACTERS or not digits.removeprefix(b"-").isdigit():
@@ -469,7 +469,7 @@ class StoreModel:
         value = int(digits) + by
         if abs(value) >= _NUMBER_LIMIT:
             raise self._make_abort_error(RejectionCode.NUMBER_TOO_LARGE)
-        version = self._set_key(key, b"%d" % value, current.lease)
+        version = self._stage_write(key, b"%d" % value, current.lease)
         return IncrementResult(value, self.keys.revision + 1, version)
 
     def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter_name: bytes) -> ClaimResult:
@@ -484,10 +484,10 @@ class StoreModel:
         job_key = self._find_unclaimed_job(start, end)
         if job_key is None:
             if waiter_name:
-                self._set_key(waiter_key, b"", lease)
+                self._stage_write(waiter_key, b"", lease)
             return ClaimResult(None, self._current_revision)
-        if waiter_name and self._get_current_version(waiter_key).value is not None:
-            self._remove_key(waiter_key)
+        if waiter_name and self._get_key_state(waiter_key).value is not None:
+            self._stage_delete(waiter_key)
         job = self._mark_job_claimed(job_key, lease)
         return ClaimResult((job_key, job), self._current_revision)
 
@@ -498,12 +498,12 @@ class StoreModel:
             return ClaimResult(None, self._current_revision)
         waiter_key, waiter = waiters[0]
         job_key = self._find_unclaimed_job(start, end) if waiter.lease else None
-        if job_key is None or self._get_current_version(job_key).version >= _FIRST_CLAIMED_VERSION:
+        if job_key is None or self._get_key_state(job_key).version >= _FIRST_CLAIMED_VERSION:
             return ClaimResult(None, self._current_revision)
-        self._remove_key(waiter_key)
+        self._stage_delete(waiter_key)
         job = self._mark_job_claimed(job_key, waiter.lease)
         receipt_key = start + _RECEIPT_PREFIX + b"%d" % waiter.lease
-        self._set_key(receipt_key, _encode_receipt(job_key, job.value), waiter.lease)
+        self._stage_write(receipt_key, _encode_receipt(job_key, job.value), waiter.lease)
         return ClaimResult((job_key, job._replace(value=b"")), self._current_revision)
 
     def _find_unclaimed_job(self, start: bytes, end: bytes | None) -> bytes | None:
@@ -520,22 +520,22 @@ class StoreModel:
 
     def _mark_job_claimed(self, key: bytes, lease: int) -> Item:
         """Create the claim key for a job, and rewrite the job so that its version counts the claim."""
-        job = self._get_current_version(key)
+        job = self._get_key_state(key)
         self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_whole_kibibytes(job.value or b""))
-        self._set_key(key + _CLAIM_SUFFIX, b"", lease)
-        version = self._set_key(key, job.value or b"", job.lease)
+        self._stage_write(key + _CLAIM_SUFFIX, b"", lease)
+        version = self._stage_write(key, job.value or b"", job.lease)
         # A job that the current command created still has version 1, but must count as claimed too.
         self._pending_changes[key] = self._pending_changes[key]._replace(
             version=max(_FIRST_CLAIMED_VERSION, version)
         )
         return _to_item(self._pending_changes[key])
 
-    def _set_key(self, key: bytes, value: bytes, lease: int) -> int:
+    def _stage_write(self, key: bytes, value: bytes, lease: int) -> int:
         """Add a write to the pending changes, and return the key's new version.
 
         The version increases once per revision, even if a command sets the key several times.
         """
-        current = self._get_current_version(key)
+        current = self._get_key_state(key)
         revision = self.keys.revision + 1
         version = current.version if current.mod_revision == revision else current.version + 1
         self._pending_changes[key] = KeyVersion(
@@ -543,7 +543,7 @@ class StoreModel:
         )
         return version
 
-    def _remove_key(self, key: bytes) -> None:
+    def _stage_delete(self, key: bytes) -> None:
         if key in self.keys.current:
             self._pending_changes[key] = ABSENT
         else:
@@ -552,7 +552,7 @@ class StoreModel:
 
     def _grant_lease(self, lease: int, ttl_ms: int, *, is_implicit: bool) -> int:
         """Create a lease and return its id."""
-        if lease == _ANY_LEASE:
+        if lease == _AUTO_LEASE_ID:
             lease = self._next_lease_id
         self._next_lease_id = max(self._next_lease_id, lease + 1)
         self._leases = {
@@ -567,7 +567,7 @@ class StoreModel:
     def _current_revision(self) -> int:
         return self.keys.revision + 1 if self._pending_changes else self.keys.revision
 
-    def _get_current_version(self, key: bytes) -> KeyVersion:
+    def _get_key_state(self, key: bytes) -> KeyVersion:
         """Return the key's value and metadata, or ``ABSENT``."""
         return self._pending_changes.get(key) or self.keys.current.get(key, ABSENT)
 
@@ -575,7 +575,7 @@ class StoreModel:
         """Return the existing keys of a range in order, and spend the cost of merging in pending changes."""
         self._budget.spend(len(self._pending_changes) // _PENDING_KEYS_PER_STEP)
         keys = sorted(key for key in {**self.keys.current, **self._pending_changes} if key >= start)
-        rows = [(key, self._get_current_version(key)) for key in keys if end is None or key < end]
+        rows = [(key, self._get_key_state(key)) for key in keys if end is None or key < end]
         return [(key, key_state) for key, key_state in rows if key_state.value is not None]
 
     def _make_rejection(self, reason: RejectionCode) -> RejectedResult:
@@ -585,7 +585,7 @@ class StoreModel:
         return _CommandAborted(self._make_rejection(reason))
 
     def _abort_if_condition_unmet(self, key: bytes, condition: Condition | None) -> None:
-        mod_revision = self._get_current_version(key).mod_revision
+        mod_revision = self._get_key_state(key).mod_revision
         if condition is not None and not _is_condition_met(condition.kind, condition.revisions, mod_revision):
             raise _CommandAborted(
                 ConditionNotMet(self.keys.current.get(key, ABSENT).mod_revision, self.keys.revision)
@@ -599,7 +599,7 @@ class StoreModel:
         operand = compare.operand
         # An ``end`` of None compares a single key, and b"" a range without an upper bound.
         if end is None:
-            current = self._get_current_version(key)
+            current = self._get_key_state(key)
             if target == CompareTarget.VALUE:
                 self._budget.spend(compute_read_cost([current]))
             return _is_comparison_true(current, target, relation, operand)

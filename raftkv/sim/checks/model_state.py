@@ -46,7 +46,7 @@ KeyChange = tuple[int, bytes, KeyVersion, KeyVersion]
 """A change of a key: (revision, key, before, after)."""
 
 
-class KeyHistory:
+class KeyspaceHistory:
     """The versions of all keys at every revision."""
 
     def __init__(self) -> None:
@@ -111,11 +111,11 @@ class ModelStoredResult(NamedTuple):
     result: Any
 
 
-class ClientResults(NamedTuple):
+class ModelClientRecord(NamedTuple):
     """The stored results of a client that uses numbered idempotency keys: (client id, sequence number)."""
 
     # The cluster time of the client's latest command.
-    last_used_ms: int
+    last_used_at_ms: int
     # The client has *released* all lower sequence numbers: it won't retry their commands.
     low_watermark: int
     results: Mapping[int, ModelStoredResult]  # by sequence number
@@ -132,7 +132,7 @@ class IdempotencyModel:
         self.results_by_key: dict[str, ModelStoredResult] = {}
 
         # Copy-on-write, because ``ModelStateSummary`` objects share this dict.
-        self.clients: dict[str, ClientResults] = {}
+        self.clients: dict[str, ModelClientRecord] = {}
 
     def resolve_scoped_key(self, command: Once | OnceForClient, user: str) -> str:
         """Return the *scoped key*: the command's string key or client id, prefixed with a user name.
@@ -161,7 +161,7 @@ class IdempotencyModel:
             return
         low_watermark = max(command.low, client.low_watermark)
         results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
-        self.clients = {**self.clients, scoped_key: ClientResults(time_ms, low_watermark, results)}
+        self.clients = {**self.clients, scoped_key: ModelClientRecord(time_ms, low_watermark, results)}
 
     def is_key_released(self, scoped_key: str, command: OnceForClient) -> bool:
         client = self.clients.get(scoped_key)
@@ -178,7 +178,7 @@ class IdempotencyModel:
         if isinstance(command, Once):
             self.results_by_key[scoped_key] = stored
             return
-        client = self.clients.get(scoped_key, ClientResults(time_ms, command.low, results={}))
+        client = self.clients.get(scoped_key, ModelClientRecord(time_ms, command.low, results={}))
         results = {**client.results, command.seq: stored}
         self.clients = {**self.clients, scoped_key: client._replace(results=results)}
 
@@ -217,7 +217,7 @@ class ModelWorkBudget:
         self._exhaust_and_raise_if_over_budget(steps)
         self.remaining_steps -= steps
 
-    def spend_on_range_delete(self, row_leases: Sequence[int], *, is_page: bool) -> int:
+    def spend_on_range_delete(self, row_leases: Sequence[int], *, is_paginated: bool) -> int:
         """Spend the cost of deleting the rows of a range, and return the number of rows to delete.
 
         ``row_leases`` holds each row's lease id, or 0. The budget must cover the base cost of all rows. A
@@ -229,7 +229,7 @@ class ModelWorkBudget:
         base_cost = ROW_COST + ROW_DELETE_COST
         self._exhaust_and_raise_if_over_budget(base_cost * len(row_leases))
         row_costs = [base_cost + (GRANT_COST if lease else 0) for lease in row_leases]
-        while is_page and len(row_costs) > 1 and sum(row_costs) > self.remaining_steps:
+        while is_paginated and len(row_costs) > 1 and sum(row_costs) > self.remaining_steps:
             row_costs = row_costs[: len(row_costs) // 2]
         self.spend_on_range_scan(sum(row_costs))
         return len(row_costs)

@@ -91,7 +91,7 @@ class PaxosChecker:
             self.record_ack(leader, ballot, len(leader_entries))
         for index in range(self._last_chosen_index + 1, commit_index + 1):
             learner = self._learners.pop(index, None)
-            if learner is None or learner.chosen_value(voter_sets) is None:
+            if learner is None or learner.find_chosen_value(voter_sets) is None:
                 raise InvariantViolation(f"paxos: {leader} commits {index} in {ballot}, but it wasn't chosen")
             for voters in voter_sets:
                 for name in voters:

@@ -12,11 +12,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantViolation
-from raftkv.sim.checks.commands import REUSED_LEASE, CommandGenerator, GeneratedCommand
+from raftkv.sim.checks.commands import REUSED_LEASE_ID, CommandGenerator, GeneratedCommand
 from raftkv.sim.checks.reference import ReferenceChecker
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
-from raftkv.state_machine.commands.commands import Batch, Once, OnceForClient, UserCommand
+from raftkv.state_machine.commands.commands import Batch, Once, OnceForClient, RequestCommand
 from raftkv.state_machine.commands.operations import Increment, Operation, Put, Txn
 from raftkv.state_machine.commands.results import (
     BatchResult,
@@ -34,7 +34,7 @@ from raftkv.state_machine.store.range_reader import RangeReader
 
 # Tolerance for a lease that appears to expire early. Cluster time is rounded to whole milliseconds, and a
 # response may be sent one iteration of the node's loop late.
-LEASE_SLACK_MS = 3.0
+LEASE_EXPIRY_TOLERANCE_MS = 3.0
 
 # Historical reads go back by at most this many revisions.
 _MAX_REVISIONS_BACK = 30
@@ -63,7 +63,7 @@ class ResponseChecker:
         self._command_generator = command_generator
 
         # The earliest time at which each lease may expire.
-        self._earliest_expiry_ms: dict[int, float] = {}
+        self._guaranteed_until_ms: dict[int, float] = {}
         # When each lease actually expired.
         self._expired_at_ms: dict[int, float] = {}
         reference.model.on_lease_expired = self._on_lease_expired
@@ -105,7 +105,7 @@ class ResponseChecker:
         return int(revision)
 
     def _check_revision_contains_writes(
-        self, command: GeneratedCommand, part: UserCommand, result: Any
+        self, command: GeneratedCommand, part: RequestCommand, result: Any
     ) -> None:
         """Check that the revision in ``result`` contains all changes made by ``part``.
 
@@ -122,11 +122,11 @@ class ResponseChecker:
             return
         if result.revision <= command.min_revision:
             raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
-        actual = self._reference.changes_at(result.revision)
+        actual = self._reference.values_changed_at(result.revision)
         if any(actual.get(key) != value for key, value in expected.items()):
             raise InvariantViolation(f"revision {result.revision} is {actual!r}, not {expected!r}")
 
-    def _track_granted_lease(self, command: GeneratedCommand, sent: UserCommand, result: Any) -> None:
+    def _track_granted_lease(self, command: GeneratedCommand, sent: RequestCommand, result: Any) -> None:
         """Record the earliest permitted expiry of the lease that ``result`` grants or renews, if any."""
         if isinstance(result, LeaseResult):
             ttl_ms = result.ttl_ms
@@ -138,10 +138,12 @@ class ResponseChecker:
         lease = result.lease
         self._command_generator.recent_leases.append(lease)
         # Clients grant ``REUSED_LEASE_ID`` repeatedly, so that id doesn't identify a single lease.
-        if lease != REUSED_LEASE:
+        if lease != REUSED_LEASE_ID:
             # A lease must last for its TTL from the time of the request, as measured by the fastest clock.
-            until_ms = command.first_sent_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
-            self._earliest_expiry_ms[lease] = max(self._earliest_expiry_ms.get(lease, until_ms), until_ms)
+            until_ms = (
+                command.first_sent_at_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_EXPIRY_TOLERANCE_MS
+            )
+            self._guaranteed_until_ms[lease] = max(self._guaranteed_until_ms.get(lease, until_ms), until_ms)
             self._check_no_early_expiry(lease)
 
     def _on_lease_expired(self, lease: int) -> None:
@@ -152,7 +154,7 @@ class ResponseChecker:
 
     def _check_no_early_expiry(self, lease: int) -> None:
         expired_at_ms = self._expired_at_ms.get(lease)
-        until_ms = self._earliest_expiry_ms.get(lease)
+        until_ms = self._guaranteed_until_ms.get(lease)
         if expired_at_ms is not None and until_ms is not None and expired_at_ms < until_ms:
             raise InvariantViolation(
                 f"lease {lease} ended at {expired_at_ms:.0f} ms, before {until_ms:.0f} ms"
@@ -204,7 +206,9 @@ class ResponseChecker:
             )
 
 
-def _collect_expected_changes(expected: dict[bytes, bytes | None], command: UserCommand, result: Any) -> None:
+def _collect_expected_changes(
+    expected: dict[bytes, bytes | None], command: RequestCommand, result: Any
+) -> None:
     """Add to ``expected`` the changes that can be inferred from ``command`` and its ``result``."""
     match command, result:
         case Put(key, value), PutResult():

@@ -13,7 +13,7 @@ Terms:
   state to persist and the entries to apply.
 - An *incarnation* counts a node's starts. The membership *registers* each member's incarnation and data
   directory id, so that a replaced disk can be detected.
-- A ``DurableState`` is the simulator's record of what a node's disk must contain.
+- A ``ExpectedDiskState`` is the simulator's record of what a node's disk must contain.
 - ``world.probes`` counts rare events, to measure coverage.
 """
 
@@ -47,7 +47,7 @@ from raftkv.consensus.types import (
 )
 from raftkv.server.bootstrap.startup import StartupState
 from raftkv.sim.checks.paxos_checks import PaxosChecker
-from raftkv.sim.world.durable import DurableState, get_log_end
+from raftkv.sim.world.durable import ExpectedDiskState, get_log_end
 from raftkv.sim.world.world import SimWorld
 from raftkv.storage.identity import NodeIdentity
 
@@ -64,14 +64,14 @@ class SafetyChecker:
     def __init__(
         self,
         world: SimWorld,
-        disks: Mapping[NodeId, DurableState],
+        durable_states: Mapping[NodeId, ExpectedDiskState],
         committed: list[Entry],
-        initial: Membership,
+        initial_membership: Membership,
     ) -> None:
         """Create a checker that appends each newly committed entry, from index 1, to ``committed``."""
         self._world = world
-        self._disks = disks
-        self._initial_membership = initial
+        self._durable_states = durable_states
+        self._initial_membership = initial_membership
 
         # Nodes for which a forced promotion to voter was requested.
         self.force_promoted: set[NodeId] = set()
@@ -89,7 +89,7 @@ class SafetyChecker:
 
         # The voter set, or the old and the new set during joint consensus. A majority of each set must have
         # all committed entries.
-        self._voter_sets = initial.voter_sets
+        self._voter_sets = initial_membership.voter_sets
         self._leaders_by_term: dict[Term, NodeId] = {}
 
         # (index, term) -> (entry, term of the previous entry)
@@ -134,12 +134,12 @@ class SafetyChecker:
         All disks must belong to the same cluster. Unless the node ``joins`` an existing cluster, its data
         directory id must match the id that the first log entry records for this member.
         """
-        durable = self._disks[name]
+        durable = self._durable_states[name]
         durable.cluster_id = identity.cluster_id
         durable.directory_id = identity.directory
-        if len({disk.cluster_id for disk in self._disks.values() if disk.cluster_id}) > 1:
+        if len({disk.cluster_id for disk in self._durable_states.values() if disk.cluster_id}) > 1:
             raise InvariantViolation(f"identity: {name} is in a second cluster, {identity.cluster_id}")
-        for disk in self._disks.values():
+        for disk in self._durable_states.values():
             if disk.entries:
                 registered = decode_membership(disk.entries[0].data).get_incarnation(name)
                 if not joins and registered is not None and registered.directory != identity.directory:
@@ -150,12 +150,12 @@ class SafetyChecker:
     def check_restart(self, name: NodeId, startup: StartupState, snapshot: SnapshotMeta | None) -> None:
         """Check that a node has recovered all durable state, plus at most its unsynced writes.
 
-        The recovered state then becomes the node's ``DurableState``. ``snapshot`` is the snapshot from which
+        The recovered state then becomes the node's ``ExpectedDiskState``. ``snapshot`` is the snapshot from which
         the node started, if any.
         """
-        durable = self._disks[name]
+        durable = self._durable_states[name]
         log = startup.log
-        incarnation = startup.incarnation
+        incarnation = startup.incarnation_number
         for boundary in (startup.wal_boundary, log.boundary):
             self._check_log_boundary(name, boundary)
         entries = self._reconstruct_full_log(startup)
@@ -169,7 +169,7 @@ class SafetyChecker:
                 f"{name} starts as incarnation {incarnation} after {durable.incarnation}"
             )
         if recovered != durable.predict_recovery(snapshot):
-            if recovered != durable.with_unconfirmed_writes().predict_recovery(snapshot):
+            if recovered != durable.with_in_flight_writes().predict_recovery(snapshot):
                 raise InvariantViolation(
                     f"durability: {name} recovers {startup.hard_state} and {len(entries)} entries, but "
                     f"{durable.hard_state} and {len(durable.entries)} entries were durable"
@@ -177,11 +177,11 @@ class SafetyChecker:
             self._world.probes["unsynced batch survived"] += 1
         durable.hard_state, durable.entries = recovered
         durable.incarnation = incarnation
-        durable.unconfirmed_writes = []
+        durable.in_flight_writes = []
         durable.snapshot_index = snapshot.index if snapshot else Index(0)
 
         # ``log_restart_index`` is the lowest snapshot index that a later startup may use: the start of the
-        # log on disk. This replaces any estimate made by ``DurableState.record_interrupted_startup``.
+        # log on disk. This replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
         durable.log_restart_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
@@ -201,10 +201,10 @@ class SafetyChecker:
         must also know where its log used to end: if it had 9 entries and recovers 6, it must remember that
         its log reached entry 9.
         """
-        durable = self._disks[name]
+        durable = self._durable_states[name]
         entries = self._reconstruct_full_log(startup)
         snapshot = startup.last_applied if startup.last_applied.index else None
-        possible_states = durable, durable.with_unconfirmed_writes()
+        possible_states = durable, durable.with_in_flight_writes()
         recovered = startup.hard_state, entries
         has_lost_nothing = any(recovered == state.predict_recovery(snapshot) for state in possible_states)
         if has_lost_nothing:
@@ -214,12 +214,12 @@ class SafetyChecker:
                 f"repair: {name} continues in {startup.hard_state} after {durable.hard_state}"
             )
         # ``lost_end`` is where the node believes that its log ended before the corruption.
-        known_end = max(get_log_end(entries), startup.lost_end)
+        known_end = max(get_log_end(entries), startup.lost_log_end)
         if known_end < min(get_log_end(state.entries) for state in possible_states):
             raise InvariantViolation(
                 f"repair: the log of {name} ended at {get_log_end(durable.entries)}, not {known_end}"
             )
-        durable.record_repair(startup.hard_state, entries, startup.lost_end)
+        durable.record_repair(startup.hard_state, entries, startup.lost_log_end)
         self._world.probes["damage repaired"] += 1
 
     def _check_log_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
@@ -235,14 +235,14 @@ class SafetyChecker:
         """Check that a majority still has the committed entries after a disk's entries were replaced."""
         self._world.probes["conflicting suffix cut"] += 1
         if self.committed:
-            self._check_durability()
+            self._check_committed_entries_durable()
 
-    def _check_durability(self) -> None:
+    def _check_committed_entries_durable(self) -> None:
         last_committed = self.committed[-1]
         for voters in self._voter_sets:
             check_durability(
                 last_committed,
-                [self._disks[voter].get_log_for_majority_check(last_committed) for voter in voters],
+                [self._durable_states[voter].get_log_for_majority_check(last_committed) for voter in voters],
             )
 
     def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
@@ -270,13 +270,15 @@ class SafetyChecker:
         """Check that a node installs only a snapshot that it needs, and compacts only up to a snapshot."""
         name = node.node_id
         boundary = node.log.boundary
-        if ready.installed_snapshot is not None and self._disks[name].has_entry(ready.installed_snapshot):
+        if ready.installed_snapshot is not None and self._durable_states[name].has_entry(
+            ready.installed_snapshot
+        ):
             raise InvariantViolation(
                 f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
             )
         if boundary is not self._log_boundaries.get(name):
             self._check_log_boundary(name, boundary)
-            if boundary.index > self._disks[name].snapshot_index:
+            if boundary.index > self._durable_states[name].snapshot_index:
                 raise InvariantViolation(f"{name} removes its log up to {boundary} without a snapshot")
             self._log_boundaries[name] = boundary
 
@@ -290,7 +292,9 @@ class SafetyChecker:
             learner.node for learner in node.membership.learners if learner.node not in old_members
         )
         for name in new_learners:
-            if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
+            if name in leader.progress and leader.progress[name].match_index > len(
+                self._durable_states[name].entries
+            ):
                 raise InvariantViolation(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
     def _record_and_check_election(self, node: ConsensusNode, leader: Leader) -> None:
@@ -300,10 +304,10 @@ class SafetyChecker:
         if self._leaders_by_term:
             self._world.probes["leader replaced"] += 1
         self._leaders_by_term[term] = name
-        self._world.record_story_step(name, f"is elected leader of term {term}")
-        votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
+        self._world.record_story_event(name, f"is elected leader of term {term}")
+        votes = {voter: self._votes.get((term, voter)) for voter in self._durable_states}
         # The leader's own vote is read from its disk, because a single node sends no messages.
-        votes[name] = self._disks[name].hard_state.voted_for
+        votes[name] = self._durable_states[name].hard_state.voted_for
         # Use the membership just before the leader's first entry. The one from its previous turn may be
         # outdated, because a Paxos candidate can receive membership entries together with the winning vote.
         membership_at_election = node.membership_at(Index(leader.term_start_index - 1))
@@ -339,7 +343,7 @@ class SafetyChecker:
             if isinstance(envelope.message, messages.TimeoutNow):
                 self._timeout_now_targets.setdefault(envelope.term, set()).add(envelope.receiver)
                 check_transfer_target(
-                    envelope, node.log.snapshot_meta_at(last_index), self._disks[envelope.receiver]
+                    envelope, node.log.snapshot_meta_at(last_index), self._durable_states[envelope.receiver]
                 )
 
     def has_sent_timeout_now(self, term: Term) -> bool:
@@ -403,16 +407,16 @@ class SafetyChecker:
         name = node.node_id
         self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
         if self._world.is_story_detailed:
-            self._world.record_story_step(name, f"commits entry {new_commit}")
+            self._world.record_story_event(name, f"commits entry {new_commit}")
         # Use the voters from the node's previous turn, because the commit itself may have changed the
         # membership in this turn.
         self._voter_sets = self._memberships.get(name, node.membership).voter_sets
         if isinstance(node.role, Leader):
-            durable_entries = self._disks[name].entries
+            durable_entries = self._durable_states[name].entries
             self._paxos_checker.check_commit(
                 name, node.current_term, new_commit, durable_entries, self._voter_sets
             )
-        self._check_durability()
+        self._check_committed_entries_durable()
         self.on_commit(name)
 
     def check_sent_messages(self, sender: NodeId, envelopes: Sequence[messages.Envelope]) -> None:
@@ -424,7 +428,7 @@ class SafetyChecker:
                 self._check_vote_or_ack_persisted(sender, envelope)
 
     def _check_vote_or_ack_persisted(self, sender: NodeId, envelope: messages.Envelope) -> None:
-        durable = self._disks[sender]
+        durable = self._durable_states[sender]
         message = envelope.message
         term = envelope.term
         on_disk = durable.hard_state
@@ -444,15 +448,17 @@ class SafetyChecker:
                 durable_log_end = (last_entry.term, last_entry.index) if last_entry else (0, 0)
                 if is_same_term and durable_log_end < (message.last_log_term, message.last_log_index):
                     raise InvariantViolation(f"{sender} is a candidate with a log that its disk doesn't have")
-                self._check_vote(term, sender, sender, on_disk)
+                self._record_and_check_vote(term, sender, sender, on_disk)
                 transfer_targets = self._timeout_now_targets.get(Term(term - 1), ())
                 if message.transfer and sender not in transfer_targets:
                     raise InvariantViolation(f"transfer: no leader asked {sender} to lead term {term}")
             case _:
                 # A granted ``RequestVoteReply``.
-                self._check_vote(term, sender, envelope.receiver, on_disk)
+                self._record_and_check_vote(term, sender, envelope.receiver, on_disk)
 
-    def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
+    def _record_and_check_vote(
+        self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState
+    ) -> None:
         """Check that ``voter`` votes for only one candidate per term, and has persisted the vote."""
         first_vote = self._votes.setdefault((term, voter), candidate)
         if first_vote != candidate:
@@ -463,7 +469,7 @@ class SafetyChecker:
 
 
 def check_transfer_target(
-    timeout_now: messages.Envelope, last_entry: SnapshotMeta, disk: DurableState
+    timeout_now: messages.Envelope, last_entry: SnapshotMeta, disk: ExpectedDiskState
 ) -> None:
     """Check that a transfer target's ``disk`` has the leader's ``last_entry`` (Raft thesis, section 3.10).
 

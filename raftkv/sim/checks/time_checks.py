@@ -33,29 +33,29 @@ from raftkv.consensus.types import Index, InvariantViolation, NodeId, Term
 from raftkv.sim.checks.safety_checks import SafetyChecker
 
 # Cluster times are rounded to whole milliseconds.
-SLACK_MS = 2.0
+CLUSTER_TIME_TOLERANCE_MS = 2.0
 # Tolerance for floating-point errors in conversions between clocks.
-ROUNDING_MS = 1e-6
+ROUNDING_TOLERANCE_MS = 1e-6
 
 
-class _TermAndTime(NamedTuple):
+class _ClusterTimestamp(NamedTuple):
     """A cluster time from a heartbeat or a log entry. In comparisons, the time from the newer term wins."""
 
     term: Term
     cluster_time_ms: int
 
 
-_NO_HEARTBEAT = _TermAndTime(Term(0), cluster_time_ms=0)
+_NO_HEARTBEAT = _ClusterTimestamp(Term(0), cluster_time_ms=0)
 
 
-class ClockedServer(Protocol):
+class ServerClockView(Protocol):
     """The part of ``SimServer`` that these checks need: its clock, consensus node and cluster's servers."""
 
     name: NodeId
     consensus: ConsensusNode | None
 
     @property
-    def servers(self) -> Mapping[NodeId, ClockedServer]: ...
+    def servers(self) -> Mapping[NodeId, ServerClockView]: ...
 
     @property
     def is_leader(self) -> bool: ...
@@ -76,7 +76,7 @@ class _LeaderObservation:
     commit_index: Index
     last_index: Index
     # When the latest heartbeat round that a quorum has confirmed started, by the leader's clock.
-    confirmed_ms: float
+    confirmed_round_started_at_ms: float
 
 
 class ClusterTimeChecker:
@@ -86,10 +86,10 @@ class ClusterTimeChecker:
         self._max_clock_rate = 1 + clock_drift
 
         # The latest heartbeat that each node has received since it started.
-        self._last_heartbeats: dict[NodeId, _TermAndTime] = {}
+        self._last_heartbeats: dict[NodeId, _ClusterTimestamp] = {}
 
         # The latest heartbeat received by any node that granted its vote, by (candidate, term).
-        self._last_voter_heartbeats: dict[tuple[NodeId, Term], _TermAndTime] = {}
+        self._last_voter_heartbeats: dict[tuple[NodeId, Term], _ClusterTimestamp] = {}
 
         # Each leader as observed at its election, or when it last proved that it is able to commit.
         self._leader_baselines: dict[NodeId, _LeaderObservation] = {}
@@ -107,7 +107,7 @@ class ClusterTimeChecker:
         message = envelope.message
         if isinstance(message, Heartbeat) and envelope.term >= node.current_term:
             name = node.node_id
-            heartbeat = _TermAndTime(envelope.term, message.time_ms)
+            heartbeat = _ClusterTimestamp(envelope.term, message.time_ms)
             self._last_heartbeats[name] = max(self._last_heartbeats.get(name, _NO_HEARTBEAT), heartbeat)
         elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
             voter_heartbeat = self._last_heartbeats.get(envelope.sender, _NO_HEARTBEAT)
@@ -117,7 +117,7 @@ class ClusterTimeChecker:
                     self._last_voter_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
                 )
 
-    def check_leader_time(self, leader: ClockedServer, node: ConsensusNode, role: Leader) -> None:
+    def check_leader_time(self, leader: ServerClockView, node: ConsensusNode, role: Leader) -> None:
         """Check the leader's cluster time.
 
         Must be called whenever the leader may have learned that it is able to commit.
@@ -131,7 +131,7 @@ class ClusterTimeChecker:
             cluster_time_ms,
             node.commit_index,
             node.log.last_index,
-            role.confirmed_round_started_ms,
+            role.confirmed_round_started_at_ms,
         )
         baseline = self._leader_baselines.get(node.node_id)
         if baseline is None or baseline.term != current.term:
@@ -141,14 +141,14 @@ class ClusterTimeChecker:
         has_committed = current.commit_index > baseline.commit_index
         elapsed_ms = clock_ms - baseline.clock_ms
         max_advance_ms = min(elapsed_ms, node.timing.election_timeout_min_ms)
-        if cluster_time_ms > baseline.cluster_time_ms + max_advance_ms + SLACK_MS:
+        if cluster_time_ms > baseline.cluster_time_ms + max_advance_ms + CLUSTER_TIME_TOLERANCE_MS:
             raise InvariantViolation(f"cluster time: {node.node_id} advances it from {baseline} to {current}")
         if has_committed:
             fastest_clock_ms = leader.to_world_ms(clock_ms) * self._max_clock_rate
             self._check_not_faster_than_clocks(node, ahead_ms=cluster_time_ms - fastest_clock_ms)
         # An idle leader has nothing to commit, but a confirmation by a quorum proves that it could.
         was_idle = baseline.commit_index == baseline.last_index
-        is_newly_confirmed = current.confirmed_ms > baseline.confirmed_ms
+        is_newly_confirmed = current.confirmed_round_started_at_ms > baseline.confirmed_round_started_at_ms
         if has_committed or (was_idle and is_newly_confirmed):
             self._leader_baselines[node.node_id] = current
 
@@ -161,7 +161,7 @@ class ClusterTimeChecker:
             self._last_heartbeats.get(name, _NO_HEARTBEAT),
             self._last_voter_heartbeats.get((name, term), _NO_HEARTBEAT),
         )
-        latest_ms = max(*heartbeats, _TermAndTime(entry.term, entry.time_ms)).cluster_time_ms
+        latest_ms = max(*heartbeats, _ClusterTimestamp(entry.term, entry.time_ms)).cluster_time_ms
         if time_ms < latest_ms:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
@@ -176,23 +176,23 @@ class ClusterTimeChecker:
         if node.current_term < self._last_commit_term:
             return
         self._last_commit_term = node.current_term
-        if ahead_ms > self._min_ahead_ms + SLACK_MS:
+        if ahead_ms > self._min_ahead_ms + CLUSTER_TIME_TOLERANCE_MS:
             excess_ms = ahead_ms - self._min_ahead_ms
             raise InvariantViolation(f"cluster time: {excess_ms:.0f} ms too fast when {node.node_id} commits")
         self._min_ahead_ms = min(self._min_ahead_ms, ahead_ms)
 
 
 def check_leader_lease(
-    leader: ClockedServer, node: ConsensusNode, role: Leader, checks: SafetyChecker
+    leader: ServerClockView, node: ConsensusNode, role: Leader, checks: SafetyChecker
 ) -> None:
     """Check the leader lease. Called when ``leader`` may have received a grant or may confirm a read."""
     servers = leader.servers
     clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
-        if progress.vote_lease_expires_ms > clock_ms:
-            _check_lease_grant(leader, servers[peer], progress.vote_lease_expires_ms)
+        if progress.vote_lease_expires_at_ms > clock_ms:
+            _check_lease_grant(leader, servers[peer], progress.vote_lease_expires_at_ms)
     term = node.current_term
-    remaining_ms = node.lease_until_ms - clock_ms
+    remaining_ms = node.leader_lease_expires_at_ms - clock_ms
     if remaining_ms <= 0:
         return
 
@@ -210,7 +210,7 @@ def check_leader_lease(
             fail(f"{other.name} leads term {other.consensus.current_term}")
 
 
-def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_at_ms: float) -> None:
+def _check_lease_grant(leader: ServerClockView, voter: ServerClockView, expires_at_ms: float) -> None:
     """Check that ``voter`` honors its lease grant for as long as ``leader`` relies on it.
 
     A voter that is down is skipped: it can't vote, and it honors the grant after a restart.
@@ -218,16 +218,16 @@ def _check_lease_grant(leader: ClockedServer, voter: ClockedServer, expires_at_m
     if voter.consensus is None:
         return
     relied_on_until_ms = leader.to_world_ms(expires_at_ms)
-    excess_ms = relied_on_until_ms - voter.to_world_ms(voter.consensus.vote_lease_expires_ms)
-    if excess_ms > ROUNDING_MS:
+    excess_ms = relied_on_until_ms - voter.to_world_ms(voter.consensus.vote_lease_expires_at_ms)
+    if excess_ms > ROUNDING_TOLERANCE_MS:
         raise InvariantViolation(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
 
 
-def check_no_older_lease(leader: ClockedServer, term: Term) -> None:
+def check_no_older_lease(leader: ServerClockView, term: Term) -> None:
     """Check that no node still holds, by its own clock, a leader lease from before ``term``."""
     for other in leader.servers.values():
         if other.consensus is not None and other.consensus.current_term < term:
-            remaining_ms = other.consensus.lease_until_ms - other.clock_ms
+            remaining_ms = other.consensus.leader_lease_expires_at_ms - other.clock_ms
             if remaining_ms > 0:
                 raise InvariantViolation(
                     f"lease: {other.name} holds a lease while {leader.name} leads term {term}"

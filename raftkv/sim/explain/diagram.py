@@ -21,21 +21,28 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.sim.world.story import LogView, Story, StoryStep
+from raftkv.sim.world.story import LogView, Story, StoryEvent
 
-TIME_WIDTH = 5  # in characters
+MIN_TIME_WIDTH = 5  # in characters
 
 # The total width of all lanes in a diagram that shows logs, in characters.
-LANES_WIDTH = 30
+TOTAL_LANES_WIDTH = 30
 
 # The minimum width of a lane in a diagram without logs.
 _MIN_LANE_WIDTH = 3
 
 # The minimum width for captions beside the lanes. With less space, they go on separate rows.
-TEXT_WIDTH = 36
+MIN_CAPTION_WIDTH = 36
 SUBSCRIPT_DIGITS = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
 EMPTY_TEXT = Text()
-STYLES = {"✓": "bold green", "✗": "bold red", "★": "bold green", "×": "bold red", "●": "bold", "│": "dim"}
+SYMBOL_STYLES = {
+    "✓": "bold green",
+    "✗": "bold red",
+    "★": "bold green",
+    "×": "bold red",
+    "●": "bold",
+    "│": "dim",
+}
 
 # The symbol for a lane, by the state of its node or process.
 LANE_SYMBOLS = {"paused": "┊", "down": " ", "finished": " "}
@@ -47,17 +54,17 @@ EVENT_SYMBOLS = {"paused": "‖", "down": "×", "finished": "┴"}
 def render_story(story: Story, console: Console) -> str:
     """Return the diagram of ``story``, using the width and the colors of ``console``."""
     with console.capture() as capture:
-        console.print(SequenceDiagram(story, console.width).render())
+        console.print(SequenceDiagramRenderer(story, console.width).render())
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
-class SequenceDiagram:
+class SequenceDiagramRenderer:
     """Lays out a story as a table of times, lanes and captions, for ``width`` terminal columns."""
 
     def __init__(self, story: Story, width: int) -> None:
         self._story = story
         # ``first_logs`` holds each node's initial log. It is empty if the story doesn't show logs.
-        self._lane_width = LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
+        self._lane_width = TOTAL_LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
         # The character position of each lane.
         self._lane_columns: dict[str, int] = {}
         self._header = ""
@@ -67,12 +74,12 @@ class SequenceDiagram:
         # The state of each lane, such as "down", as of the last rendered event.
         self._lane_states: dict[str, str] = {}
         self._shows_seconds = any(event.at_ms >= 1000 for event in story.steps) and not story.first_logs
-        time_width = max(TIME_WIDTH, len(self._format_time(story.end_ms)))
-        self._is_wide = width >= time_width + 1 + len(self._header) + TEXT_WIDTH
+        time_width = max(MIN_TIME_WIDTH, len(self._format_time(story.end_ms)))
+        self._has_caption_column = width >= time_width + 1 + len(self._header) + MIN_CAPTION_WIDTH
         self._grid = Table.grid(padding=(0, 1, 0, 0))
         self._grid.add_column(width=time_width, justify="right", style="dim")
-        self._grid.add_column(no_wrap=self._is_wide, overflow="fold")
-        if self._is_wide:
+        self._grid.add_column(no_wrap=self._has_caption_column, overflow="fold")
+        if self._has_caption_column:
             self._grid.add_column(overflow="fold")
 
     def render(self) -> Table:
@@ -101,7 +108,7 @@ class SequenceDiagram:
 
     def _add_row(self, time: str, line: Text = EMPTY_TEXT, caption: Text = EMPTY_TEXT) -> None:
         """Add a row. The caption goes beside ``line`` in a wide diagram, and below it otherwise."""
-        if self._is_wide:
+        if self._has_caption_column:
             self._grid.add_row(time, line, caption)
             return
         for row in (line, caption):
@@ -120,7 +127,7 @@ class SequenceDiagram:
             line.append(" " * (self._lane_width - len(terms)))
         return line
 
-    def _render_arrows(self, event: StoryStep) -> Text:
+    def _render_arrows(self, event: StoryEvent) -> Text:
         """Render the lanes for one event, with arrows for the requests or replies of ``event.node``.
 
         ``event.others`` holds the peers that the node exchanges messages with, and is empty for a local
@@ -147,12 +154,12 @@ class SequenceDiagram:
                     cells[node_column + 1] = "◀"
         cells[node_column] = "●" if event.others else EVENT_SYMBOLS.get(event.state, "★")
         line = Text("".join(cells), style="cyan")
-        for symbol, style in STYLES.items():
+        for symbol, style in SYMBOL_STYLES.items():
             line.highlight_words([symbol], style)
         return line
 
 
-def _render_caption(event: StoryStep) -> Text:
+def _render_caption(event: StoryEvent) -> Text:
     if not event.others:
         return Text(event.text, style="bold")
     is_request = None in event.others.values()

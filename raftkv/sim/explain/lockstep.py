@@ -65,7 +65,7 @@ class LockstepCluster:
         """Kill the node ``name``, and notify the other nodes of their broken connections."""
         dead = self._nodes.pop(NodeId(name))
         self._links = {link for link in self._links if dead.node_id not in link}
-        self._recorder.record_event(dead, "is killed.")
+        self._recorder.record_node_event(dead, "is killed.")
         for node in self._nodes.values():
             node.on_peer_lost(dead.node_id)
 
@@ -90,16 +90,16 @@ class LockstepCluster:
         next_step_at_ms = self._now_ms + 1
         while self._now_ms < end_at_ms and not until():
             self._now_ms = min(next_step_at_ms, end_at_ms)
-            self._step()
+            self._run_one_millisecond()
             self._recorder.record_tick(self._now_ms, self._messages_in_flight)
             next_step_at_ms = self._now_ms + 1
             # While nothing is in flight, skip ahead to the next timer.
             if not self._messages_in_flight and not self._pending_writes:
                 next_step_at_ms = max(
-                    next_step_at_ms, ceil(min(node.next_tick_due_ms for node in self._nodes.values()))
+                    next_step_at_ms, ceil(min(node.tick_due_at_ms for node in self._nodes.values()))
                 )
 
-    def _step(self) -> None:
+    def _run_one_millisecond(self) -> None:
         """Deliver the last millisecond's messages, complete its writes, and collect each node's output."""
         arrived, self._messages_in_flight = self._messages_in_flight, []
         written, self._pending_writes = self._pending_writes, []
@@ -111,7 +111,7 @@ class LockstepCluster:
             # Votes and acknowledgements had to wait for the write.
             self._send(ready.promises)
             if ready.write is not None:
-                node.on_persisted(ready.mark)
+                node.on_persisted(ready.write_mark)
         for node in self._nodes.values():
             node.tick(self._now_ms)
             ready = node.take_ready()

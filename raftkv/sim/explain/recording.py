@@ -15,7 +15,7 @@ from raftkv.consensus import ConsensusNode, Envelope, messages
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, Index, NodeId
-from raftkv.sim.world.story import LaneState, LogView, Story, StoryStep
+from raftkv.sim.world.story import LaneState, LogView, Story, StoryEvent
 from raftkv.transport.wire.codec import encode_envelopes
 
 NodesById = Mapping[NodeId, ConsensusNode]
@@ -46,30 +46,30 @@ class ProtocolRecorder:
         self._nodes = nodes
         logs = capture_logs(nodes)
         self._recording = ProtocolRecording(lanes=list(logs), first_logs=logs)
-        self._started_ms = self._now_ms = now_ms
+        self._started_at_ms = self._now_ms = now_ms
         self._commit_index = max(log.committed for log in logs.values())
         self._leader = find_leader(nodes)
         if self._leader is not None:
-            self.record_event(self._leader, f"is the leader of term {self._leader.current_term}.")
+            self.record_node_event(self._leader, f"is the leader of term {self._leader.current_term}.")
 
     def finish(self) -> ProtocolRecording:
         leader = find_leader(self._nodes)
         self._recording.last_logs = capture_logs(self._nodes)
         self._recording.leader = leader.node_id if leader else None
         self._recording.failure = "" if leader else "There is still no leader."
-        self._recording.end_ms = self._now_ms - self._started_ms
+        self._recording.end_ms = self._now_ms - self._started_at_ms
         return self._recording
 
-    def record_event(self, node: ConsensusNode, description: str) -> None:
+    def record_node_event(self, node: ConsensusNode, description: str) -> None:
         """Add an event whose text is the node's name followed by ``description``, such as "is killed"."""
         nodes = self._nodes
         self._leader = find_leader(nodes)
         name = node.node_id
-        at_ms = self._now_ms - self._started_ms
+        at_ms = self._now_ms - self._started_at_ms
         # An empty state leaves the lane unchanged.
         state: LaneState = "" if name in nodes else "down"
-        self._add_step_unless_repeated(
-            StoryStep(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state)
+        self._add_event_unless_repeated(
+            StoryEvent(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state)
         )
 
     def record_tick(self, now_ms: int, sent: Sequence[Envelope]) -> None:
@@ -83,27 +83,31 @@ class ProtocolRecorder:
         self._leader = find_leader(nodes)
         if self._leader not in (None, old_leader):
             term = self._leader.current_term
-            self.record_event(self._leader, f"is elected leader of term {term}, and appends an empty entry.")
+            self.record_node_event(
+                self._leader, f"is elected leader of term {term}, and appends an empty entry."
+            )
         for envelope in sent:
             message = envelope.message
             recording.messages += 1
             recording.bytes += len(encode_envelopes([envelope]))
             if isinstance(message, messages.AppendEntries | messages.Promise):
                 recording.entries += len(message.entries)
-        for event in _build_message_steps(now_ms - self._started_ms, nodes, sent):
-            self._add_step_unless_repeated(event)
+        for event in _build_message_events(now_ms - self._started_at_ms, nodes, sent):
+            self._add_event_unless_repeated(event)
         if self._leader is not None and self._leader.commit_index > self._commit_index:
             self._commit_index = self._leader.commit_index
-            self.record_event(self._leader, f"commits entry {self._commit_index}: a majority has it on disk.")
+            self.record_node_event(
+                self._leader, f"commits entry {self._commit_index}: a majority has it on disk."
+            )
 
-    def _add_step_unless_repeated(self, event: StoryStep) -> None:
+    def _add_event_unless_repeated(self, event: StoryEvent) -> None:
         if any(_make_dedup_key(event) == _make_dedup_key(earlier) for earlier in self._recording.steps):
             self._recording.omitted_steps += 1
         else:
             self._recording.steps.append(event)
 
 
-def _make_dedup_key(event: StoryStep) -> tuple[object, ...]:
+def _make_dedup_key(event: StoryEvent) -> tuple[object, ...]:
     """Return a key that is equal for events that differ only in time, or in nodes with identical logs."""
     return event.text, event.message, list(event.others.values()), event.logs.get(event.node)
 
@@ -123,12 +127,12 @@ def capture_logs(nodes: NodesById) -> dict[str, LogView]:
     }
 
 
-def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope]) -> list[StoryStep]:
+def _build_message_events(at_ms: int, nodes: NodesById, sent: Sequence[Envelope]) -> list[StoryEvent]:
     """Group simultaneously sent messages into one event per requesting node and message type."""
     groups: dict[tuple[NodeId, type], list[Envelope]] = {}
     for envelope in sent:
         if not isinstance(envelope.message, messages.Heartbeat | messages.HeartbeatReply):
-            is_request = _classify_reply(envelope.message) is None
+            is_request = _get_reply_verdict(envelope.message) is None
             requester = envelope.sender if is_request else envelope.receiver
             groups.setdefault((requester, type(envelope.message)), []).append(envelope)
     events = []
@@ -139,7 +143,7 @@ def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope])
         verdicts_by_peer: dict[str, bool | None] = {}
         for envelope in group:
             peer = envelope.receiver if envelope.sender == requester else envelope.sender
-            verdicts_by_peer[peer] = _classify_reply(envelope.message)
+            verdicts_by_peer[peer] = _get_reply_verdict(envelope.message)
         if issubclass(message_type, messages.PreVoteReply | messages.RequestVoteReply):
             voters = len(nodes[requester].membership.voters)
 
@@ -149,7 +153,7 @@ def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope])
                 f"{votes} of {voters} votes: {'a' if votes >= majority_size(voters) else 'no'} majority."
             )
         events.append(
-            StoryStep(
+            StoryEvent(
                 at_ms,
                 requester,
                 " ".join(texts),
@@ -161,7 +165,7 @@ def _build_message_steps(at_ms: int, nodes: NodesById, sent: Sequence[Envelope])
     return events
 
 
-def _classify_reply(message: messages.Message) -> bool | None:
+def _get_reply_verdict(message: messages.Message) -> bool | None:
     """Return True if ``message`` accepts a request, False if it rejects one, and None otherwise."""
     match message:
         case messages.PreVoteReply() | messages.RequestVoteReply():

@@ -20,10 +20,10 @@ from raftkv.sim.world.network import Link
 from raftkv.storage.record import COMMIT_RECORD_BYTES
 
 # All of these are less than the free space that a leader needs.
-FULL_DISK_FREE_BYTES = (0, 1_000, 100_000, 1_000_000)
+FULL_DISK_FREE_BYTES_CHOICES = (0, 1_000, 100_000, 1_000_000)
 
 # A "tight" disk has so little free space that the log of one run can fill it.
-TIGHT_DISK_FREE_BYTES = (3_000, 10_000, 50_000)
+TIGHT_DISK_FREE_BYTES_CHOICES = (3_000, 10_000, 50_000)
 
 
 class DiskFaults:
@@ -37,7 +37,7 @@ class DiskFaults:
         self._count_lost_disks = count_lost_disks
         self._snapshots_fail_until_ms = float("-inf")
 
-        self._snapshot_failure_rate = 0.0
+        self._snapshot_step_failure_probability = 0.0
 
         # For each stopping server, a callback that corrupts its log once it has stopped.
         self._pending_corruption: dict[SimServer, Callable[[], None]] = {}
@@ -59,7 +59,7 @@ class DiskFaults:
 
     def inject_disk_full(self) -> None:
         server = self._injector.random.choice(self._injector.servers)
-        free_bytes = self._injector.random.choice(FULL_DISK_FREE_BYTES)
+        free_bytes = self._injector.random.choice(FULL_DISK_FREE_BYTES_CHOICES)
         self._world.trace(f"{server.name} disk has {free_bytes} bytes left")
         server.files.fill_disk(free_bytes)
         self._injector.call_after_outage(server.files.restore_free_space)
@@ -68,7 +68,7 @@ class DiskFaults:
         """Shrink a disk so that the node's own files fill it, for up to eight mean outage durations."""
         random = self._injector.random
         server = random.choice(self._injector.servers)
-        free_bytes = random.choice(TIGHT_DISK_FREE_BYTES)
+        free_bytes = random.choice(TIGHT_DISK_FREE_BYTES_CHOICES)
         self._world.trace(f"{server.name} disk shrinks, and has {free_bytes} bytes left")
         server.files.shrink_disk(free_bytes)
         self._injector.call_later(
@@ -104,12 +104,12 @@ class DiskFaults:
         ``suffix`` selects the preferred type of file, ".log" or ".snap". Afterwards, the node must
         refuse to start, repair the corruption, or fall back to an older snapshot.
         """
-        if not self._can_corrupt(server):
+        if not self._is_safe_to_corrupt(server):
             return False
         self._world.trace(f"{server.name} disk flips {server.files.flip_random_bit(suffix)}")
         return True
 
-    def _can_corrupt(self, server: SimServer) -> bool:
+    def _is_safe_to_corrupt(self, server: SimServer) -> bool:
         """Return whether ``server`` has intact data that it can lose without endangering a majority."""
         # With spare servers or replacements, the voters change, so corrupt disks could become a majority.
         changes_members = self._plan.spare_count or self._plan.replaces_members
@@ -135,7 +135,7 @@ class DiskFaults:
         """Stop or crash a node, and call ``corrupt`` on it before it restarts."""
         server = self._injector.pick_running_server()
         random = self._injector.random
-        if server.node is None or server.is_stopping or not self._can_corrupt(server):
+        if server.node is None or server.is_stopping or not self._is_safe_to_corrupt(server):
             raise FaultNotApplicable
         assert server.disk is not None
         if server.disk.statistics().failed:
@@ -156,7 +156,7 @@ class DiskFaults:
             corrupt is not None
             and was_graceful
             and not self._injector.is_stopped
-            and self._can_corrupt(server)
+            and self._is_safe_to_corrupt(server)
         ):
             corrupt()
             self._world.probes["log lost its end after an orderly stop"] += 1
@@ -169,14 +169,14 @@ class DiskFaults:
         Each batch of writes ends with a COMMIT record. Records start at multiples of that record's size, so
         an aligned offset sometimes leaves only complete batches.
         """
-        path, synced_bytes = server.files.last_segment
+        path, synced_bytes = server.files.last_segment_path_and_size
         alignment = random.choice((1, COMMIT_RECORD_BYTES))
         offset = random.randrange(0, synced_bytes - COMMIT_RECORD_BYTES + 1, alignment)
         self._world.trace(f"{server.name} disk loses {path.name} from byte {offset} on")
         server.files.lose_file_tail(path, offset, leaves_zeros=leaves_zeros)
 
     def _remove_last_segment(self, server: SimServer, random: Random) -> None:
-        path, _ = server.files.last_segment
+        path, _ = server.files.last_segment_path_and_size
         self._world.trace(f"{server.name} disk loses {path.name}")
         server.files.lose_last_segment()
 
@@ -200,7 +200,7 @@ class DiskFaults:
         """Start a period in which ``on_snapshot_step`` injects failures."""
         duration_ms = self._injector.random.uniform(1, 4) * self._plan.outage_ms
         self._snapshots_fail_until_ms = self._world.now_ms + duration_ms
-        self._snapshot_failure_rate = self._injector.random.choice((0.1, 0.3))
+        self._snapshot_step_failure_probability = self._injector.random.choice((0.1, 0.3))
 
     def on_snapshot_step(self, server: SimServer, is_transfer: bool) -> None:
         """Randomly inject a failure while the "fail_in_snapshot" fault is active.
@@ -210,9 +210,17 @@ class DiskFaults:
         """
         if self._world.now_ms < self._snapshots_fail_until_ms and not self._injector.is_stopped:
             flip_bit = partial(self._try_flip_bit, suffix=".snap") if is_transfer else self._try_flip_bit
-            failures = self._injector.cut_power, self._injector.disconnect, SimServer.kill, flip_bit, flip_bit
-            if self._injector.random.random() < (0.5 if is_transfer else self._snapshot_failure_rate):
-                self._injector.fail_after_current_event(
+            failures = (
+                self._injector.cut_power,
+                self._injector.partition_temporarily,
+                SimServer.kill,
+                flip_bit,
+                flip_bit,
+            )
+            if self._injector.random.random() < (
+                0.5 if is_transfer else self._snapshot_step_failure_probability
+            ):
+                self._injector.disrupt_after_current_event(
                     server, probe="fault during a snapshot", fail=self._injector.random.choice(failures)
                 )
 
@@ -242,8 +250,8 @@ class DiskFaults:
 
     def inject_send_damaged_snapshot(self) -> None:
         """Partition a follower until it needs the leader's newest snapshot, and corrupt that snapshot."""
-        leader = self._injector.pick_leader()
-        if not self._can_corrupt(leader):
+        leader = self._injector.pick_replaceable_leader()
+        if not self._is_safe_to_corrupt(leader):
             raise FaultNotApplicable
         follower = self._injector.pick_server_from(self._injector.other_servers(leader))
         cut_links = self._network.cut_links(self._network.node_links(follower.name))

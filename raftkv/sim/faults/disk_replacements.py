@@ -30,9 +30,9 @@ from raftkv.consensus.types import Entry, EntryKind, NodeId
 from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
 from raftkv.sim.faults.operators import MemberReplacer
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY
-from raftkv.sim.node.discovery import TIMEOUT_S
+from raftkv.sim.node.discovery import DISCOVERY_TIMEOUT_S
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.durable import DiskCopy, DurableState
+from raftkv.sim.world.durable import DiskCopy, ExpectedDiskState
 from raftkv.sim.world.files import TornWriteMode
 from raftkv.sim.world.network import Link
 
@@ -45,7 +45,7 @@ class DiskReplacementFaults:
         self._world = injector.world
         self._plan = injector.plan
         self._network = injector.network
-        self.operator = member_replacer
+        self.member_replacer = member_replacer
         # When the first initial member created its log, and thereby the cluster.
         self._cluster_created_at_ms: float | None = None
 
@@ -54,7 +54,7 @@ class DiskReplacementFaults:
 
     def inject_lost_disk(self) -> None:
         server = self._injector.pick_running_server()
-        if not self._can_lose_disk(server):
+        if not self._is_safe_to_lose_disk(server):
             raise FaultNotApplicable
         self._maybe_cut_all_power()
         self._wipe_disk(server)
@@ -62,15 +62,15 @@ class DiskReplacementFaults:
     def _wipe_disk(self, server: SimServer) -> None:
         if server.durable.is_blank:
             self._world.probes["initial member lost its disk"] += 1
-        is_before_bootstrap = not self._cluster_exists()
-        self._replace_disk(server, disk=None, description="an empty disk", is_foreign=True)
+        is_before_bootstrap = not self._is_cluster_bootstrapped()
+        self._replace_disk(server, disk=None, description="an empty disk", is_detectable=True)
         if is_before_bootstrap:
             # Assume that the member hasn't been queried yet, and can join. If the cluster rejects it after
             # all, ``handle_join_rejection_if_expected`` marks its disk as replaced again.
-            server.has_replaced_disk = server.has_foreign_disk = False
+            server.has_replaced_disk = server.has_detectably_replaced_disk = False
             self._wiped_at_ms[server.name] = self._world.now_ms
 
-    def _can_lose_disk(self, server: SimServer) -> bool:
+    def _is_safe_to_lose_disk(self, server: SimServer) -> bool:
         """Return whether a majority of the disks would stay intact if ``server`` lost its disk."""
         if self._plan.replaces_members:
             # The cluster has one member fewer during a replacement.
@@ -80,11 +80,11 @@ class DiskReplacementFaults:
             max_lost_disks = 0
         else:
             max_lost_disks = (self._plan.size - 1) // 2
-        if not self._cluster_exists():
+        if not self._is_cluster_bootstrapped():
             # A single node has nothing to lose before bootstrap.
-            return self._plan.size == 1 or len(self._find_wiped_during_bootstrap()) < max_lost_disks
+            return self._plan.size == 1 or len(self._find_members_wiped_during_bootstrap()) < max_lost_disks
         return (
-            self.operator.server_being_replaced is None
+            self.member_replacer.server_being_replaced is None
             and not server.has_lost_data
             and self.count_lost_disks() < max_lost_disks
         )
@@ -92,14 +92,14 @@ class DiskReplacementFaults:
     def count_lost_disks(self) -> int:
         """Return the number of members that have lost their data, which must remain a minority."""
         lost = [server for server in self._injector.servers if server.has_lost_data]
-        return len(lost) + len(self._find_wiped_during_bootstrap())
+        return len(lost) + len(self._find_members_wiped_during_bootstrap())
 
     def _maybe_cut_all_power(self) -> None:
         if self._injector.random.random() < 0.5:
             for server in self._injector.running_servers():
                 server.cut_power(TornWriteMode.LOST)
 
-    def _cluster_exists(self) -> bool:
+    def _is_cluster_bootstrapped(self) -> bool:
         return any(
             name.endswith(".log")
             for server in self._injector.servers
@@ -107,7 +107,7 @@ class DiskReplacementFaults:
         )
 
     def _replace_disk(
-        self, server: SimServer, disk: DiskCopy | None, description: str, *, is_foreign: bool
+        self, server: SimServer, disk: DiskCopy | None, description: str, *, is_detectable: bool
     ) -> None:
         """Kill ``server`` and replace its disk with ``disk``, or with an empty disk if that is None.
 
@@ -115,9 +115,9 @@ class DiskReplacementFaults:
         """
         server.kill()
         self._world.trace(f"{server.name} gets {description}")
-        server.replace_disk(disk, is_foreign=is_foreign)
-        if self._plan.replaces_members and self._cluster_exists():
-            self.operator.start_replacement(server)
+        server.replace_disk(disk, is_detectable=is_detectable)
+        if self._plan.replaces_members and self._is_cluster_bootstrapped():
+            self.member_replacer.start_replacement(server)
             if self._plan.size >= 5:
                 # With five or more members, a majority remains even if a second member is partitioned.
                 bystander = self._injector.random.choice(self._injector.other_servers(server))
@@ -129,18 +129,18 @@ class DiskReplacementFaults:
 
         Afterwards, request a leadership transfer to the ``replaced`` member, and then heal the partition.
         """
-        if self.operator.server_being_replaced is not None:
+        if self.member_replacer.server_being_replaced is not None:
             self._injector.call_later(
                 self._plan.outage_ms / 4, partial(self._hold_partition_until_replaced, replaced, cut_links)
             )
             return
         for leader in self._injector.current_leaders():
-            self._injector.request_transfer(leader, replaced.name)
+            self._injector.request_leadership_transfer(leader, replaced.name)
         self._injector.call_later(
             self._plan.timing.election_timeout_max_ms, partial(self._injector.heal_links, cut_links)
         )
 
-    def _running_unjoined_members(self) -> list[SimServer]:
+    def _find_bootstrap_fault_targets(self) -> list[SimServer]:
         """Return the running initial members that haven't joined yet.
 
         The list is empty if all members that haven't joined have lost their disks.
@@ -151,8 +151,8 @@ class DiskReplacementFaults:
 
     def inject_fail_initial_member(self) -> None:
         """Cut the power of an initial member that hasn't joined yet, or wipe its disk."""
-        server = self._injector.pick_server_from(self._running_unjoined_members())
-        if self._injector.random.random() < 0.5 and self._can_lose_disk(server):
+        server = self._injector.pick_server_from(self._find_bootstrap_fault_targets())
+        if self._injector.random.random() < 0.5 and self._is_safe_to_lose_disk(server):
             self._wipe_disk(server)
         else:
             server.cut_power(self._injector.random.choice(list(TornWriteMode)))
@@ -175,7 +175,9 @@ class DiskReplacementFaults:
             self._injector.call_later(0.0, self._wipe_and_restart_initial_member)
 
     def _wipe_and_restart_initial_member(self) -> None:
-        candidates = [member for member in self._running_unjoined_members() if self._can_lose_disk(member)]
+        candidates = [
+            member for member in self._find_bootstrap_fault_targets() if self._is_safe_to_lose_disk(member)
+        ]
         if candidates:
             # Favor the first initial member, because it often creates the cluster.
             random_candidate = self._injector.random.choice(candidates)
@@ -183,7 +185,7 @@ class DiskReplacementFaults:
             self._wipe_disk(server)
             self._injector.restart_if_down(server)
 
-    def handle_rejection_if_justified(self, server: SimServer) -> bool:
+    def handle_join_rejection_if_expected(self, server: SimServer) -> bool:
         """Handle the rejection of the initial member ``server``, and return whether it was expected.
 
         There are two valid reasons:
@@ -199,17 +201,19 @@ class DiskReplacementFaults:
         if was_removed:
             server.starts_as_new_member = True
             return True
-        if server not in self._find_wiped_during_bootstrap():
+        if server not in self._find_members_wiped_during_bootstrap():
             return False
         server.has_replaced_disk = True
         if self._plan.replaces_members:
-            self.operator.start_replacement(server)
+            self.member_replacer.start_replacement(server)
         return True
 
-    def _find_wiped_during_bootstrap(self) -> list[SimServer]:
+    def _find_members_wiped_during_bootstrap(self) -> list[SimServer]:
         """Return the unjoined members that may have been wiped after they responded to a bootstrap query."""
         # A response can't be older than the timeout of its query.
-        earliest_query_at_ms = (self._cluster_created_at_ms or self._world.now_ms) - TIMEOUT_S * 1000
+        earliest_query_at_ms = (
+            self._cluster_created_at_ms or self._world.now_ms
+        ) - DISCOVERY_TIMEOUT_S * 1000
         unjoined = [
             server
             for server in self._injector.servers
@@ -239,17 +243,17 @@ class DiskReplacementFaults:
 
     def _try_restore_copy(self, server: SimServer, copy: DiskCopy) -> None:
         """Restore ``copy`` if that is safe and detectable. Otherwise, retry later or give up."""
-        if not self._can_lose_disk(server):
+        if not self._is_safe_to_lose_disk(server):
             if self._plan.replaces_members:
                 # The restore may become possible later.
                 self._schedule_restore(server, server.copy_disk() if server.has_replaced_disk else copy)
-        elif self._can_all_detect_stale_copy(server, copy.durable):
+        elif self._can_all_members_detect_stale_copy(server, copy.durable):
             self._world.probes["copy from before a known start"] += 1
             self._maybe_cut_all_power()
-            self._replace_disk(server, copy, "an older copy, as all know,", is_foreign=True)
+            self._replace_disk(server, copy, "an older copy, as all know,", is_detectable=True)
         elif self._can_leader_detect_stale_copy(server, copy.durable):
             self._world.probes["copy from before an acknowledgement"] += 1
-            self._replace_disk(server, copy, "an older copy, as the leader knows,", is_foreign=False)
+            self._replace_disk(server, copy, "an older copy, as the leader knows,", is_detectable=False)
         else:
             has_voted = copy.durable.hard_state != server.durable.hard_state
             has_restarted = copy.durable.incarnation != server.durable.incarnation
@@ -259,7 +263,7 @@ class DiskReplacementFaults:
                 copy = server.copy_disk()
             self._schedule_restore(server, copy)
 
-    def _can_all_detect_stale_copy(self, server: SimServer, copy: DurableState) -> bool:
+    def _can_all_members_detect_stale_copy(self, server: SimServer, copy: ExpectedDiskState) -> bool:
         """Return whether all logs register a later incarnation than ``copy``, or another data directory."""
         # The membership entry that made the copy stale, or None while the copy is acceptable.
         superseding_entry: Entry | None = None
@@ -274,12 +278,12 @@ class DiskReplacementFaults:
                     superseding_entry = None
                 elif superseding_entry is None:
                     superseding_entry = entry
-        members = [member for member in self._injector.servers if not member.has_foreign_disk]
+        members = [member for member in self._injector.servers if not member.has_detectably_replaced_disk]
         return superseding_entry is not None and all(
             member.durable.has_entry(superseding_entry) for member in members
         )
 
-    def _can_leader_detect_stale_copy(self, server: SimServer, copy: DurableState) -> bool:
+    def _can_leader_detect_stale_copy(self, server: SimServer, copy: ExpectedDiskState) -> bool:
         """Return whether a leader knows that ``server`` acknowledged committed entries that ``copy`` lacks.
 
         The hard state and the incarnation must be unchanged, and all other members must have the server's
@@ -289,7 +293,9 @@ class DiskReplacementFaults:
         has_changed = (copy.hard_state, copy.incarnation) != (current.hard_state, current.incarnation)
         if has_changed or not current.entries:
             return False
-        others = [other for other in self._injector.other_servers(server) if not other.has_foreign_disk]
+        others = [
+            other for other in self._injector.other_servers(server) if not other.has_detectably_replaced_disk
+        ]
         if not all(other.durable.has_entry(current.entries[-1]) for other in others):
             return False
         nodes = [other.consensus for other in others if other.consensus is not None]

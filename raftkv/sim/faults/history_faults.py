@@ -13,15 +13,15 @@ import apsw
 
 from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.files import TOTAL_BYTES
+from raftkv.sim.world.files import DEFAULT_DISK_BYTES
 
-_JUMPS_MS = (3_000.0, 15_000.0, 30_000.0, 3_600_000.0)
+_CLOCK_SKEW_CHOICES_MS = (3_000.0, 15_000.0, 30_000.0, 3_600_000.0)
 _PAGE_BYTES = 4096
 
 # The disk space that a node keeps free. A nearly full disk has only slightly more.
-_RESERVED_BYTES = TOTAL_BYTES // 20
+_RESERVED_BYTES = DEFAULT_DISK_BYTES // 20
 # Choices for the free space of a full or nearly full disk.
-_FREE_BYTES = (0, 1_000_000, _RESERVED_BYTES + 60_000, _RESERVED_BYTES + 200_000)
+_FREE_BYTES_CHOICES = (0, 1_000_000, _RESERVED_BYTES + 60_000, _RESERVED_BYTES + 200_000)
 
 # In order: a locked file, no file descriptors, no memory, an exceeded disk quota, and an error that the node
 # doesn't recognize.
@@ -54,7 +54,7 @@ class HistoryFaults:
         """Set the wall clock of one server or all servers forward, backward, or to the correct time."""
         random = self._injector.random
         servers = self._injector.servers
-        skew_ms = random.choice(_JUMPS_MS) * random.choice((-1, 1))
+        skew_ms = random.choice(_CLOCK_SKEW_CHOICES_MS) * random.choice((-1, 1))
         if any(server.clock_skew_ms for server in servers) and random.random() < 0.5:
             skew_ms = 0.0
         one_server = [random.choice(servers)]
@@ -66,7 +66,7 @@ class HistoryFaults:
         for server in servers:
             if skew_ms < server.clock_skew_ms:
                 self._world.probes["clock set back"] += 1
-            self._world.record_story_step(server.name, f"has a clock that is {skew_ms / 1000:+.0f} s off")
+            self._world.record_story_event(server.name, f"has a clock that is {skew_ms / 1000:+.0f} s off")
             server.clock_skew_ms = skew_ms
 
     def inject_flip_archive_bits(self) -> None:
@@ -85,7 +85,7 @@ class HistoryFaults:
                 candidates = (page_start + random.randrange(_PAGE_BYTES) for _ in range(100))
                 offset = next((candidate for candidate in candidates if data[candidate]), page_start)
                 data[offset] ^= 1 << random.randrange(8)
-        self._world.record_story_step(server.name, "has flipped bits in its archive")
+        self._world.record_story_event(server.name, "has flipped bits in its archive")
         self.corrupted_servers.add(server.name)
         server.archive.write_corrupted_data(bytes(data))
 
@@ -93,38 +93,38 @@ class HistoryFaults:
         """Kill a node and delete its archive, as an operator might."""
         server = self._injector.pick_server_from(self._injector.servers)
         server.kill()
-        self._world.record_story_step(server.name, "loses its archive")
+        self._world.record_story_event(server.name, "loses its archive")
         self.corrupted_servers.add(server.name)
         server.archive.delete()
 
     def inject_short_of_space(self) -> None:
         """Simulate another program that fills a disk, completely or nearly, for a few seconds."""
         server = self._injector.pick_server_from(self._injector.servers)
-        free_bytes = self._injector.random.choice(_FREE_BYTES)
-        self._world.record_story_step(server.name, f"has {free_bytes} bytes left on its disk")
+        free_bytes = self._injector.random.choice(_FREE_BYTES_CHOICES)
+        self._world.record_story_event(server.name, f"has {free_bytes} bytes left on its disk")
         self.degraded_servers.add(server.name)
         server.files.fill_disk(free_bytes)
-        self._schedule_recovery(server.files.restore_free_space)
+        self._schedule_fault_end(server.files.restore_free_space)
 
     def inject_block_archive(self) -> None:
         """Make every access to an archive fail for a few seconds, sometimes with a snapshot meanwhile."""
         server = self._injector.pick_server_from(self._injector.servers)
         error = server.archive.injected_error = self._injector.random.choice(_TRANSIENT_ERRORS)
-        self._world.record_story_step(server.name, f"gets {error.__name__} from its archive")
+        self._world.record_story_event(server.name, f"gets {error.__name__} from its archive")
         self.degraded_servers.add(server.name)
         if self._injector.random.random() < 0.5:
             self._injector.call_later(1_000, server.take_snapshot)
-        self._schedule_recovery(partial(setattr, server.archive, "injected_error", None))
+        self._schedule_fault_end(partial(setattr, server.archive, "injected_error", None))
 
     def inject_slow_archive(self) -> None:
         """Slow down a disk for a few seconds: slightly for the log, and severely for the archive."""
         server = self._injector.pick_server_from(self._injector.servers)
-        self._world.record_story_step(server.name, "has a slow disk")
+        self._world.record_story_event(server.name, "has a slow disk")
         server.archive.wakeup_delay_ms = self._injector.random.choice((200.0, 1_500.0))
         self._injector.slow_down_disk(server, fsync_delay_ms=100.0)
-        self._schedule_recovery(partial(setattr, server.archive, "wakeup_delay_ms", 0.0))
+        self._schedule_fault_end(partial(setattr, server.archive, "wakeup_delay_ms", 0.0))
 
-    def _schedule_recovery(self, end_fault: Callable[[], object]) -> None:
+    def _schedule_fault_end(self, end_fault: Callable[[], object]) -> None:
         self._injector.call_later(self._injector.random.uniform(1_000, 6_000), end_fault)
 
     def inject_miss_changes(self) -> None:
@@ -135,7 +135,7 @@ class HistoryFaults:
         )
         cut_links = injector.network.cut_links(injector.network.node_links(follower.name))
         duration_ms = injector.random.uniform(3_000, 8_000)
-        self._world.record_story_step(follower.name, "is cut off for long")
+        self._world.record_story_event(follower.name, "is cut off for long")
         # Take two snapshots, because a node retains its log back to the older of its two newest snapshots.
         for before_healing_ms in (1_000, 500):
             injector.call_later(duration_ms - before_healing_ms, self._take_snapshots)

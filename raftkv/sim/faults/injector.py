@@ -78,7 +78,7 @@ class FaultInjector:
         """Pick the name of a running server, or return the first name if all servers are down."""
         return self.pick_running_server().name if self.running_servers() else self.server_names[0]
 
-    def pick_leader(self) -> SimServer:
+    def pick_replaceable_leader(self) -> SimServer:
         """Pick a leader. Requires at least three nodes, so that the others can elect a successor."""
         return self.pick_server_from(self.current_leaders() if len(self.server_names) >= 3 else [])
 
@@ -95,13 +95,13 @@ class FaultInjector:
         server.extra_fsync_delay_ms = fsync_delay_ms
         self.call_after_outage(partial(setattr, server, "extra_fsync_delay_ms", 0.0))
 
-    def request_transfer(self, server: SimServer, target: NodeId | None) -> None:
+    def request_leadership_transfer(self, server: SimServer, target: NodeId | None) -> None:
         """Request a leadership transfer through ``server``. If ``target`` is None, the leader chooses."""
         if server.accepts_requests and not self.is_stopped:
             self.world.trace(f"{server.name} is asked to let {target or 'another'} lead")
             server.transfer_leadership(target, self.plan.request_timeout_ms)
 
-    def fail_after_current_event(
+    def disrupt_after_current_event(
         self, server: SimServer, probe: str, fail: Callable[[SimServer], object]
     ) -> None:
         """Call ``fail`` right after the current event, without any simulated time passing.
@@ -122,7 +122,7 @@ class FaultInjector:
         """Cut the server's power. Its unsynced writes survive, either completely or in some sectors."""
         server.cut_power(self.random.choice((TornWriteMode.KEPT, TornWriteMode.SECTORS)))
 
-    def disconnect(self, server: SimServer) -> None:
+    def partition_temporarily(self, server: SimServer) -> None:
         """Cut the server's outgoing links, its incoming links, or both."""
         network = self.network
         get_links = self.random.choice((network.outgoing_links, network.incoming_links, network.node_links))
@@ -135,7 +135,7 @@ class FaultInjector:
         """
         cut_links = self.network.cut_links(links)
         # The empty name marks an event that concerns no particular node.
-        self.world.record_story_step("", f"cut {format_links(cut_links)}")
+        self.world.record_story_event("", f"cut {format_links(cut_links)}")
         notify_probability = self.random.choice((0.0, 0.5, 1.0))
         for sender, receiver in cut_links:
             if self.random.random() < notify_probability:
@@ -144,5 +144,5 @@ class FaultInjector:
         return bool(cut_links)
 
     def heal_links(self, links: list[Link]) -> None:
-        self.world.record_story_step("", f"heal {format_links(links)}")
+        self.world.record_story_event("", f"heal {format_links(links)}")
         self.network.heal_links(links)

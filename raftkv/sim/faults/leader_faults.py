@@ -25,19 +25,19 @@ from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable, format
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.network import Link
 
-POLL_MS = 2.0
+POLL_INTERVAL_MS = 2.0
 
 # Added to a delay, to order an event just after another one.
 _JUST_AFTER_MS = 1
 # The maximum number of entries that the "divergent_logs" fault makes the first leader append.
-FORK_ENTRIES = 12
+MAX_FORK_ENTRIES = 12
 
 # How many times the "reelect_leader" fault requests the transfer back to the old leader.
-_TRANSFER_ATTEMPTS = 5
+_TRANSFER_BACK_ATTEMPTS = 5
 
 
 @dataclass(slots=True)
-class _LogFork:
+class _LogForkState:
     """The state of an ongoing "divergent_logs" fault."""
 
     # Keeps appending entries while it is partitioned.
@@ -64,7 +64,7 @@ class LeaderFaults:
         self._network = injector.network
         # When the "fail_on_progress" fault ends. *Progress* means winning an election or committing an entry.
         self._fail_on_progress_until_ms = float("-inf")
-        self._current_fork: _LogFork | None = None
+        self._current_fork: _LogForkState | None = None
 
     def inject_leader_churn(self) -> None:
         """Make leaders fail soon after their election and then return, as in figure 8 of the Raft paper."""
@@ -77,7 +77,7 @@ class LeaderFaults:
         if self._world.now_ms > until_ms:
             return
         for server in self._injector.current_leaders():
-            fail = random.choice((self._injector.cut_power, self._injector.disconnect))
+            fail = random.choice((self._injector.cut_power, self._injector.partition_temporarily))
             fail(server)
         delay_ms = random.expovariate(1 / mean_interval_ms)
         self._injector.call_later(
@@ -106,7 +106,7 @@ class LeaderFaults:
 
     def _maybe_fail_after_election_or_commit(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
         if self._world.now_ms < self._fail_on_progress_until_ms:
-            self._injector.fail_after_current_event(
+            self._injector.disrupt_after_current_event(
                 self._injector.servers_by_name[name], probe="fault after an election or commit", fail=fail
             )
 
@@ -120,8 +120,8 @@ class LeaderFaults:
 
         The time that it spent partitioned must not count as cluster time.
         """
-        leader = self._injector.pick_leader()
-        cut_links = self._network.cut_links(self._list_bidirectional_links(leader))
+        leader = self._injector.pick_replaceable_leader()
+        cut_links = self._network.cut_links(self._list_outgoing_and_incoming_links(leader))
         self._world.trace(f"{leader.name} is cut off until another one leads")
         until_ms = self._world.now_ms + 4 * self._plan.timing.election_timeout_max_ms
         self._transfer_back_after_election(leader, cut_links, until_ms)
@@ -133,18 +133,19 @@ class LeaderFaults:
         successors = [server for server in self._injector.current_leaders() if server is not old_leader]
         if not successors and self._world.now_ms < until_ms:
             self._injector.call_later(
-                POLL_MS, partial(self._transfer_back_after_election, old_leader, cut_links, until_ms)
+                POLL_INTERVAL_MS, partial(self._transfer_back_after_election, old_leader, cut_links, until_ms)
             )
             return
         self._injector.heal_links(cut_links)
-        for attempt in range(1, _TRANSFER_ATTEMPTS + 1):
+        for attempt in range(1, _TRANSFER_BACK_ATTEMPTS + 1):
             for server in successors:
                 self._injector.call_later(
-                    attempt * POLL_MS, partial(self._injector.request_transfer, server, old_leader.name)
+                    attempt * POLL_INTERVAL_MS,
+                    partial(self._injector.request_leadership_transfer, server, old_leader.name),
                 )
 
     def inject_stale_leader(self) -> None:
-        leader = self._injector.pick_leader()
+        leader = self._injector.pick_replaceable_leader()
         variants: list[Callable[[SimServer], None]] = [
             self._delay_follower_replies,
             self._isolate_and_notify_followers,
@@ -189,7 +190,7 @@ class LeaderFaults:
             )
             for server in self._injector.other_servers(leader):
                 self._injector.slow_down_disk(server, fsync_delay_ms)
-        self._schedule_silent_link_cut(delay_ms=0.0, links=self._list_bidirectional_links(leader))
+        self._schedule_silent_link_cut(delay_ms=0.0, links=self._list_outgoing_and_incoming_links(leader))
         for other in self._injector.other_servers(leader):
             self._network.disconnect(leader.name, other.name, notified=[other.name])
 
@@ -206,7 +207,7 @@ class LeaderFaults:
         max_partitioned = max(1, (len(others) - 1) // 2)
         partitioned = random.sample(others, random.randint(1, max_partitioned))
         delay_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
-        links = self._list_bidirectional_links(leader)
+        links = self._list_outgoing_and_incoming_links(leader)
         partitioned_names = [server.name for server in partitioned]
         partitioned_links = [
             (sender, receiver)
@@ -232,17 +233,18 @@ class LeaderFaults:
         target = random.choice(self._injector.other_servers(leader)).name
         delay_ms = random.uniform(0.1, 1.5) * timing.election_timeout_min_ms
         self._network.clog_links([(leader.name, target)], self._world.now_ms + delay_ms)
-        self._injector.request_transfer(leader, target)
+        self._injector.request_leadership_transfer(leader, target)
         if random.random() < 0.5:
             # Meanwhile, request a competing transfer whose target is the leader itself.
             self._injector.call_later(
-                random.uniform(0, delay_ms), partial(self._injector.request_transfer, leader, leader.name)
+                random.uniform(0, delay_ms),
+                partial(self._injector.request_leadership_transfer, leader, leader.name),
             )
         self._schedule_silent_link_cut(
             random.uniform(0.9, 1) * delay_ms, self._network.incoming_links(leader.name)
         )
 
-    def _list_bidirectional_links(self, server: SimServer) -> list[Link]:
+    def _list_outgoing_and_incoming_links(self, server: SimServer) -> list[Link]:
         return self._network.outgoing_links(server.name) + self._network.incoming_links(server.name)
 
     def _notify_leader_lost(self, leader: SimServer, others: Iterable[NodeId]) -> None:
@@ -264,7 +266,7 @@ class LeaderFaults:
             )
 
         def cut() -> None:
-            self._world.record_story_step("", f"cut {format_links(links)}")
+            self._world.record_story_event("", f"cut {format_links(links)}")
             cut_links = self._network.cut_links(links)
             self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut_links))
 
@@ -276,9 +278,9 @@ class LeaderFaults:
             raise FaultNotApplicable
         leader = self._injector.pick_server_from(self._injector.current_leaders())
         hub = self._injector.random.choice(self._injector.other_servers(leader))
-        fork = self._current_fork = _LogFork(leader, hub)
+        fork = self._current_fork = _LogForkState(leader, hub)
         self._cut_all_links_except(fork, (link for link in self._network.links if leader.name not in link))
-        for number in range(1, FORK_ENTRIES + 1):
+        for number in range(1, MAX_FORK_ENTRIES + 1):
             # Compacting revision 1 appends an entry that changes nothing.
             append_noop = partial(leader.compact, 1, self._plan.request_timeout_ms)
             self._injector.call_later(number * self._plan.network.mean_delay_ms, append_noop)
@@ -302,7 +304,7 @@ class LeaderFaults:
                 3 * self._plan.fsync_ms, partial(self._connect_hub_to_both_leaders, fork, fork.second_leader)
             )
 
-    def _connect_hub_to_both_leaders(self, fork: _LogFork, second_leader: SimServer) -> None:
+    def _connect_hub_to_both_leaders(self, fork: _LogForkState, second_leader: SimServer) -> None:
         """Restart the second leader, slow down the hub's disk, and connect the hub to both leaders."""
         if fork is not self._current_fork:
             return
@@ -318,7 +320,7 @@ class LeaderFaults:
         to_hub = [(leader, hub) for hub, leader in from_hub]
         self._cut_all_links_except(fork, from_hub + to_hub)
 
-    def _cut_all_links_except(self, fork: _LogFork, links: Iterable[Link]) -> None:
+    def _cut_all_links_except(self, fork: _LogForkState, links: Iterable[Link]) -> None:
         """Cut all links except ``links``, replacing the fork's previous cuts."""
         previous_cuts = fork.cut_links
         connected = {*links}
@@ -328,7 +330,7 @@ class LeaderFaults:
         self._network.heal_links(previous_cuts)
         self._world.trace(f"fork: left are {format_links(sorted(connected))}")
 
-    def _end_log_fork(self, fork: _LogFork) -> None:
+    def _end_log_fork(self, fork: _LogForkState) -> None:
         if fork is self._current_fork:
             self._current_fork = None
             self._cut_all_links_except(fork, self._network.links)

@@ -17,7 +17,7 @@ from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import AddLearner, Membership
 from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable, format_links
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.workloads.clients import ONE_SHOT_CLIENT, SimClients
+from raftkv.sim.workloads.clients import ONE_SHOT_CLIENT, KeyValueWorkload
 
 READS_PER_PARTITION = 12
 
@@ -25,7 +25,7 @@ READS_PER_PARTITION = 12
 class MinorityReadFaults:
     """Injects the "minority_reads" fault, which tries to provoke a stale read."""
 
-    def __init__(self, injector: FaultInjector, clients: SimClients) -> None:
+    def __init__(self, injector: FaultInjector, clients: KeyValueWorkload) -> None:
         self._injector = injector
         self._clients = clients
         self._world = injector.world
@@ -34,7 +34,7 @@ class MinorityReadFaults:
 
     def inject_minority_reads(self) -> None:
         """Partition a leader with one peer. If no peer is suitable, add a learner for the next attempt."""
-        leader = self._injector.pick_leader()
+        leader = self._injector.pick_replaceable_leader()
         assert leader.consensus is not None
         membership = leader.consensus.membership
         others = [server for server in self._injector.other_servers(leader) if server.accepts_requests]
@@ -57,7 +57,7 @@ class MinorityReadFaults:
             for sender, receiver in self._network.links
             if (sender in minority) != (receiver in minority)
         )
-        self._world.record_story_step("", f"cut {format_links(cut_links)}")
+        self._world.record_story_event("", f"cut {format_links(cut_links)}")
         for name in self._injector.server_names:
             if name not in minority:
                 self._network.disconnect(leader.name, name, notified=[name])

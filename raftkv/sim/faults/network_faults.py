@@ -20,19 +20,19 @@ class NetworkFaults:
         self._plan = injector.plan
         self._network = injector.network
 
-    def _partition(self, links: Iterable[Link]) -> None:
+    def _cut_links_or_raise(self, links: Iterable[Link]) -> None:
         """Cut ``links`` for a random time. Raises ``FaultNotApplicable`` if ``links`` is empty."""
         if not self._injector.cut_links_temporarily(links):
             raise FaultNotApplicable
 
     def inject_isolate(self) -> None:
-        self._partition(self._network.node_links(self._injector.pick_server_name()))
+        self._cut_links_or_raise(self._network.node_links(self._injector.pick_server_name()))
 
     def inject_block_incoming(self) -> None:
-        self._partition(self._network.incoming_links(self._injector.pick_server_name()))
+        self._cut_links_or_raise(self._network.incoming_links(self._injector.pick_server_name()))
 
     def inject_block_outgoing(self) -> None:
-        self._partition(self._network.outgoing_links(self._injector.pick_server_name()))
+        self._cut_links_or_raise(self._network.outgoing_links(self._injector.pick_server_name()))
 
     def _pick_node_subset(self) -> list[NodeId]:
         """Pick a nonempty subset of the nodes that omits at least one, unless there is only one node."""
@@ -42,7 +42,7 @@ class NetworkFaults:
     def inject_split(self) -> None:
         """Partition the nodes into two sides."""
         side = self._pick_node_subset()
-        self._partition(
+        self._cut_links_or_raise(
             (sender, receiver)
             for sender, receiver in self._network.links
             if (sender in side) != (receiver in side)
@@ -53,7 +53,7 @@ class NetworkFaults:
         side = self._pick_node_subset()
         bridge = self._injector.random.choice(self._injector.server_names)
         links = [link for link in self._network.links if bridge not in link]
-        self._partition(
+        self._cut_links_or_raise(
             (sender, receiver) for sender, receiver in links if (sender in side) != (receiver in side)
         )
 
@@ -65,10 +65,10 @@ class NetworkFaults:
 
     def inject_cut_pair(self) -> None:
         node, peer = self._pick_link()
-        self._partition([(node, peer), (peer, node)])
+        self._cut_links_or_raise([(node, peer), (peer, node)])
 
     def inject_one_way(self) -> None:
-        self._partition([self._pick_link()])
+        self._cut_links_or_raise([self._pick_link()])
 
     def inject_lose_connection(self) -> None:
         """Break the connection between two nodes, each of which may or may not be notified."""

@@ -22,7 +22,7 @@ from raftkv.consensus.types import (
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
 
-POLL_MS = 10.0
+POLL_INTERVAL_MS = 10.0
 
 
 def draw_membership_change(random: Random, names: list[NodeId]) -> MembershipChange:
@@ -89,11 +89,11 @@ class MemberReplacer:
             self._requested_change_type = type(change)
             self._request_deadline_ms = self._world.now_ms + self.request_timeout_ms
             if isinstance(change, AddLearner):
-                self._prepare_empty_disk(server)
+                self._reset_as_new_member(server)
             self._request_change(change)
         if server.starts_as_new_member:
             server.start()
-        self._world.call_later(POLL_MS, self._advance_replacement)
+        self._world.call_later(POLL_INTERVAL_MS, self._advance_replacement)
 
     def _choose_next_membership_change(
         self, server: SimServer, membership: Membership
@@ -103,11 +103,11 @@ class MemberReplacer:
             return AddLearner(server.name, address=f"{server.name}:1", promote=True)
         return None if server.starts_as_new_member else RemoveMember(server.name)
 
-    def _prepare_empty_disk(self, server: SimServer) -> None:
+    def _reset_as_new_member(self, server: SimServer) -> None:
         """Give ``server`` an empty data directory, so that it joins as a new member."""
         server.kill()
         # Unlike a disk that a fault has replaced, this one must be accepted by the members.
-        server.replace_disk(disk=None, is_foreign=False)
+        server.replace_disk(disk=None, is_detectable=False)
         self._checks.discard_votes(server.name)
         server.starts_as_new_member = True
 

@@ -10,7 +10,7 @@ from raftkv.sim.faults.operators import draw_membership_change
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import TornWriteMode
 
-POLL_MS = 5.0
+POLL_INTERVAL_MS = 5.0
 
 
 class ProcessFaults:
@@ -46,12 +46,12 @@ class ProcessFaults:
         if self._pending_slice_faults and not injector.is_stopped and injector.random.random() < 0.2:
             self._pending_slice_faults -= 1
             if server.accepts_requests and injector.random.random() < 0.5:
-                injector.fail_after_current_event(
+                injector.disrupt_after_current_event(
                     server, "snapshot requested between slices", SimServer.take_snapshot
                 )
             else:
                 crash = injector.random.choice((injector.cut_power, SimServer.kill))
-                injector.fail_after_current_event(server, "crash between slices", crash)
+                injector.disrupt_after_current_event(server, "crash between slices", crash)
 
     def inject_mass_power_cut(self) -> None:
         probability = self._injector.random.choice((0.5, 1.0))
@@ -111,13 +111,13 @@ class ProcessFaults:
         """Poll until the server's process ``process_number`` has exited, and then start a new process."""
         if server.is_up and server.process_number == process_number:
             self._injector.call_later(
-                POLL_MS, partial(self._restart_after_exit, server, process_number, on_restarted)
+                POLL_INTERVAL_MS, partial(self._restart_after_exit, server, process_number, on_restarted)
             )
         else:
             self._injector.restart_if_down(server)
             on_restarted()
 
-    def _pick_serving_server(self) -> SimServer:
+    def _pick_server_accepting_requests(self) -> SimServer:
         server = self._injector.pick_running_server()
         if not server.accepts_requests:
             raise FaultNotApplicable
@@ -129,17 +129,19 @@ class ProcessFaults:
         Sometimes request several transfers in quick succession, which can make two transfer targets campaign
         in the same term.
         """
-        server = self._pick_serving_server()
-        self._injector.request_transfer(
+        server = self._pick_server_accepting_requests()
+        self._injector.request_leadership_transfer(
             server, self._injector.random.choice([*self._injector.server_names, None])
         )
         for _ in range(self._injector.random.choice((0, 0, 3))):
             delay_ms = self._injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
             target = self._injector.random.choice(self._injector.server_names)
-            self._injector.call_later(delay_ms, partial(self._injector.request_transfer, server, target))
+            self._injector.call_later(
+                delay_ms, partial(self._injector.request_leadership_transfer, server, target)
+            )
 
     def inject_change_members(self) -> None:
-        server = self._pick_serving_server()
+        server = self._pick_server_accepting_requests()
         change = draw_membership_change(self._injector.random, self._injector.server_names)
         force = self._injector.random.random() < 0.2
         self._world.trace(f"{server.name} is asked for {change}{' by force' if force else ''}")
@@ -147,7 +149,7 @@ class ProcessFaults:
 
     def inject_compact(self) -> None:
         """Compact the key history, retaining the latest ``features.retained_changes`` revisions."""
-        server = self._pick_serving_server()
+        server = self._pick_server_accepting_requests()
         revision = server.machine.store.revision - self._plan.features.retained_changes
         if revision > 0:
             server.compact(revision, self._plan.request_timeout_ms)

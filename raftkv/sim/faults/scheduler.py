@@ -26,7 +26,7 @@ from raftkv.sim.faults.operators import MemberReplacer
 from raftkv.sim.faults.process_faults import ProcessFaults
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.workloads.clients import SimClients
+from raftkv.sim.workloads.clients import KeyValueWorkload
 from raftkv.sim.world.plan import ScheduledFault
 
 
@@ -34,12 +34,12 @@ class FaultScheduler:
     """The owner of a cluster's fault classes. Dispatches faults by name, and restarts exited processes."""
 
     def __init__(
-        self, context: ClusterContext, servers: Mapping[NodeId, SimServer], clients: SimClients
+        self, context: ClusterContext, servers: Mapping[NodeId, SimServer], clients: KeyValueWorkload
     ) -> None:
         self._world = context.world
         injector = self._injector = FaultInjector(context, servers)
         # Includes the faults that weren't applicable.
-        self.injected: tuple[ScheduledFault, ...] = ()
+        self.attempted_faults: tuple[ScheduledFault, ...] = ()
         self.member_replacer = MemberReplacer(context, servers)
         self.disk_replacements = DiskReplacementFaults(injector, self.member_replacer)
         self.disks = DiskFaults(injector, self.disk_replacements.count_lost_disks)
@@ -67,8 +67,8 @@ class FaultScheduler:
     def _inject_scheduled_fault(self, fault: ScheduledFault) -> None:
         if self._injector.is_stopped:
             return
-        self.injected += (fault,)
-        self._world.record_story_step("", f"fault {fault.number} {fault.kind}")
+        self.attempted_faults += (fault,)
+        self._world.record_story_event("", f"fault {fault.number} {fault.kind}")
         # Each fault has its own seed, so that omitting one doesn't change the random choices of the others.
         self._injector.random = Random(fault.seed)
         method_name = f"inject_{fault.kind}"

@@ -18,7 +18,7 @@ from random import Random
 from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, SimulationPlan, SnapshotPlan
-from raftkv.state_machine.commands.cost import MAX_WORK, RANGE_COST
+from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT, RANGE_COST
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
 # (kind of fault, faults per second) pairs.
@@ -28,29 +28,29 @@ CLUSTER_SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 
 # Kinds of faults in addition to ``plan.FAULTS``.
 GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
-DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
+DISK_REPLACEMENT_FAULTS = ("lost_disk", "restore_old_disk")
 LOG_TAIL_FAULTS = ("shortened_segment", "missing_segment", "zeros_after_stop")
 BOOTSTRAP_FAULT = "fail_initial_member"
-MEMBER_CHANGE = "change_members"
-CORRUPT_SNAPSHOT = "send_damaged_snapshot"
-MINORITY_READS = "minority_reads"
-DISK_SHORTAGES = ("tight_disk", "disk_full", "slow_disk")
+MEMBER_CHANGE_FAULT = "change_members"
+CORRUPT_SNAPSHOT_FAULT = "send_damaged_snapshot"
+MINORITY_READS_FAULT = "minority_reads"
+DISK_SHORTAGE_FAULTS = ("tight_disk", "disk_full", "slow_disk")
 
 # A run may end with a trial, which tests one of these faults in isolation (``trials.py``).
-TRIALS = (*GRAY_FAULTS, "disk_full")
+GRAY_FAILURE_TRIALS = (*GRAY_FAULTS, "disk_full")
 
 # The trial at the end of low-memory runs.
-SLOW_MEMBER = "slow_member"
+SLOW_MEMBER_TRIAL = "slow_member"
 
 # This much memory limits the log to 20 kB.
 LOW_MEMORY_BYTES = 480_000
 
 # Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change.
-WORK_LIMITS = (
-    (MAX_WORK,),  # allows every command
+WORK_LIMIT_CHOICES = (
+    (DEFAULT_WORK_LIMIT,),  # allows every command
     (50, RANGE_COST + 60),  # allows few or no range operations
     (RANGE_COST + 30, RANGE_COST + 80, 2 * RANGE_COST + 100),  # allows one range operation
-    (RANGE_COST + 60, MAX_WORK),  # mixes a low limit with the maximum
+    (RANGE_COST + 60, DEFAULT_WORK_LIMIT),  # mixes a low limit with the maximum
 )
 
 # Minimum disk timeout, as a multiple of the mean fsync time. With a shorter timeout, healthy disks would
@@ -127,7 +127,9 @@ def draw_base_plan(random: Random) -> SimulationPlan:
         fsync_ms=pick((0.2, 1.0, 5.0, 20.0)),
         segment_bytes=pick((1024, 4096, 16384, 1 << 20)),
         clock_drift=pick((0.0, 0.01, 0.1)),
-        fault_rates=_draw_figure_8_faults(random, timing) if is_figure_8 else _draw_faults(random, timing),
+        fault_rates=_draw_figure_8_fault_rates(random, timing)
+        if is_figure_8
+        else _draw_mixed_fault_rates(random, timing),
         outage_ms=uniform(0.2, 2) * timing.election_timeout_max_ms,
         duration_ms=(uniform(15, 45) if is_figure_8 else uniform(5, 18)) * timing.election_timeout_max_ms,
         client_count=random.randint(1, 6),
@@ -185,13 +187,13 @@ def _draw_fault_rate(random: Random, timing: RaftTiming, min_faults: float, max_
     return random.uniform(min_faults, max_faults) / timing.election_timeout_max_ms * 1000
 
 
-def _draw_figure_8_faults(random: Random, timing: RaftTiming) -> _FaultRates:
+def _draw_figure_8_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
     per_second = _draw_fault_rate(random, timing, 0.3, 1)
     other_kind = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
     return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other_kind, per_second / 4)
 
 
-def _draw_faults(random: Random, timing: RaftTiming) -> _FaultRates:
+def _draw_mixed_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
     """Draw a random subset of the faults, and a rate for each.
 
     The total rate is at most a few faults per election timeout, because with more, the cluster would never
@@ -217,7 +219,7 @@ def maybe_add_spare_servers(plan: SimulationPlan, random: Random) -> SimulationP
     """
     if random.random() >= 0.3:
         return plan
-    membership_changes = MEMBER_CHANGE, _draw_fault_rate(random, plan.timing, 0.3, 3)
+    membership_changes = MEMBER_CHANGE_FAULT, _draw_fault_rate(random, plan.timing, 0.3, 3)
     return replace(
         plan,
         spare_count=random.randint(1, 3),
@@ -254,7 +256,10 @@ def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> Simulation
         return plan
     return replace(
         plan,
-        fault_rates=(*plan.fault_rates, (MINORITY_READS, _draw_fault_rate(random, plan.timing, 0.2, 0.6))),
+        fault_rates=(
+            *plan.fault_rates,
+            (MINORITY_READS_FAULT, _draw_fault_rate(random, plan.timing, 0.2, 0.6)),
+        ),
     )
 
 
@@ -263,7 +268,7 @@ def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> Simulat
     if plan.spare_count or plan.size < 3 or random.random() >= 0.4:
         return plan
     per_second = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
-    lost_disk, old_copy = DISK_REPLACEMENTS
+    lost_disk, old_copy = DISK_REPLACEMENT_FAULTS
 
     # Old copies are drawn more often, because the preconditions for restoring one are rarely met.
     kinds = random.choice(((lost_disk, old_copy), (lost_disk,), (old_copy,), (old_copy,)))
@@ -294,7 +299,7 @@ def maybe_add_disk_shortages(plan: SimulationPlan, random: Random) -> Simulation
     if random.random() >= 0.1:
         return plan
     rates = dict(plan.fault_rates)
-    for kind in DISK_SHORTAGES:
+    for kind in DISK_SHORTAGE_FAULTS:
         rates[kind] = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
     return replace(plan, fault_rates=tuple(rates.items()), max_value_bytes=2000)
 
@@ -306,7 +311,7 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
     """
     if plan.spare_count or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
         return plan
-    faults = ((CORRUPT_SNAPSHOT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
+    faults = ((CORRUPT_SNAPSHOT_FAULT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
     # The leader retains no extra entries for slow followers, so they need the snapshot.
     return replace(plan, fault_rates=faults, snapshots=replace(plan.snapshots, retained_entries=0))
 
@@ -340,7 +345,7 @@ def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationP
         replica_limits=replace(plan.replica_limits, slowest_link_bytes_per_ms=slowest_bytes_per_ms),
         timing=replace(timing, disk_timeout_ms=disk_timeout_ms),
         fault_rates=(*plan.fault_rates, *((kind, per_second) for kind in kinds)),
-        gray_failure=random.choice(TRIALS),
+        gray_failure=random.choice(GRAY_FAILURE_TRIALS),
     )
 
 
@@ -365,7 +370,7 @@ def maybe_add_kv_features(plan: SimulationPlan, random: Random) -> SimulationPla
         ),
         retained_changes=random.choice((3, 20, 1000)),
         watch_interval_ms=random.choice((10.0, 100.0, timeout_ms)),
-        work_limits=random.choice(WORK_LIMITS),
+        work_limits=random.choice(WORK_LIMIT_CHOICES),
     )
     # Request compactions explicitly, because most runs make too few changes to trigger an automatic one.
     compactions = "compact", _draw_fault_rate(random, plan.timing, 0.3, 3)
@@ -387,7 +392,7 @@ def maybe_add_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan
         memory_bytes=LOW_MEMORY_BYTES,
         max_value_bytes=2000,
         fault_rates=faults,
-        gray_failure=SLOW_MEMBER,
+        gray_failure=SLOW_MEMBER_TRIAL,
     )
 
 

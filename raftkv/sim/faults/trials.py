@@ -15,10 +15,10 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, InvariantViolation
 from raftkv.server.memory import MemoryBudget
 from raftkv.sim.checks.safety_checks import SafetyChecker
-from raftkv.sim.faults.disk_faults import FULL_DISK_FREE_BYTES
-from raftkv.sim.faults.swarm import SLOW_MEMBER, min_bandwidth_bytes_per_ms
+from raftkv.sim.faults.disk_faults import FULL_DISK_FREE_BYTES_CHOICES
+from raftkv.sim.faults.swarm import SLOW_MEMBER_TRIAL, min_bandwidth_bytes_per_ms
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.workloads.clients import ClientRequest, SimClients
+from raftkv.sim.workloads.clients import ClientRequest, KeyValueWorkload
 from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
@@ -33,7 +33,7 @@ LOW_BANDWIDTH_ELECTION_TIMEOUTS = 10
 # Size of a large value, as a multiple of ``max_urgent_bytes``: the limit for entries on the *urgent*
 # connection, which also carries heartbeats. Larger messages use a separate *bulk* connection.
 LARGE_VALUE_FACTOR = 10
-POLL_MS = 5.0
+POLL_INTERVAL_MS = 5.0
 _MAX_PENDING_REQUESTS_PER_SERVER = 3
 
 # The number of the simulated client that sends the trials' requests.
@@ -66,7 +66,7 @@ class ClusterUnderTest(Protocol):
     plan: SimulationPlan
     network: SimNetwork
     checks: SafetyChecker
-    clients: SimClients
+    clients: KeyValueWorkload
 
     @property
     def recovery_timeout_ms(self) -> float: ...
@@ -96,7 +96,7 @@ def run_gray_failure_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
         "hung_disk": _run_hung_disk_trial,
         "limit_bandwidth": _run_low_bandwidth_trial,
         "disk_full": _run_full_disk_trial,
-        SLOW_MEMBER: _run_slow_member_trial,
+        SLOW_MEMBER_TRIAL: _run_slow_member_trial,
     }
     if sim.plan.gray_failure:
         _wait_until_healthy(sim, servers)
@@ -123,7 +123,7 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
         _CLIENT_NUMBER, leader, timeout_ms=timing.disk_timeout_ms, is_read=False
     )
     within_ms = timing.disk_timeout_ms + FAILOVER_ELECTION_TIMEOUTS * timing.election_timeout_max_ms
-    if _form_voter_majority(sim, working):
+    if _is_voter_majority(sim, working):
         sim.world.probes["leader with a hung disk replaced"] += 1
         sim.run_until(
             within_ms,
@@ -160,7 +160,7 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]
 
     _run_large_value_load(sim, servers, leader, bytes_per_ms)
     sim.run_until_converged(servers)
-    _overfill_urgent_connection(sim, leader)
+    _write_past_urgent_byte_limit(sim, leader)
     sim.run_until_converged(servers)
 
     if sim.checks.election_count != elections_before:
@@ -197,12 +197,12 @@ def _run_large_value_load(
                 requests.append(
                     sim.clients.send_random_request(_CLIENT_NUMBER, server, sim.recovery_timeout_ms)
                 )
-        world.run(world.now_ms + POLL_MS)
+        world.run(world.now_ms + POLL_INTERVAL_MS)
         if _has_duplicate_batches(leader):
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
 
 
-def _overfill_urgent_connection(sim: ClusterUnderTest, leader: SimServer) -> None:
+def _write_past_urgent_byte_limit(sim: ClusterUnderTest, leader: SimServer) -> None:
     """Write two values that together exceed ``max_urgent_bytes``.
 
     The second doesn't fit on the urgent connection. If it were sent on the bulk connection, it could overtake
@@ -225,7 +225,7 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     probability = random.choice((0.0, 0.5, 1.0))
     full_servers = [server for server in servers if server is leader or random.random() < probability]
     for server in full_servers:
-        server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES))
+        server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES_CHOICES))
     with_space = [server for server in servers if server not in full_servers]
     if any(server.name in sim.checks.membership.voters for server in with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
@@ -235,7 +235,7 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
             servers,
             error="the leader's disk is full, and no node with space replaced it",
         )
-    if _form_voter_majority(sim, with_space):
+    if _is_voter_majority(sim, with_space):
         space_checked_at_ms = sim.world.now_ms + _MAX_SPACE_CHECK_DELAY_MS
         sim.run_until(
             _MAX_SPACE_CHECK_DELAY_MS + sim.recovery_timeout_ms,
@@ -262,7 +262,7 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     random = sim.world.random
     leader = _find_leader(servers)
     slow_server = random.choice([server for server in servers if server is not leader] or [leader])
-    if slow_server is leader or not _form_voter_majority(
+    if slow_server is leader or not _is_voter_majority(
         sim, [server for server in servers if server is not slow_server]
     ):
         return
@@ -283,7 +283,7 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     sim.run_until_converged(servers)
     sim.run_until(
         sim.recovery_timeout_ms,
-        lambda: all(map(_has_log_capacity, servers)),
+        lambda: all(map(_knows_of_no_full_log, servers)),
         servers,
         error="a log stays full",
     )
@@ -310,7 +310,7 @@ def _measure_log_bytes(server: SimServer) -> int:
     return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), _NO_BYTE_LIMIT))
 
 
-def _has_log_capacity(server: SimServer) -> bool:
+def _knows_of_no_full_log(server: SimServer) -> bool:
     """Return whether ``server`` accepts the leader's entries, and knows of no member with a full log."""
     node = server.node
     return node is not None and not (
@@ -322,7 +322,7 @@ def _find_leader(servers: Sequence[SimServer]) -> SimServer:
     return next(server for server in servers if server.is_leader)
 
 
-def _form_voter_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
+def _is_voter_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
     voters = sim.checks.membership.voters
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 

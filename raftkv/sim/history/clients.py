@@ -30,7 +30,7 @@ import msgspec
 from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.client.http.transport import build_request_target
-from raftkv.client.requests import QueryParams, Request, parse_error
+from raftkv.client.requests import QueryParams, Request, parse_error_response
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import NotFound, RaftkvError
 from raftkv.sim.history.groups import HistoryClusterRegistry
@@ -44,14 +44,14 @@ from raftkv.sim.history.model import (
 from raftkv.sim.node.rest import read_http_stream, send_http_request
 from raftkv.sim.node.server import EPOCH_MS, SimServer
 
-_TIMEOUT_S = 2.0
+_REQUEST_TIMEOUT_S = 2.0
 _WATCH_DURATION_S = 0.2
 # Tolerance for times in runs without clock jumps.
 _ROUNDING_TOLERANCE_MS = 2.0
 
 # Tolerance for times in runs with clock jumps. Nodes can't tell a smaller backward jump from a delayed write.
 _JUMP_TOLERANCE_MS = 2_500.0
-_INTERNAL_ERROR = 500
+_HTTP_INTERNAL_ERROR = 500
 
 JsonObject = dict[str, Any]
 
@@ -93,15 +93,15 @@ class RelativeTime(NamedTuple):
 _AnyPointInTime = QueriedPointInTime | WallClockReading | RelativeTime
 
 
-class DiffPreview(NamedTuple):
+class DiffSummary(NamedTuple):
     """The start and end of a diff, and the keys or prefixes whose history the member lacks."""
 
     since: QueriedPointInTime
     until: QueriedPointInTime
-    unknown_keys: list[bytes]
+    keys_without_history: list[bytes]
 
 
-class HistoryClients:
+class CheckedHistoryClients:
     """Sends history requests, checks the responses, and counts the ``outcomes`` by error code."""
 
     def __init__(self, clusters: HistoryClusterRegistry) -> None:
@@ -120,11 +120,11 @@ class HistoryClients:
         request = Request(method, path, _build_query(query), headers, encoded_body)
         target = build_request_target(request)
         try:
-            response = await send_http_request(server, request, _TIMEOUT_S)
-            if response.status == _INTERNAL_ERROR:
+            response = await send_http_request(server, request, _REQUEST_TIMEOUT_S)
+            if response.status == _HTTP_INTERNAL_ERROR:
                 raise InvariantViolation(f"{server.name} fails at {method} {target}: {response.body!r}")
             if response.status >= 400:
-                raise parse_error(response)
+                raise parse_error_response(response)
         except RaftkvError as error:
             self.outcomes[error.code] += 1
             self._world.trace(f"{server.name} {method} {target}: {error.code}: {error.detail}")
@@ -147,18 +147,18 @@ class HistoryClients:
         return pages
 
     def _resolve_point_in_time(
-        self, when: _AnyPointInTime, text: str, requested_at_ms: float, responded_ms: float
+        self, when: _AnyPointInTime, text: str, requested_at_ms: float, responded_at_ms: float
     ) -> QueriedPointInTime:
         """Convert ``when`` to the model's point in time, which later requests can refer to as ``text``."""
         if isinstance(when, QueriedPointInTime):
             return when
-        earliest_at_ms, latest_at_ms = self._compute_time_bounds(when, requested_at_ms, responded_ms)
+        earliest_at_ms, latest_at_ms = self._compute_time_bounds(when, requested_at_ms, responded_at_ms)
         tolerance_ms = _JUMP_TOLERANCE_MS if self._clusters.clock_jumps else _ROUNDING_TOLERANCE_MS
-        return self._model.point_in_time_range(
+        return self._model.make_point_between(
             text,
             min(earliest_at_ms, requested_at_ms) - tolerance_ms,
             latest_at_ms + tolerance_ms,
-            responded_ms,
+            responded_at_ms,
         )
 
     def _compute_time_bounds(
@@ -184,7 +184,7 @@ class HistoryClients:
         # - A backward jump may have gone undetected, because there was no leader.
         jump_cutoff_ms = earliest_at_ms - _JUMP_TOLERANCE_MS
         is_single_group = len(self._clusters.all_groups) == 1
-        is_timeline_reliable = is_single_group and self._clusters.jumps_hidden_until_ms < jump_cutoff_ms
+        is_timeline_reliable = is_single_group and self._clusters.jumps_undetected_until_ms < jump_cutoff_ms
         clocks_agree = len({server.clock_skew_ms for server in self._clusters.member_servers()}) == 1
         is_after_last_jump = jumps[-1].at_ms < jump_cutoff_ms
         if is_timeline_reliable and clocks_agree and is_after_last_jump:
@@ -199,7 +199,7 @@ class HistoryClients:
         candidates_ms = [when.wall_ms - EPOCH_MS - skew_ms for skew_ms in skews_ms]
         return min(candidates_ms), max(candidates_ms)
 
-    def _list_known_keys(self, keys: KeySelector) -> list[bytes]:
+    def _list_keys_to_check(self, keys: KeySelector) -> list[bytes]:
         return (
             [keys.key_or_prefix]
             if keys.kind == "key"
@@ -230,7 +230,7 @@ class HistoryClients:
                 list_revision = pages[0]["revision"]
 
         point = self._resolve_point_in_time(when, at_text, requested_at_ms, self._world.now_ms)
-        for key in (*self._list_known_keys(keys), *observed):
+        for key in (*self._list_keys_to_check(keys), *observed):
             self._model.check_observed_version(server.name, point, key, observed.get(key), requested_at_ms)
             if list_revision and self._find_version_at_revision(key, list_revision) != observed.get(key):
                 raise InvariantViolation(
@@ -244,7 +244,9 @@ class HistoryClients:
         ]
         return versions[-1].as_observed
 
-    async def preview_diff(self, server: SimServer, keys: KeySelector, when: _AnyPointInTime) -> DiffPreview:
+    async def fetch_and_check_diff(
+        self, server: SimServer, keys: KeySelector, when: _AnyPointInTime
+    ) -> DiffSummary:
         """Request a diff from ``when`` to now, and check it."""
         requested_at_ms = self._world.now_ms
         pages = await self._fetch_all_pages(
@@ -265,14 +267,14 @@ class HistoryClients:
         pages: Sequence[JsonObject],
         since: QueriedPointInTime,
         requested_at_ms: float,
-    ) -> DiffPreview:
+    ) -> DiffSummary:
         """Check each key's reported change, or the absence of a change, against the model."""
         model = self._model
         member = server.name
-        until = model.point_during_request(pages[0]["to_moment"], requested_at_ms, self._world.now_ms)
+        until = model.make_point_during_request(pages[0]["to_moment"], requested_at_ms, self._world.now_ms)
         changes = {change["key"].encode(): change for page in pages for change in page["changes"]}
         keys_without_history = [key for key, change in changes.items() if change["change"] == "unknown"]
-        for key in dict.fromkeys((*self._list_known_keys(keys), *changes)):
+        for key in dict.fromkeys((*self._list_keys_to_check(keys), *changes)):
             # For evictable keys, one key without history also stands for all keys that sort after it.
             if key in keys_without_history or (
                 keys.is_evictable and keys_without_history and min(keys_without_history) <= key
@@ -286,7 +288,7 @@ class HistoryClients:
             else:
                 model.check_unchanged(member, (since, until), key)
         self._world.probes["diff with unknown keys" if keys_without_history else "diff complete"] += 1
-        return DiffPreview(since, until, keys_without_history)
+        return DiffSummary(since, until, keys_without_history)
 
     async def compare_member_diffs(
         self, servers: Sequence[SimServer], keys: KeySelector, reading: WallClockReading
@@ -307,7 +309,7 @@ class HistoryClients:
                 raise result
             pages = result
             responses.append((server, pages, self._resolve_diff_start(reading, pages[0], requested_at_ms)))
-        was_idle = self._clusters.last_applied_ms < requested_at_ms
+        was_idle = self._clusters.last_applied_at_ms < requested_at_ms
         if was_idle and len(responses) > 1:
             self._world.probes["members compared"] += 1
         for server, pages, since in responses:
@@ -356,7 +358,7 @@ class HistoryClients:
         }
         # A page has a ``since`` time if older history was discarded.
         is_complete = not any(page["since"] for page in pages)
-        known_keys = self._list_known_keys(keys) if is_complete else []
+        known_keys = self._list_keys_to_check(keys) if is_complete else []
         for key in (*listed, *known_keys):
             self._model.check_listed_deletion(server.name, key, listed.get(key), requested_at_ms)
         if listed:
@@ -370,7 +372,7 @@ class HistoryClients:
         self._world.trace(f"{server.name} GET {build_request_target(request)}")
         response = await read_http_stream(server, request, _WATCH_DURATION_S)
         if response.status >= 400:
-            raise parse_error(response)
+            raise parse_error_response(response)
         events = [
             ObservedWatchEvent(
                 event["revision"],
@@ -389,7 +391,7 @@ class HistoryClients:
     # -- changes ---------------------------------------------------------------------------------------------
 
     async def roll_back(
-        self, server: SimServer, keys: KeySelector, to: DiffPreview | QueriedPointInTime | WallClockReading
+        self, server: SimServer, keys: KeySelector, to: DiffSummary | QueriedPointInTime | WallClockReading
     ) -> list[bytes]:
         """Roll keys back, check the result, and return the keys that were skipped.
 
@@ -398,17 +400,17 @@ class HistoryClients:
         """
         requested_at_ms = self._world.now_ms
         model = self._model
-        if isinstance(to, DiffPreview):
+        if isinstance(to, DiffSummary):
             target = to.since
             unchanged_since = to.until
             query = {"unchanged_since": to.until.text}
         else:
             target = self._resolve_point_in_time(
-                to, _format_point_in_time(to), requested_at_ms, responded_ms=inf
+                to, _format_point_in_time(to), requested_at_ms, responded_at_ms=inf
             )
             # Without a preview, keys are skipped if they change after the request. That point in time isn't a
             # parameter of the request, so it needs no text.
-            unchanged_since = model.point_during_request(text="", requested_ms=requested_at_ms)
+            unchanged_since = model.make_point_during_request(text="", requested_at_ms=requested_at_ms)
             query = {}
         rollback = PendingRollback(keys.covers, target, unchanged_since, requested_at_ms)
         model.pending_rollbacks.append(rollback)

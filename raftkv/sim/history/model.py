@@ -61,17 +61,17 @@ class ModelVersion:
     is_restored: bool = False
 
     # When a node proposed the batch of commands that created the version.
-    proposed_ms: float = -inf
+    proposed_at_ms: float = -inf
 
     # When the version was first applied by any node.
-    applied_ms: float = -inf
+    applied_at_ms: float = -inf
     # Each cluster numbers its own revisions. This is the revision's position among those of all clusters.
     global_order: int = 0
     # The version that replaced this one, if any.
     successor: ModelVersion | None = None
 
     # When a purge of the version was acknowledged, or ``inf`` if it wasn't purged.
-    purged_ms: float = inf
+    purged_at_ms: float = inf
 
     # The version's timestamp according to the first member that reported it.
     reported_time: str | None = None
@@ -81,9 +81,9 @@ class ModelVersion:
         return None if self.value is None else ObservedVersion(self.revision, self.value)
 
     @property
-    def replaced_ms(self) -> float:
+    def replaced_at_ms(self) -> float:
         """The time at which the next version replaced this one, or ``inf`` for the current version."""
-        return inf if self.successor is None else self.successor.applied_ms
+        return inf if self.successor is None else self.successor.applied_at_ms
 
 
 @dataclass(slots=True, eq=False)
@@ -116,7 +116,7 @@ class PendingRollback:
     covers: Callable[[bytes], bool]
     target: QueriedPointInTime
     unchanged_since: QueriedPointInTime
-    started_ms: float
+    requested_at_ms: float
 
 
 class HistoryModel:
@@ -152,7 +152,7 @@ class HistoryModel:
         if self._last_cluster_revision != (cluster_id, version.revision):
             self._last_global_order += 1
         self._last_cluster_revision = cluster_id, version.revision
-        version.applied_ms = self._world.now_ms
+        version.applied_at_ms = self._world.now_ms
         version.global_order = self._last_global_order
         previous.successor = version
         self.versions_by_key[key].append(version)
@@ -160,8 +160,8 @@ class HistoryModel:
     def record_purge(self, key: bytes, requested_at_ms: float) -> None:
         """Record that a purge of ``key``, sent at ``requested_at_ms``, was acknowledged."""
         for version in self.get_or_create_versions(key):
-            if version.replaced_ms < requested_at_ms and version.value is not None:
-                version.purged_ms = min(version.purged_ms, self._world.now_ms)
+            if version.replaced_at_ms < requested_at_ms and version.value is not None:
+                version.purged_at_ms = min(version.purged_at_ms, self._world.now_ms)
 
     def get_or_create_versions(self, key: bytes) -> list[ModelVersion]:
         """Return the versions of ``key``, oldest first. For a new key, create the placeholder."""
@@ -169,17 +169,19 @@ class HistoryModel:
 
     # -- points in time --------------------------------------------------------------------------------------
 
-    def point_during_request(
-        self, text: str, requested_ms: float, responded_ms: float = inf
+    def make_point_during_request(
+        self, text: str, requested_at_ms: float, responded_at_ms: float = inf
     ) -> QueriedPointInTime:
         """Return the point in time for "now", which is any instant between the request and its response."""
         return QueriedPointInTime(
             text,
-            lambda version: version.applied_ms <= responded_ms and version.replaced_ms >= requested_ms,
-            requested_ms,
+            lambda version: (
+                version.applied_at_ms <= responded_at_ms and version.replaced_at_ms >= requested_at_ms
+            ),
+            requested_at_ms,
         )
 
-    def point_at_revision(self, version: ModelVersion) -> QueriedPointInTime:
+    def make_point_at_revision(self, version: ModelVersion) -> QueriedPointInTime:
         """Return the point in time that the revision of ``version`` identifies."""
 
         def was_current(candidate: ModelVersion) -> bool:
@@ -189,9 +191,9 @@ class HistoryModel:
             )
             return was_written and not was_replaced
 
-        return QueriedPointInTime(str(version.revision), was_current, version.applied_ms)
+        return QueriedPointInTime(str(version.revision), was_current, version.applied_at_ms)
 
-    def point_in_time_range(
+    def make_point_between(
         self, text: str, earliest_at_ms: float, latest_at_ms: float, responded_at_ms: float = inf
     ) -> QueriedPointInTime:
         """Return the point in time for a wall-clock time or an age, which lies within the given bounds.
@@ -202,9 +204,9 @@ class HistoryModel:
 
         def may_be_current(version: ModelVersion) -> bool:
             return (
-                version.proposed_ms <= latest_at_ms
-                and version.applied_ms <= responded_at_ms
-                and version.replaced_ms >= earliest_at_ms
+                version.proposed_at_ms <= latest_at_ms
+                and version.applied_at_ms <= responded_at_ms
+                and version.replaced_at_ms >= earliest_at_ms
             )
 
         return QueriedPointInTime(text, may_be_current, earliest_at_ms)
@@ -248,7 +250,7 @@ class HistoryModel:
     def check_unchanged(self, member: str, points: Sequence[QueriedPointInTime], key: bytes) -> None:
         """Check that ``key``, which a diff omits, may have had the same value at both ``points``."""
         before, after = (self._find_possible_versions(point, key) for point in points)
-        if _collect_values(before).isdisjoint(_collect_values(after)):
+        if _distinct_values(before).isdisjoint(_distinct_values(after)):
             candidates = [[version.as_observed for version in versions] for versions in (before, after)]
             raise InvariantViolation(
                 f"history: {member} finds no change of {key!r} since {points[0].text}: {candidates}"
@@ -272,7 +274,7 @@ class HistoryModel:
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
-        current_since_request = [version for version in versions if version.replaced_ms >= requested_at_ms]
+        current_since_request = [version for version in versions if version.replaced_at_ms >= requested_at_ms]
         if matched and matched[0].value is not None:
             starts_with_current = matched[0] in current_since_request
         else:
@@ -282,7 +284,7 @@ class HistoryModel:
         required_versions = [
             version
             for version in versions
-            if complete_after_ms < version.proposed_ms and version.applied_ms < requested_at_ms
+            if complete_after_ms < version.proposed_at_ms and version.applied_at_ms < requested_at_ms
         ]
         is_complete = all(version in matched for version in required_versions)
         if not (starts_with_current and is_valid_sequence and is_complete):
@@ -349,7 +351,7 @@ class HistoryModel:
         ``revision`` is the listed revision of the deletion, or None if a complete list omits the key.
         """
         versions = self.get_or_create_versions(key)
-        current_since_request = [version for version in versions if version.replaced_ms >= requested_at_ms]
+        current_since_request = [version for version in versions if version.replaced_at_ms >= requested_at_ms]
         placeholder = versions[0]
         valid_revisions: list[int | None] = []
         for version in current_since_request:
@@ -367,7 +369,7 @@ class HistoryModel:
         A value that was written again is exempt.
         """
         for key, versions in self.versions_by_key.items():
-            unpurged_values = _collect_values(version for version in versions if version.purged_ms == inf)
+            unpurged_values = _distinct_values(version for version in versions if version.purged_at_ms == inf)
             for version in versions:
                 if (
                     version.value is not None
@@ -390,11 +392,11 @@ class HistoryModel:
             unpurged_targets = [
                 version
                 for version in self._find_possible_versions(rollback.target, key)
-                if version.purged_ms >= rollback.started_ms
+                if version.purged_at_ms >= rollback.requested_at_ms
             ]
             previewed_versions = self._find_possible_versions(rollback.unchanged_since, key)
-            is_unchanged = previous.value in _collect_values(previewed_versions)
-            if rollback.covers(key) and new.value in _collect_values(unpurged_targets) and is_unchanged:
+            is_unchanged = previous.value in _distinct_values(previewed_versions)
+            if rollback.covers(key) and new.value in _distinct_values(unpurged_targets) and is_unchanged:
                 return
         raise InvariantViolation(
             f"history: a rollback wrongly changes {key!r} from {previous.as_observed} to {new.as_observed}"
@@ -411,10 +413,12 @@ class HistoryModel:
         for key, versions in self.versions_by_key.items():
             if rollback.covers(key) and key not in skipped:
                 since_preview = [
-                    version for version in versions if version.replaced_ms >= rollback.unchanged_since.at_ms
+                    version
+                    for version in versions
+                    if version.replaced_at_ms >= rollback.unchanged_since.at_ms
                 ]
                 targets = self._find_possible_versions(rollback.target, key)
-                if _collect_values(targets).isdisjoint(_collect_values(since_preview)):
+                if _distinct_values(targets).isdisjoint(_distinct_values(since_preview)):
                     raise InvariantViolation(
                         f"history: {member} reports a rollback to {rollback.target.text}, but {key!r} is "
                         f"{versions[-1].as_observed}, not {[target.as_observed for target in targets]}"
@@ -426,7 +430,7 @@ def _may_be_listed_adjacently(old: ModelVersion, new: ModelVersion) -> bool:
     return old.successor is new or (old.value is None and old.global_order < new.global_order)
 
 
-def _collect_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:
+def _distinct_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:
     return {version.value for version in versions}
 
 
@@ -434,7 +438,7 @@ def _check_not_purged(
     member: str, key: bytes, versions: Sequence[ModelVersion], requested_at_ms: float
 ) -> None:
     """Fail if all ``versions`` that a response may refer to were purged before the request was sent."""
-    if all(version.purged_ms < requested_at_ms for version in versions):
+    if all(version.purged_at_ms < requested_at_ms for version in versions):
         raise InvariantViolation(
             f"history: {member} serves {versions[0].as_observed} of {key!r}, which was purged"
         )

@@ -14,21 +14,21 @@ from math import inf
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME, ShardAdmin
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import HistoryClients
+from raftkv.sim.history.clients import CheckedHistoryClients
 from raftkv.sim.history.groups import HistoryClusterRegistry
 from raftkv.sim.history.workload import SETTING_KEYS, HistoryWorkload
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from raftkv.state_machine.store.ring import shard_of_key
 
 SECOND_GROUP = "g2"
-_RETRY_S = 0.5
+_RETRY_DELAY_S = 0.5
 
 
 class OperatorWorkload:
     """Runs the planned operations sequentially, and finishes them even after the faults have ended."""
 
     def __init__(
-        self, clusters: HistoryClusterRegistry, clients: HistoryClients, workload: HistoryWorkload
+        self, clusters: HistoryClusterRegistry, clients: CheckedHistoryClients, workload: HistoryWorkload
     ) -> None:
         self._clusters = clusters
         self._clients = clients
@@ -39,7 +39,7 @@ class OperatorWorkload:
         self._random = clusters.world.random
 
         # When an operation last discarded history deliberately, or ``-inf`` if none has.
-        self.history_start_ms = -inf
+        self.history_discarded_at_ms = -inf
 
     async def run(self) -> None:
         plan = self._plan
@@ -47,9 +47,9 @@ class OperatorWorkload:
         if plan.replaces_member:
             steps.append(self.replace_member)
         if plan.adds_second_group:
-            steps += [self.add_second_group, self.move_setting_shards]
+            steps += [self.add_second_group, self.move_some_shards_to_second_group]
         if plan.removes_second_group:
-            steps += [self.remove_second_group, self.add_second_group, self.move_setting_shards]
+            steps += [self.remove_second_group, self.add_second_group, self.move_some_shards_to_second_group]
         if plan.restores_group:
             # A restored cluster has no spare server, so a member is replaced before the restore.
             earliest_position = 1 if plan.replaces_member else 0
@@ -75,7 +75,7 @@ class OperatorWorkload:
         """
         while not is_done():
             self._live_groups[HOME_GROUP_NAME].send_admin_request(description, call)
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
     def _is_in_shard_table(self, name: str) -> bool:
         table = self._live_groups[HOME_GROUP_NAME].shard_table
@@ -92,7 +92,7 @@ class OperatorWorkload:
             workload.submit_write_to_group(group, Put(key, workload.next_unique_value()))
             await asyncio.sleep(0.2)
         # Both sides must know that the group has joined. Its keys must be deleted before it can.
-        while not (group.is_store_member and self._is_in_shard_table(SECOND_GROUP)):
+        while not (group.is_in_sharded_store and self._is_in_shard_table(SECOND_GROUP)):
             if any(group.machine.store.get_row(key) for key in SETTING_KEYS):
                 deletes = [Delete(key) for key in SETTING_KEYS]
                 workload.submit_write_to_group(group, Txn(compares=[], then=deletes, otherwise=[]))
@@ -100,17 +100,17 @@ class OperatorWorkload:
                 self._live_groups[HOME_GROUP_NAME].send_admin_request(
                     "add g2", lambda admin, deadline: admin.add_group(SECOND_GROUP, group.urls, deadline)
                 )
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
         self._world.probes["cluster with a past joined"] += 1
 
-    async def move_setting_shards(self) -> None:
+    async def move_some_shards_to_second_group(self) -> None:
         """Move the shards of three random settings (the workload's long-lived keys) to the second group."""
         for key in self._random.sample(SETTING_KEYS, 3):
-            await self.move_shard(shard_of_key(key))
+            await self.move_shard_to_second_group(shard_of_key(key))
 
-    async def move_shard(self, shard: int) -> None:
+    async def move_shard_to_second_group(self, shard: int) -> None:
         await self._request_until_done(
-            lambda: self._live_groups[SECOND_GROUP].serving_flags[shard],
+            lambda: self._live_groups[SECOND_GROUP].served_shard_flags[shard],
             f"move {shard}",
             lambda admin, deadline: admin.move_shard(shard, SECOND_GROUP, deadline),
         )
@@ -119,12 +119,12 @@ class OperatorWorkload:
         await self._request_until_done(
             lambda: (
                 not self._is_in_shard_table(SECOND_GROUP)
-                and not self._live_groups[SECOND_GROUP].is_store_member
+                and not self._live_groups[SECOND_GROUP].is_in_sharded_store
             ),
             "remove g2",
             lambda admin, deadline: admin.remove_group(SECOND_GROUP, deadline),
         )
-        self.history_start_ms = self._world.now_ms
+        self.history_discarded_at_ms = self._world.now_ms
         self._world.probes["group with history removed"] += 1
 
     async def restore_group(self) -> None:
@@ -136,7 +136,7 @@ class OperatorWorkload:
         old_group = self._live_groups[name]
         backup = old_group.take_backup()
         await self._sleep_randomly(max_fraction=0.15)
-        self._world.record_story_step("", f"{name} is restored")
+        self._world.record_story_event("", f"{name} is restored")
         clusters.destroy_group(old_group)
         new_group = self._live_groups[name] = clusters.add_group(name, backup)
         new_group.start()
@@ -148,13 +148,13 @@ class OperatorWorkload:
                 if group_name != HOME_GROUP_NAME and self._is_in_shard_table(group_name)
             }
             await self._request_until_done(
-                lambda: new_group.is_store_member,
+                lambda: new_group.is_in_sharded_store,
                 "confirm",
                 lambda admin, deadline: admin.confirm_restore(deadline, replace=True, addresses=urls),
             )
         while not all(server.is_open_to_clients for server in new_group.servers.values()):  # noqa: ASYNC110
-            await asyncio.sleep(_RETRY_S)
-        self.history_start_ms = self._world.now_ms
+            await asyncio.sleep(_RETRY_DELAY_S)
+        self.history_discarded_at_ms = self._world.now_ms
         self._world.probes["group with history restored"] += 1
 
     async def replace_member(self) -> None:
@@ -172,9 +172,9 @@ class OperatorWorkload:
                     await self._clients.send_request(
                         self._random.choice(voters), "POST /v1/cluster/members", query={}, body=change
                     )
-            await asyncio.sleep(_RETRY_S / 10)
+            await asyncio.sleep(_RETRY_DELAY_S / 10)
         replaced.kill()
         replaced.archive.delete()
         if force:
-            self.history_start_ms = self._world.now_ms
+            self.history_discarded_at_ms = self._world.now_ms
         self._world.probes["member with history replaced"] += 1

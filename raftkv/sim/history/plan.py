@@ -20,7 +20,7 @@ SETTINGS_ARCHIVE_BYTES = 192 << 10
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
 TRANSIENT_FAULTS = ("short_of_space", "block_archive", "slow_archive")
 # Faults that other simulations use too.
-_OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
+_GENERAL_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,9 @@ def draw_plan(random: Random) -> HistoryPlan:
             ((0, 64 << 10, 96 << 10, LARGE_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), 1_500, chance(0.3)),
         )
     )
-    kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)] + [kind for kind in _OTHER_FAULTS if chance(0.2)]
+    kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)] + [
+        kind for kind in _GENERAL_FAULTS if chance(0.2)
+    ]
     adds_second_group = chance(0.3)
     return HistoryPlan(
         duration_ms=duration_ms,

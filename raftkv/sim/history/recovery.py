@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.groups import HistoryClusterRegistry, HistorySimGroup
 from raftkv.sim.history.workload import SETTINGS, HistoryWorkload
-from raftkv.sim.node.archive import ArchiveContents
+from raftkv.sim.node.archive import ArchiveContentsSummary
 from raftkv.sim.node.health import find_health_problems
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import LivenessViolation
@@ -43,7 +43,7 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
         deadline_ms = clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
         changes_may_expire = clusters.plan.archive_retention_ms < deadline_ms
         checker = _RecoveryChecker(
-            group, members, workload.purged_keys, changes_may_expire=changes_may_expire
+            group, members, workload.possibly_purged_keys, changes_may_expire=changes_may_expire
         )
         for remaining_s in reversed(range(_RECOVERY_TIMEOUT_S)):
             if (problem := next(checker.scrub_and_find_problems(), None)) is None:
@@ -70,7 +70,7 @@ class _RecoveryChecker:
     ) -> None:
         self._group = group
         self._members = members
-        self._purged_keys = possibly_purged_keys
+        self._possibly_purged_keys = possibly_purged_keys
         self._changes_may_expire = changes_may_expire
         self._servers_to_scrub = [server for server in members if server.archive.was_corrupted]
 
@@ -79,7 +79,7 @@ class _RecoveryChecker:
 
         Use only the first problem, because later checks assume that the earlier ones passed.
         """
-        archives: dict[SimServer, ArchiveContents] = {}
+        archives: dict[SimServer, ArchiveContentsSummary] = {}
         for server in self._members:
             if server.node is None or server.name not in self._group.checks.membership.voters:
                 yield f"{server.name} isn't a running voter"
@@ -97,17 +97,17 @@ class _RecoveryChecker:
                     archives[server] = contents
         for server in self._members:
             is_too_small = server in archives and self._is_archive_too_small(server, archives[server])
-            yield from self._find_unexpected_warnings(server, archives, is_too_small=is_too_small)
+            yield from self._describe_health_problems(server, archives, is_too_small=is_too_small)
             if server in archives and not is_too_small and not self._changes_may_expire:
-                yield from self._find_unfetched_changes(server, archives)
-                yield from self._find_unreported_loss(server, archives)
+                yield from self._describe_unfetched_changes(server, archives)
+                yield from self._describe_unreported_loss(server, archives)
 
     @property
     def _history_base_revision(self) -> int:
         """The revision after which the group's history begins."""
         return self._group.machine.timeline.start_after_revision
 
-    def _find_missing_changes(self, contents: ArchiveContents) -> set[_ChangeId]:
+    def _find_missing_changes(self, contents: ArchiveContentsSummary) -> set[_ChangeId]:
         """Return every change that an archive lacks, including the changes of purged keys."""
         return {
             (revision, key)
@@ -115,7 +115,7 @@ class _RecoveryChecker:
             if revision > self._history_base_revision
         }
 
-    def _is_archive_too_small(self, server: SimServer, contents: ArchiveContents) -> bool:
+    def _is_archive_too_small(self, server: SimServer, contents: ArchiveContentsSummary) -> bool:
         """Return whether the missing changes wouldn't fit in ``--archive-bytes``.
 
         Always False if changes expire, because expiry frees space.
@@ -130,10 +130,10 @@ class _RecoveryChecker:
         return not self._changes_may_expire and required_bytes > _MAX_FILL_RATIO * limit_bytes
 
     def _exclude_purged(self, changes: set[_ChangeId]) -> set[_ChangeId]:
-        return {(revision, key) for revision, key in changes if key not in self._purged_keys}
+        return {(revision, key) for revision, key in changes if key not in self._possibly_purged_keys}
 
-    def _find_unfetched_changes(
-        self, server: SimServer, archives: dict[SimServer, ArchiveContents]
+    def _describe_unfetched_changes(
+        self, server: SimServer, archives: dict[SimServer, ArchiveContentsSummary]
     ) -> Iterator[str]:
         """Yield a problem for each peer that has changes that ``server`` lacks."""
         for peer, peer_contents in archives.items():
@@ -141,8 +141,8 @@ class _RecoveryChecker:
             if missing := self._exclude_purged(fetchable):
                 yield f"{server.name} lacks {len(missing)} changes that {peer.name} has: {max(missing)}"
 
-    def _find_unreported_loss(
-        self, server: SimServer, archives: dict[SimServer, ArchiveContents]
+    def _describe_unreported_loss(
+        self, server: SimServer, archives: dict[SimServer, ArchiveContentsSummary]
     ) -> Iterator[str]:
         """Yield a problem if all members lack a change, but ``server`` doesn't warn about the loss."""
         missing_per_member = [self._find_missing_changes(contents) for contents in archives.values()]
@@ -151,8 +151,8 @@ class _RecoveryChecker:
         if any(SETTINGS.covers(key) for _, key in lost) and not _has_history_lost_warning(server):
             yield f"{server.name} doesn't say that history is lost"
 
-    def _find_unexpected_warnings(
-        self, server: SimServer, archives: dict[SimServer, ArchiveContents], *, is_too_small: bool
+    def _describe_health_problems(
+        self, server: SimServer, archives: dict[SimServer, ArchiveContentsSummary], *, is_too_small: bool
     ) -> Iterator[str]:
         """Yield the server's health problems, except for warnings about history that really is missing."""
         allowed_warnings = []
@@ -168,4 +168,4 @@ class _RecoveryChecker:
 
 def _has_history_lost_warning(server: SimServer) -> bool:
     assert server.node is not None
-    return _HISTORY_LOST_WARNING in server.node.service.status_summary()["warnings"]
+    return _HISTORY_LOST_WARNING in server.node.service.status_for_peers()["warnings"]

@@ -19,7 +19,7 @@ from typing import Any
 from raftkv.consensus.types import InvariantViolation
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import HistoryClients, KeySelector, WallClockReading
+from raftkv.sim.history.clients import CheckedHistoryClients, KeySelector, WallClockReading
 from raftkv.sim.history.groups import HistoryClusterRegistry
 from raftkv.sim.history.model import QueriedPointInTime
 from raftkv.sim.history.operators import SECOND_GROUP, OperatorWorkload
@@ -28,18 +28,18 @@ from raftkv.sim.history.recovery import check_recovery
 from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, HistoryWorkload
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import LivenessViolation
-from raftkv.sim.world.sockets import SocketFaults
+from raftkv.sim.world.sockets import SocketFaultRates
 from raftkv.state_machine.commands.operations import Put
 
-_SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.02)
+_SOCKET_FAULTS = SocketFaultRates(lost=0.01, late=0.01, delayed=0.02)
 
 # Time limit for everything after the fault phase.
 _FINISH_TIMEOUT_MS = 150_000.0
 
 # The final checks retry their requests, because a request may be the first to hit corruption, after which the
 # member has to fetch its archive again.
-_ATTEMPTS = 8
-_RETRY_S = 1.0
+_FINAL_CHECK_ATTEMPTS = 8
+_RETRY_DELAY_S = 1.0
 
 # The number of points in time of each kind for which each member is queried.
 _SAMPLE_SIZE = 2
@@ -73,7 +73,7 @@ class HistorySimulation:
         group_names = [HOME_GROUP_NAME, SECOND_GROUP] if self.plan.adds_second_group else [HOME_GROUP_NAME]
         for name in group_names:
             clusters.live_groups[name] = clusters.add_group(name)
-        self.clients = HistoryClients(clusters)
+        self.clients = CheckedHistoryClients(clusters)
         self.workload = HistoryWorkload(clusters, self.clients)
         self.operators = OperatorWorkload(clusters, self.clients, self.workload)
 
@@ -84,7 +84,7 @@ class HistorySimulation:
         with self.clusters.simulation_context():
             for group in self.groups:
                 group.start()
-            scenario = self.clusters.start_task(self.run_scenario())
+            scenario = self.clusters.start_client_task(self.run_scenario())
             while not scenario.done():
                 if world.now_ms > self.plan.duration_ms + _FINISH_TIMEOUT_MS:
                     raise LivenessViolation("the operators or the final checks didn't finish in time")
@@ -93,12 +93,14 @@ class HistorySimulation:
 
     async def run_scenario(self) -> None:
         self.clusters.sockets.faults = _SOCKET_FAULTS
-        users = [self.clusters.start_task(user_loop) for user_loop in self.workload.create_user_loops()]
-        operators = self.clusters.start_task(self.operators.run())
+        users = [
+            self.clusters.start_client_task(user_loop) for user_loop in self.workload.create_user_loops()
+        ]
+        operators = self.clusters.start_client_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
         while not operators.done():
             self._heal_clusters()
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
         for user in users:
             user.cancel()
         self._heal_clusters()
@@ -146,13 +148,13 @@ class HistorySimulation:
                 # The end of an earlier diff doesn't depend on a clock.
                 survives_clock_jumps = is_single_group and when in workload.diff_end_points
                 if when.at_ms > retained_since_ms and (survives_clock_jumps or not has_clock_jumps):
-                    await self._retry_until_success(server, check_diff)
+                    await self._require_success_with_retries(server, check_diff)
                     self.world.probes["member knows the past"] += 1
                 else:
                     # The member may lack this history, but the client still checks any response.
                     with suppress(RaftkvError):
                         await check_diff()
-            for key in sorted(workload.purged_keys):
+            for key in sorted(workload.possibly_purged_keys):
                 with suppress(RaftkvError):
                     await self.clients.check_version_list(server, key)
 
@@ -186,18 +188,20 @@ class HistorySimulation:
             has_intact_copy = len(affected) == 1 and group.plan.size > 1 and not has_skipped_changes
             if affected and not has_intact_copy:
                 return inf
-        return max(self.operators.history_start_ms, 0.0) + _CLOCK_MARGIN_MS
+        return max(self.operators.history_discarded_at_ms, 0.0) + _CLOCK_MARGIN_MS
 
     async def _require_complete_diff(
         self, server: SimServer, when: QueriedPointInTime | WallClockReading
     ) -> None:
         """Diff the settings since ``when``. Raise ``RaftkvError`` if an unpurged key lacks history."""
-        preview = await self.clients.preview_diff(server, SETTINGS, when)
-        if unknown := set(preview.unknown_keys) - self.workload.purged_keys:
+        preview = await self.clients.fetch_and_check_diff(server, SETTINGS, when)
+        if unknown := set(preview.keys_without_history) - self.workload.possibly_purged_keys:
             raise RaftkvError(f"it lacks the history of {sorted(unknown)} at {preview.since.text}")
 
-    async def _retry_until_success(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
-        for remaining_attempts in reversed(range(_ATTEMPTS)):
+    async def _require_success_with_retries(
+        self, server: SimServer, request: Callable[[], Awaitable[None]]
+    ) -> None:
+        for remaining_attempts in reversed(range(_FINAL_CHECK_ATTEMPTS)):
             try:
                 await request()
             except RaftkvError as error:
@@ -207,7 +211,7 @@ class HistorySimulation:
                     ) from None
             else:
                 return
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _check_rollback_works(self) -> None:
         """Check that a new change can be rolled back after any faults, unless an archive is off or tiny."""
@@ -224,8 +228,10 @@ class HistorySimulation:
                 diff_server, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
             )
             # The request was sent at most 2 s ago, which is its timeout.
-            before = self.model.point_during_request(
-                page["to_moment"], requested_ms=self.world.now_ms - 2_000, responded_ms=self.world.now_ms
+            before = self.model.make_point_during_request(
+                page["to_moment"],
+                requested_at_ms=self.world.now_ms - 2_000,
+                responded_at_ms=self.world.now_ms,
             )
             self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))
             await asyncio.sleep(0.5)
@@ -233,7 +239,7 @@ class HistorySimulation:
             if skipped_keys:
                 raise RaftkvError(f"the rollback skipped {key!r}")
 
-        await self._retry_until_success(rollback_server, write_and_roll_back)
+        await self._require_success_with_retries(rollback_server, write_and_roll_back)
 
 
 def _draw_small_sample(random: Random, items: list[Any]) -> list[Any]:

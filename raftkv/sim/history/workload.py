@@ -12,12 +12,12 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import HistoryClients, KeySelector, RelativeTime, WallClockReading
+from raftkv.sim.history.clients import CheckedHistoryClients, KeySelector, RelativeTime, WallClockReading
 from raftkv.sim.history.groups import HistoryClusterRegistry, HistorySimGroup
 from raftkv.sim.history.model import ModelVersion, QueriedPointInTime
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import SimGroup
-from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 
 SETTINGS = KeySelector("prefix", b"app/")
@@ -27,9 +27,9 @@ _SETTING_WRITE_WEIGHTS = (10, 2, 2, 3, 1)  # relative write frequencies of ``SET
 _PURGEABLE_KEYS = SETTING_KEYS[:2]
 JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
 _SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
-_JOB_BYTES = 3_000
+_SHORT_LIVED_VALUE_BYTES = 3_000
 _USER = "ada"
-_TIMEOUT_S = 1.0
+_WRITE_TIMEOUT_S = 1.0
 
 T = TypeVar("T")
 
@@ -37,14 +37,14 @@ T = TypeVar("T")
 class HistoryWorkload:
     """Generates the users' requests, and collects points in time for later requests to query."""
 
-    def __init__(self, clusters: HistoryClusterRegistry, clients: HistoryClients) -> None:
+    def __init__(self, clusters: HistoryClusterRegistry, clients: CheckedHistoryClients) -> None:
         self._clusters = clusters
         self._clients = clients
         self._world = clusters.world
         self._model = clusters.model
         self._plan = clusters.plan
         self._random = clusters.world.random
-        self._value_count = self._job_count = 0
+        self._value_count = self._short_lived_key_count = 0
         # Points in time that a member has *pinned*: resolved to a fixed position in the history, so that they
         # refer to the same state in every request.
         self.pinned_points: list[QueriedPointInTime] = []
@@ -53,7 +53,7 @@ class HistoryWorkload:
         self.clock_readings: list[WallClockReading] = []
 
         # Keys for which a purge was requested, whether or not it succeeded.
-        self.purged_keys: set[bytes] = set()
+        self.possibly_purged_keys: set[bytes] = set()
 
     def create_user_loops(self) -> list[Coroutine[Any, Any, None]]:
         """Return one coroutine per kind of user. Each runs until it is cancelled."""
@@ -87,7 +87,7 @@ class HistoryWorkload:
         self._value_count += 1
         return (b"value-%06d" % self._value_count).ljust(size_bytes, b".")
 
-    def submit_write(self, key: bytes, command: UserCommand) -> None:
+    def submit_write(self, key: bytes, command: RequestCommand) -> None:
         """Send a command to the group (cluster) that serves ``key``, without waiting for the result.
 
         The reference model learns the outcome from the log.
@@ -96,13 +96,13 @@ class HistoryWorkload:
             if isinstance(group, HistorySimGroup) and group.serves_key(key):
                 self.submit_write_to_group(group, command)
 
-    def submit_write_to_group(self, group: SimGroup, command: UserCommand) -> None:
+    def submit_write_to_group(self, group: SimGroup, command: RequestCommand) -> None:
         """Submit a command to a random member in the background. Do nothing if that member is unavailable."""
         server = group.servers[self._random.choice(group.checks.membership.members)]
         if server.node is None or not server.accepts_requests:
             return
         database = server.node.database
-        deadline = server.loop.time() + _TIMEOUT_S
+        deadline = server.loop.time() + _WRITE_TIMEOUT_S
 
         async def execute() -> None:
             with suppress(RaftkvError):
@@ -113,7 +113,7 @@ class HistoryWorkload:
     async def _change_setting(self) -> None:
         [key] = self._random.choices(SETTING_KEYS, _SETTING_WRITE_WEIGHTS)
         draw = self._random.random()
-        command: UserCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
+        command: RequestCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
         if draw < 0.15:
             command = Delete(key)
         elif draw < 0.5 and b"{pair}" in key:
@@ -124,14 +124,14 @@ class HistoryWorkload:
 
     async def write_short_lived_key(self) -> None:
         """Add a job and delete the previous one, or create a session key that expires soon."""
-        self._job_count += 1
+        self._short_lived_key_count += 1
         if self._random.random() < 0.2:
-            key = _SESSIONS.key_or_prefix + b"%03d" % self._job_count
-            self.submit_write(key, Put(key, self.next_unique_value(_JOB_BYTES), ttl_ms=1000))
+            key = _SESSIONS.key_or_prefix + b"%03d" % self._short_lived_key_count
+            self.submit_write(key, Put(key, self.next_unique_value(_SHORT_LIVED_VALUE_BYTES), ttl_ms=1000))
         else:
-            new_key = JOBS.key_or_prefix + b"%03d" % self._job_count
-            old_key = JOBS.key_or_prefix + b"%03d" % (self._job_count - 1)
-            put = Put(new_key, self.next_unique_value(_JOB_BYTES))
+            new_key = JOBS.key_or_prefix + b"%03d" % self._short_lived_key_count
+            old_key = JOBS.key_or_prefix + b"%03d" % (self._short_lived_key_count - 1)
+            put = Put(new_key, self.next_unique_value(_SHORT_LIVED_VALUE_BYTES))
             self.submit_write(new_key, Txn(compares=[], then=[put, Delete(old_key)], otherwise=[]))
 
     # -- history requests ------------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ class HistoryWorkload:
         candidate_keys = list(filter(keys.covers, self._model.versions_by_key)) or [keys.key_or_prefix]
         versions = self._list_written_versions(self._random.choice(candidate_keys))
         if draw < 0.25 and versions:
-            return self._model.point_at_revision(self._pick_favoring_recent(versions))
+            return self._model.make_point_at_revision(self._pick_favoring_recent(versions))
         return (
             self._pick_favoring_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else reading
         )
@@ -171,7 +171,7 @@ class HistoryWorkload:
             version for version in self._model.versions_by_key.get(key, [])[1:] if not version.is_restored
         ]
 
-    def _pick_age(self) -> RelativeTime:
+    def _pick_relative_time(self) -> RelativeTime:
         return RelativeTime(age_ms=self._random.choice((200, 2_000, 8_000)))
 
     async def _read_history(self) -> None:
@@ -194,8 +194,10 @@ class HistoryWorkload:
                 self._clusters.member_servers(), keys, self._record_and_pick_clock_reading()
             )
         else:
-            preview = await clients.preview_diff(
-                self._pick_member(), keys, self._pick_age() if draw < 0.7 else self._pick_point_in_time(keys)
+            preview = await clients.fetch_and_check_diff(
+                self._pick_member(),
+                keys,
+                self._pick_relative_time() if draw < 0.7 else self._pick_point_in_time(keys),
             )
             self.pinned_points.append(preview.until)
             self.diff_end_points.append(preview.until)
@@ -215,13 +217,15 @@ class HistoryWorkload:
         if draw < 0.3:
             await self._clients.roll_back(self._pick_member(), keys, self._pick_point_in_time(keys))
             return
-        preview = await self._clients.preview_diff(
-            self._pick_member(), keys, self._pick_age() if draw < 0.6 else self._pick_point_in_time(keys)
+        preview = await self._clients.fetch_and_check_diff(
+            self._pick_member(),
+            keys,
+            self._pick_relative_time() if draw < 0.6 else self._pick_point_in_time(keys),
         )
         await asyncio.sleep(self._random.choice((0.0, 0.5)))
         await self._clients.roll_back(self._pick_member(), keys, preview)
 
     async def _purge_random_setting(self) -> None:
         key = self._random.choice(_PURGEABLE_KEYS)
-        self.purged_keys.add(key)
+        self.possibly_purged_keys.add(key)
         await self._clients.purge(self._pick_member(), key)

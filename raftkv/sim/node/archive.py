@@ -23,7 +23,7 @@ from raftkv.sim.world.files import SimFileSystem
 _JOURNAL_BYTES = 20_000
 
 
-class ArchiveContents(NamedTuple):
+class ArchiveContentsSummary(NamedTuple):
     """A summary of the history that clients can read from an archive."""
 
     # The archive's history starts after this revision.
@@ -42,25 +42,25 @@ class ArchiveContents(NamedTuple):
 class _FaultyArchiveFile(ArchiveFile):
     """A real ``ArchiveFile`` that raises the errors currently injected into its ``SimArchiveStorage``."""
 
-    def __init__(self, path: Path, cluster_id: str, storage: ArchiveDisk) -> None:
-        super().__init__(path, cluster_id, syncs=False)
-        self._disk = storage
+    def __init__(self, path: Path, cluster_id: str, storage: SimArchiveStorage) -> None:
+        super().__init__(path, cluster_id, uses_fsync=False)
+        self._storage = storage
 
     @property
     def _db(self) -> apsw.Connection:
-        if self._disk.injected_error is not None:
-            raise self._disk.injected_error()
+        if self._storage.injected_error is not None:
+            raise self._storage.injected_error()
         return super()._db
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         with super()._transaction():
             yield
-            if self._disk.files.get_space_errno(_JOURNAL_BYTES):
+            if self._storage.files.get_space_errno(_JOURNAL_BYTES):
                 raise apsw.FullError
 
 
-class ArchiveDisk:
+class SimArchiveStorage:
     """An archive's lazily created directory, and its injected faults. Call ``delete`` after the run."""
 
     def __init__(self, files: SimFileSystem) -> None:
@@ -97,7 +97,7 @@ class ArchiveDisk:
         self.close_file()
         return self._file.path.read_bytes() if self._file is not None and self._file.path.exists() else b""
 
-    def summarize_contents(self) -> ArchiveContents | None:
+    def summarize_contents(self) -> ArchiveContentsSummary | None:
         """Return a summary of the file's contents, or None if the file can't be read."""
         if self._file is None or not self.close_and_read():
             return None
@@ -121,7 +121,7 @@ class ArchiveDisk:
             and not any(gap.contains_key(key) and revision <= gap.revision for gap in state.range_gaps)
         }
         thinned_revision = max((revision for _, revision, is_purged in gaps if not is_purged), default=0)
-        return ArchiveContents(after_revision, changes, thinned_revision, self._file.size_bytes)
+        return ArchiveContentsSummary(after_revision, changes, thinned_revision, self._file.size_bytes)
 
     def write_corrupted_data(self, data: bytes) -> None:
         """Overwrite the file with ``data``, a corrupted copy of what ``close_and_read`` just returned."""

@@ -14,7 +14,7 @@ from typing import cast
 from raftkv.config import Address, Config, Consensus
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
 from raftkv.server.bootstrap.rules import InitialMember, build_new_cluster
-from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
@@ -24,7 +24,7 @@ DATA_DIRECTORY = Path("/data")
 _PEER_PORT = 1
 _CLIENT_PORT = 2
 
-_ENTRY_BYTES = 60
+_TYPICAL_ENTRY_BYTES = 60
 _UNLIMITED_BYTES = 1 << 50
 _UNLIMITED_ENTRIES = 1 << 50
 
@@ -59,7 +59,7 @@ def build_node_config(
         advertise_peer=add_self_address,
         snapshot_bytes=plan.snapshots.trigger_bytes or _UNLIMITED_BYTES,
         snapshot_entries=plan.snapshots.trigger_entries or _UNLIMITED_ENTRIES,
-        snapshot_margin_bytes=plan.snapshots.retained_entries * _ENTRY_BYTES,
+        snapshot_margin_bytes=plan.snapshots.retained_entries * _TYPICAL_ENTRY_BYTES,
         # 0 would derive the quota from the memory limit, if there is one. That must not happen, because most
         # simulated clients bypass the quota.
         quota_bytes=_UNLIMITED_BYTES if plan.memory_bytes else 0,
@@ -80,12 +80,12 @@ def build_node_config(
 
 
 def bootstrap_cluster(
-    plan: SimulationPlan, disks: Mapping[NodeId, tuple[SimFileSystem, DurableState]]
+    plan: SimulationPlan, disks: Mapping[NodeId, tuple[SimFileSystem, ExpectedDiskState]]
 ) -> None:
     """Write a new cluster's log to the servers' disks.
 
     Spare servers, which may be added later, get the members' addresses but no entries. Each disk comes with
-    its ``DurableState``, the simulator's record of what must survive a crash, which is updated to match.
+    its ``ExpectedDiskState``, the simulator's record of what must survive a crash, which is updated to match.
     """
     identities = {
         name: load_or_create_identity(files, DATA_DIRECTORY, name) for name, (files, _) in disks.items()

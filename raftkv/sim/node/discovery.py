@@ -16,28 +16,28 @@ from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.initial_members import BootstrapPhase
 from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.host import SimHost
-from raftkv.sim.node.peers import ReplyCallback, SimPeerNetwork, call_peer
+from raftkv.sim.node.peers import ReplyCallback, SimPeerTransport, call_peer
 
-TIMEOUT_S = 2.0
+DISCOVERY_TIMEOUT_S = 2.0
 
 
-class DiscoverableServer(SimHost, Protocol):
+class DiscoveryHost(SimHost, Protocol):
     """The subset of ``SimServer`` that discovery uses."""
 
     is_up: bool
     # Set only while the server waits for the other initial members.
     bootstrap: BootstrapPhase | None
-    peer_network: SimPeerNetwork | None
+    peer_network: SimPeerTransport | None
     node: CheckedNode | None
 
     @property
-    def servers(self) -> Mapping[NodeId, DiscoverableServer]: ...
+    def servers(self) -> Mapping[NodeId, DiscoveryHost]: ...
 
 
 class SimDiscovery:
     """Sends and serves one server's discovery queries over the simulated network."""
 
-    def __init__(self, server: DiscoverableServer) -> None:
+    def __init__(self, server: DiscoveryHost) -> None:
         self._server = server
 
     @asynccontextmanager
@@ -53,9 +53,9 @@ class SimDiscovery:
         return await self._send_query(address, lambda peer: _handle_bootstrap_query(peer, request))
 
     async def fetch_cluster(self, url: str) -> bytes:
-        return await self._send_query(url.removeprefix("http://"), _describe_cluster)
+        return await self._send_query(url.removeprefix("http://"), _handle_cluster_query)
 
-    async def _send_query(self, address: str, handler: Callable[[DiscoverableServer], bytes | None]) -> bytes:
+    async def _send_query(self, address: str, handler: Callable[[DiscoveryHost], bytes | None]) -> bytes:
         """Run ``handler`` on the server at ``address``, and return its response.
 
         A handler returns None to simulate HTTP 503, which raises ``ValueError`` here.
@@ -69,15 +69,15 @@ class SimDiscovery:
 
         def on_arrival(reply: ReplyCallback) -> None:
             if peer.is_up:
-                peer.loop.post_callback(respond, reply)
+                peer.loop.post_external_callback(respond, reply)
             else:
                 reply(None, ConnectionRefusedError("connection refused"))
 
-        response: bytes = await call_peer(self._server, peer.name, on_arrival, TIMEOUT_S)
+        response: bytes = await call_peer(self._server, peer.name, on_arrival, DISCOVERY_TIMEOUT_S)
         return response
 
 
-def _handle_bootstrap_query(server: DiscoverableServer, request: bytes) -> bytes | None:
+def _handle_bootstrap_query(server: DiscoveryHost, request: bytes) -> bytes | None:
     """Return the response to an initial member's query at the peer port, or None if unavailable."""
     if server.bootstrap is not None:
         return server.bootstrap.handle_bootstrap_request(request)
@@ -86,7 +86,7 @@ def _handle_bootstrap_query(server: DiscoverableServer, request: bytes) -> bytes
     )
 
 
-def _describe_cluster(server: DiscoverableServer) -> bytes | None:
+def _handle_cluster_query(server: DiscoveryHost) -> bytes | None:
     """Return the part of ``GET /v1/cluster`` that joining nodes need, or None if unavailable."""
     if server.node is None:
         return None

@@ -17,7 +17,7 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
     service = server.node.service
     node = server.node.replica.node
     problems = [
-        text for name, text in service.status_summary()["warnings"].items() if name not in allowed_warnings
+        text for name, text in service.status_for_peers()["warnings"].items() if name not in allowed_warnings
     ]
 
     # A non-voter is fine if an operator has added it as a permanent learner (``promote`` is False).

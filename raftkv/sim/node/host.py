@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raftkv.consensus.types import NodeId
-from raftkv.sim.node.archive import ArchiveDisk
+from raftkv.sim.node.archive import SimArchiveStorage
 from raftkv.sim.node.context import ClusterContext
-from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback, SimWorld
@@ -57,10 +57,10 @@ class SimHost(Protocol):
     name: NodeId
     context: ClusterContext
     files: SimFileSystem
-    archive: ArchiveDisk
+    archive: SimArchiveStorage
 
     # The simulator's record of the data that must survive a crash.
-    durable: DurableState
+    durable: ExpectedDiskState
 
     # The first gate blocks all fsyncs, and the second only the thread that writes snapshots.
     fsync_gate: FsyncGate

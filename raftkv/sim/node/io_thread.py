@@ -35,7 +35,7 @@ class SimIoThread:
         self._uses_archive = "archive" in name
         # Each call with the future for its result, or with None if nobody waits for it.
         self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
-        self._busy = False
+        self._is_busy = False
 
     async def run(self, call: Callable[[], T]) -> T:
         future: asyncio.Future[T] = self._loop.create_future()
@@ -51,8 +51,8 @@ class SimIoThread:
 
     def _enqueue(self, call: Callable[[], Any], future: asyncio.Future[Any] | None) -> None:
         self._queue.append((call, future))
-        if not self._busy:
-            self._busy = True
+        if not self._is_busy:
+            self._is_busy = True
             extra_delay_ms = self._host.archive.wakeup_delay_ms if self._uses_archive else 0.0
             self._host.run_in_thread(THREAD_WAKEUP_MS + extra_delay_ms, self._run_next_call)
 
@@ -85,7 +85,7 @@ class SimIoThread:
 
     def _on_call_done(self, future: asyncio.Future[Any] | None, result: Any, error: Exception | None) -> None:
         if future is not None:
-            self._loop.post_callback(resolve_future, future, result, error)
-        self._busy = bool(self._queue)
-        if self._busy:
+            self._loop.post_external_callback(resolve_future, future, result, error)
+        self._is_busy = bool(self._queue)
+        if self._is_busy:
             self._run_next_call()

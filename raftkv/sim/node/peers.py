@@ -38,7 +38,7 @@ from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 # Timeout multiplier for the last message of a transfer, which waits for the snapshot to become durable.
-FINAL_TIMEOUT_FACTOR = 4
+LAST_MESSAGE_TIMEOUT_FACTOR = 4
 # The receiver's timeout, as a multiple of the sender's.
 RECEIVER_TIMEOUT_FACTOR = 4
 ARCHIVE_TIMEOUT_S = 1.0
@@ -53,20 +53,20 @@ ReplyCallback = Callable[..., None]
 """Sends the response to a ``call_peer``. Called as ``reply(result)`` or ``reply(None, error)``."""
 
 
-class PeerServer(SimHost, Protocol):
+class PeerNetworkHost(SimHost, Protocol):
     """The subset of ``SimServer`` that ``SimPeerTransport`` uses."""
 
     # The number of processes that the server has started, which identifies its current process.
     process_number: int
-    peer_network: SimPeerNetwork | None
+    peer_network: SimPeerTransport | None
     consensus: ConsensusNode | None
     # Whether the server's disk was replaced with an empty disk or an older copy.
     has_replaced_disk: bool
     # Whether all members can detect the replacement, and must therefore reject the server.
-    has_foreign_disk: bool
+    has_detectably_replaced_disk: bool
 
     @property
-    def servers(self) -> Mapping[NodeId, PeerServer]: ...
+    def servers(self) -> Mapping[NodeId, PeerNetworkHost]: ...
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None: ...
 
@@ -79,15 +79,15 @@ class _ConnectionId(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _SnapshotStream:
+class _SnapshotTransferState:
     """The state of one snapshot transfer, shared by the sender and the receiver."""
 
-    sender: PeerServer
+    sender: PeerNetworkHost
     offer: SnapshotOffer
 
     # The link's connection number when the transfer started.
     connection_number: int
-    has_progress: bool = False
+    has_acknowledged_message: bool = False
 
     # Whether the sender has itself installed a snapshot from another node.
     is_relayed: bool = False
@@ -117,7 +117,7 @@ async def call_peer(
     request_link = (server.name, peer)
     response_link = (peer, server.name)
     if connection_number is None:
-        connection_number = network.links[request_link].generation
+        connection_number = network.links[request_link].connection_number
     future = server.loop.create_future()
 
     def reply(result: object, error: Exception | None = None) -> None:
@@ -125,7 +125,7 @@ async def call_peer(
             response_link,
             connection_number,
             extra_delay_ms=0.0,
-            on_arrival=partial(server.loop.post_callback, resolve_future, future, result, error),
+            on_arrival=partial(server.loop.post_external_callback, resolve_future, future, result, error),
         )
 
     network.send_stream_chunk(request_link, connection_number, extra_delay_ms, partial(on_arrival, reply))
@@ -133,10 +133,10 @@ async def call_peer(
         return await future
 
 
-class SimPeerNetwork:
+class SimPeerTransport:
     """One process's connections to its peers. Implements ``server.environment.PeerTransport``."""
 
-    def __init__(self, server: PeerServer, local_hello: Hello, callbacks: PeerCallbacks) -> None:
+    def __init__(self, server: PeerNetworkHost, local_hello: Hello, callbacks: PeerCallbacks) -> None:
         self.server = server
         self._context = server.context
         self.callbacks = callbacks
@@ -149,7 +149,7 @@ class SimPeerNetwork:
         self._accepted_connections: dict[NodeId, _ConnectionId] = {}
         # The unprocessed messages of each snapshot that is being received.
         self._incoming_snapshots: dict[
-            _SnapshotStream, asyncio.Queue[tuple[SnapshotMessage, ReplyCallback]]
+            _SnapshotTransferState, asyncio.Queue[tuple[SnapshotMessage, ReplyCallback]]
         ] = {}
 
     async def start(self) -> None:
@@ -159,10 +159,10 @@ class SimPeerNetwork:
         pass
 
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
-        return dict(self.registry.rejections)
+        return dict(self.registry.rejections_by_peers)
 
-    def has_connected(self, node: NodeId, directory: str) -> bool:
-        return self.registry.has_connected(node, directory)
+    def has_connected_with_directory(self, node: NodeId, directory: str) -> bool:
+        return self.registry.has_connected_with_directory(node, directory)
 
     def set_peers(
         self,
@@ -189,7 +189,7 @@ class SimPeerNetwork:
         envelopes = [envelope for envelope in envelopes if envelope.receiver in self.registry]
         if envelopes and not self.server.loop.is_closed():
             # No node accepts messages from a server with a detectably replaced disk, so they aren't checked.
-            if not self.server.has_foreign_disk:
+            if not self.server.has_detectably_replaced_disk:
                 self._context.checks.check_sent_messages(self.server.name, envelopes)
             self._context.network.send(envelopes)
 
@@ -199,7 +199,7 @@ class SimPeerNetwork:
         for peer in self._addresses:
             if peer in self.server.servers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)
-                connection_number = network.links[name, peer].generation
+                connection_number = network.links[name, peer].connection_number
                 network.send_stream_chunk(
                     (name, peer), connection_number, extra_delay_ms=0.0, on_arrival=receive
                 )
@@ -218,7 +218,7 @@ class SimPeerNetwork:
         """Return whether to accept a message from ``sender``. Perform the handshake on a new connection."""
         remote = self.server.servers[sender]
         link = self._context.network.links[sender, self.server.name]
-        connection_id = _ConnectionId(remote.process_number, link.generation)
+        connection_id = _ConnectionId(remote.process_number, link.connection_number)
         if self._accepted_connections.get(sender) == connection_id:
             return True
         if remote.peer_network is None or not remote.peer_network.try_handshake(self):
@@ -228,12 +228,12 @@ class SimPeerNetwork:
 
         # If this server's own disk was replaced too, its log may be too old to detect the sender's
         # replacement.
-        if remote.has_foreign_disk and is_member and not self.server.has_replaced_disk:
+        if remote.has_detectably_replaced_disk and is_member and not self.server.has_replaced_disk:
             raise InvariantViolation(f"identity: {self.server.name} accepts {sender} with another disk")
         self._accepted_connections[sender] = connection_id
         return True
 
-    def try_handshake(self, listener: SimPeerNetwork) -> bool:
+    def try_handshake(self, listener: SimPeerTransport) -> bool:
         """Perform the handshake with ``listener``, and return whether both sides accept each other."""
         local_name = self.server.name
         remote_name = listener.server.name
@@ -243,10 +243,12 @@ class SimPeerNetwork:
         # The listener validates this node.
         hello = local_registry.build_hello(remote_name)
         allowed_nodes = (local_name,) if remote_registry.can_admit(hello) else ()
-        rejection = remote_registry.validate_hello(hello, allowed_nodes, remote_registry.get_known_peers())
+        rejection = remote_registry.validate_hello(
+            hello, allowed_nodes, remote_registry.capture_known_states()
+        )
         if rejection is not None:
             if rejection.code in NODE_REJECTION_CODES:
-                local_registry.rejections[remote_name] = rejection.code, rejection.reason
+                local_registry.rejections_by_peers[remote_name] = rejection.code, rejection.reason
             self._context.world.trace(f"{remote_name} rejects {local_name}: {rejection.reason}")
             return False
 
@@ -254,7 +256,7 @@ class SimPeerNetwork:
         remote_hello = remote_registry.build_hello(local_name)
         allowed_nodes = (remote_name,)
         rejection = local_registry.validate_hello(
-            remote_hello, allowed_nodes, local_registry.get_known_peers()
+            remote_hello, allowed_nodes, local_registry.capture_known_states()
         )
         if rejection is not None:
             return False
@@ -269,10 +271,10 @@ class SimPeerNetwork:
         remote_transport = self.server.servers[peer].peer_network
         # Report a direction as down unless its current connection has already been accepted.
         incoming = self._accepted_connections.get(peer)
-        if incoming is None or incoming.connection_number != links[peer, local_name].generation:
+        if incoming is None or incoming.connection_number != links[peer, local_name].connection_number:
             self._accepted_connections.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
-        outgoing = _ConnectionId(self.server.process_number, links[local_name, peer].generation)
+        outgoing = _ConnectionId(self.server.process_number, links[local_name, peer].connection_number)
         if remote_transport is None or remote_transport._accepted_connections.get(local_name) != outgoing:
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.callbacks.on_peer_lost(peer)
@@ -309,8 +311,8 @@ class SimPeerNetwork:
         server = self.server
         if peer not in self.server.servers:
             raise SnapshotTransferError(f"{peer} can't be found")
-        connection_number = self._context.network.links[server.name, peer].generation
-        transfer = _SnapshotStream(
+        connection_number = self._context.network.links[server.name, peer].connection_number
+        transfer = _SnapshotTransferState(
             server, offer, connection_number, is_relayed=server.durable.has_installed_snapshot
         )
         meta = offer.meta
@@ -324,7 +326,7 @@ class SimPeerNetwork:
         return await self._send_snapshot_message(peer, transfer, message=None)  # marks the end
 
     async def _send_snapshot_message(
-        self, peer: NodeId, transfer: _SnapshotStream, message: SnapshotMessage
+        self, peer: NodeId, transfer: _SnapshotTransferState, message: SnapshotMessage
     ) -> str:
         """Send one message, and return ``_CONTINUE_TRANSFER`` or the peer's final response.
 
@@ -336,13 +338,13 @@ class SimPeerNetwork:
 
         def on_arrival(reply: ReplyCallback) -> None:
             if receiver.peer_network is not None:
-                receiver.loop.post_callback(
+                receiver.loop.post_external_callback(
                     receiver.peer_network.receive_snapshot_message, transfer, message, reply
                 )
 
-        self._allow_transfer_fault()
+        self._maybe_inject_transfer_fault()
         is_last_message = message is None
-        timeout_factor = FINAL_TIMEOUT_FACTOR if is_last_message else 1
+        timeout_factor = LAST_MESSAGE_TIMEOUT_FACTOR if is_last_message else 1
         timeout_s = timeout_factor * plan.timeout_ms / 1000
         try:
             response: str = await call_peer(
@@ -354,18 +356,18 @@ class SimPeerNetwork:
                 extra_delay_ms=delay_ms,
             )
         except TimeoutError:
-            if transfer.has_progress:
+            if transfer.has_acknowledged_message:
                 self._context.world.probes["stream cut in the middle"] += 1
             raise SnapshotTransferError(f"{peer} took nothing in time") from None
-        transfer.has_progress = True
+        transfer.has_acknowledged_message = True
         return response
 
-    def _allow_transfer_fault(self) -> None:
+    def _maybe_inject_transfer_fault(self) -> None:
         """Give the faults that target snapshot transfers a chance to hit this server."""
         self._context.on_snapshot_step(self.server.name, True)  # True: the step belongs to a transfer
 
     def receive_snapshot_message(
-        self, transfer: _SnapshotStream, message: SnapshotMessage, reply: ReplyCallback
+        self, transfer: _SnapshotTransferState, message: SnapshotMessage, reply: ReplyCallback
     ) -> None:
         """Pass a message to the task that receives ``transfer``. An offer from an accepted peer starts it."""
         if isinstance(message, SnapshotOffer) and self.try_accept_peer(transfer.sender.name):
@@ -379,7 +381,7 @@ class SimPeerNetwork:
     def _reject_snapshot(self, reply: ReplyCallback, reason: str) -> None:
         reply(None, SnapshotTransferError(f"{self.server.name} refuses it: {reason}"))
 
-    async def _receive_snapshot(self, transfer: _SnapshotStream) -> None:
+    async def _receive_snapshot(self, transfer: _SnapshotTransferState) -> None:
         """Process the messages of one transfer until it completes, is rejected or times out."""
         incoming: IncomingSnapshot | None = None
         queue = self._incoming_snapshots[transfer]
@@ -396,7 +398,7 @@ class SimPeerNetwork:
                             incoming = self._handle_snapshot_offer(transfer)
                         else:
                             assert incoming is not None
-                            await _store_snapshot_message(incoming, message)
+                            await _write_chunk_or_finish(incoming, message)
                     except SnapshotRejected as error:
                         self._count_transfer_result(transfer, incoming, is_rejected=True)
                         self._reject_snapshot(reply, str(error))
@@ -408,20 +410,20 @@ class SimPeerNetwork:
                         reply("taken" if is_needed else "not needed")
                         return
                     reply(_CONTINUE_TRANSFER)
-                    self._allow_transfer_fault()
+                    self._maybe_inject_transfer_fault()
             finally:
                 del self._incoming_snapshots[transfer]
                 if incoming is not None:
                     incoming.abort()
 
-    def _handle_snapshot_offer(self, transfer: _SnapshotStream) -> IncomingSnapshot | None:
+    def _handle_snapshot_offer(self, transfer: _SnapshotTransferState) -> IncomingSnapshot | None:
         """Pass the transfer's offer to the node. Return None if the node doesn't need the snapshot."""
         if self.server.consensus is not None:
             transfer.receiver_commit_index = self.server.consensus.commit_index
         return self.callbacks.on_snapshot_offer(transfer.sender.name, transfer.offer)
 
     def _count_transfer_result(
-        self, transfer: _SnapshotStream, incoming: IncomingSnapshot | None, *, is_rejected: bool
+        self, transfer: _SnapshotTransferState, incoming: IncomingSnapshot | None, *, is_rejected: bool
     ) -> None:
         """Count how a transfer ended. ``incoming`` is None if the node didn't accept the offer."""
         node = self.server.consensus
@@ -436,7 +438,7 @@ class SimPeerNetwork:
             probes["installed snapshot sent on"] += 1
 
 
-async def _store_snapshot_message(incoming: IncomingSnapshot, message: bytes | None) -> None:
+async def _write_chunk_or_finish(incoming: IncomingSnapshot, message: bytes | None) -> None:
     """Write a chunk, or finish the snapshot if ``message`` marks the end."""
     if message is None:
         await incoming.finish()

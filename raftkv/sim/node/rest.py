@@ -13,15 +13,15 @@ from raftkv.config import Config
 from raftkv.database import NodeDatabase
 from raftkv.errors import NoQuorum, Outcome, TimedOut
 from raftkv.server.os_environment import build_api_limits
-from raftkv.sim.node.server import SimFrontEnd, SimServer
+from raftkv.sim.node.server import SimServer, StubFrontEnd
 from raftkv.sim.world.sockets import SocketNetwork
-from raftkv.sim.world.transport import SimulatedTransport
+from raftkv.sim.world.transport import SimHttpTransport
 
 # A node reports a timeout at the request's deadline, so clients wait this much longer for the response.
 _DEADLINE_GRACE_S = 0.2
 
 
-class RestFrontEnd(SimFrontEnd):
+class RestFrontEnd(StubFrontEnd):
     """A front end that accepts connections at the node's client address while it is open."""
 
     def __init__(
@@ -47,7 +47,7 @@ async def send_http_request(server: SimServer, request: Request, timeout_s: floa
     Raises ``NoQuorum`` if the server is down, and ``TimedOut`` if there is no complete response.
     """
     query = (*request.query, ("timeout", f"{round(timeout_s * 1000)}ms"))
-    async with _open_response(
+    async with _open_streaming_response(
         server, request._replace(query=query), timeout_s + _DEADLINE_GRACE_S
     ) as response:
         body = await response.read()
@@ -61,7 +61,7 @@ async def read_http_stream(server: SimServer, request: Request, duration_s: floa
     """
     chunks = []
     # Allow another ``duration_s`` for the stream to start.
-    async with _open_response(server, request, 2 * duration_s) as response:
+    async with _open_streaming_response(server, request, 2 * duration_s) as response:
         with suppress(NoResponse, TimeoutError):
             async with asyncio.timeout(duration_s):
                 async for chunk in response.chunks:
@@ -70,7 +70,7 @@ async def read_http_stream(server: SimServer, request: Request, duration_s: floa
 
 
 @asynccontextmanager
-async def _open_response(
+async def _open_streaming_response(
     server: SimServer, request: Request, timeout_s: float
 ) -> AsyncIterator[StreamingResponse]:
     """Send a request on a new connection. ``timeout_s`` covers the entire ``async with`` block."""
@@ -80,7 +80,7 @@ async def _open_response(
         async with asyncio.timeout(timeout_s):
             single_attempt = request._replace(repeatable=False)
             with closing(
-                await SimulatedTransport().send(single_attempt, url, None, SendProgress())
+                await SimHttpTransport().send(single_attempt, url, None, SendProgress())
             ) as response:
                 yield response
     except RequestNotSent:

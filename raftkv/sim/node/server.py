@@ -30,16 +30,16 @@ from raftkv.server.bootstrap.startup import StartupState, load_startup_state
 from raftkv.server.environment import FrontEnd
 from raftkv.server.secrets import NodeSecrets
 from raftkv.server.service import NodeService
-from raftkv.sim.node.archive import ArchiveDisk
+from raftkv.sim.node.archive import SimArchiveStorage
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY, build_node_config
 from raftkv.sim.node.checked_node import BAD_DISK_EXIT_CODES, CheckedMachine, CheckedNode
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.discovery import SimDiscovery
-from raftkv.sim.node.disk import SimDisk
+from raftkv.sim.node.disk import SimLogWriter
 from raftkv.sim.node.host import FsyncGate
 from raftkv.sim.node.io_thread import SimIoThread
-from raftkv.sim.node.peers import SimPeerNetwork
-from raftkv.sim.world.durable import DiskCopy, DurableState
+from raftkv.sim.node.peers import SimPeerTransport
+from raftkv.sim.world.durable import DiskCopy, ExpectedDiskState
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback
@@ -57,7 +57,7 @@ from raftkv.storage.wal import Wal
 from raftkv.transport.events import PeerCallbacks
 from raftkv.transport.wire.control_frames import Hello
 
-POLL_S = 0.005
+DRAIN_POLL_INTERVAL_S = 0.005
 
 # The Unix time on a correct wall clock at the start of a run.
 EPOCH_MS = 1_800_000_000_000
@@ -66,7 +66,7 @@ ServiceCall = Callable[[NodeService, float], Awaitable[object]]
 """A function that makes a request to a node, given the node's service and a deadline."""
 
 
-class ProcessSetup(Protocol):
+class ProcessSetupHooks(Protocol):
     """Hooks with which a simulation customizes each new process. See ``Simulation`` for the methods."""
 
     node_class: type[CheckedNode]
@@ -76,9 +76,9 @@ class ProcessSetup(Protocol):
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd: ...
 
-    def prepare_machine(self, machine: KvMachine) -> None: ...
+    def prepare_state_machine(self, machine: KvMachine) -> None: ...
 
-    def make_group_connections(self, server: SimServer) -> GroupTransport | None: ...
+    def make_group_transport(self, server: SimServer) -> GroupTransport | None: ...
 
 
 class SimServer:
@@ -88,9 +88,9 @@ class SimServer:
         self,
         name: NodeId,
         context: ClusterContext,
-        setup: ProcessSetup,
+        setup: ProcessSetupHooks,
         servers: Mapping[NodeId, SimServer],
-        durable: DurableState,
+        durable: ExpectedDiskState,
     ) -> None:
         """Create a server that is down.
 
@@ -103,7 +103,7 @@ class SimServer:
         self.servers = servers
         self.durable = durable
         self.files = SimFileSystem(context.world.random, self._on_directory_synced)
-        self.archive = ArchiveDisk(self.files)
+        self.archive = SimArchiveStorage(self.files)
 
         # The server's wall clock is ahead by this much.
         self.clock_skew_ms = 0.0
@@ -117,7 +117,7 @@ class SimServer:
         # Whether the process has received SIGTERM.
         self.is_stopping = False
         # The virtual time at which the last pause ended.
-        self.resumed_ms = 0.0
+        self.resumed_at_ms = 0.0
         self.extra_fsync_delay_ms = 0.0
         # Blocks fsyncs while a fault makes the disk hang.
         self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
@@ -132,8 +132,8 @@ class SimServer:
         self.machine = CheckedMachine(self._on_batch_applied)
         self.node: CheckedNode | None = None
         self.consensus: ConsensusNode | None = None
-        self.disk: SimDisk | None = None
-        self.peer_network: SimPeerNetwork | None = None
+        self.disk: SimLogWriter | None = None
+        self.peer_network: SimPeerTransport | None = None
         self.front_end: FrontEnd | None = None
 
         # Set only while the cluster is being bootstrapped.
@@ -143,7 +143,7 @@ class SimServer:
         self.has_replaced_disk = False
 
         # Whether all members can detect the replacement, and must therefore reject this server.
-        self.has_foreign_disk = False
+        self.has_detectably_replaced_disk = False
 
         # Whether the node joins an existing cluster, instead of bootstrapping as an initial member.
         self.starts_as_new_member = False
@@ -174,7 +174,7 @@ class SimServer:
         self.loop.set_exception_handler(self._on_loop_exception)
 
         # Startup writes to the disk too, so it blocks while the disk is hung.
-        self.fsync_gate.call_when_unblocked(partial(self.loop.post_callback, self._start_main_task))
+        self.fsync_gate.call_when_unblocked(partial(self.loop.post_external_callback, self._start_main_task))
 
     def _start_main_task(self) -> None:
         self._main_task = self.loop.create_task(self._run_process(), name=self.name)
@@ -206,7 +206,7 @@ class SimServer:
         try:
             identity = await join_or_bootstrap(config, self.files, nullcontext(SimDiscovery(self)))
         except FatalNodeError as error:
-            self._check_admission_failure(error)
+            self._check_join_failure_expected(error)
             raise
         # If this is the first start from this disk, the cluster has just admitted the node.
         if self.durable.is_blank:
@@ -214,7 +214,7 @@ class SimServer:
                 self.name, identity, joins=self.starts_as_new_member
             )
             self.has_replaced_disk = self.starts_as_new_member
-            self.has_foreign_disk = False
+            self.has_detectably_replaced_disk = False
         startup = self._recover_from_disk(config, identity)
         self.node = self.setup.node_class(
             config,
@@ -230,7 +230,7 @@ class SimServer:
         await self.node.run()
         return self.node.must_rejoin
 
-    def _check_admission_failure(self, error: FatalNodeError) -> None:
+    def _check_join_failure_expected(self, error: FatalNodeError) -> None:
         """Raise ``InvariantViolation`` unless a fault explains why the node couldn't join or bootstrap."""
         if error.exit_code in BAD_DISK_EXIT_CODES:
             self.context.world.probes["start failed on a bad disk"] += 1
@@ -243,7 +243,7 @@ class SimServer:
         """Load the startup state from the disk, and check it against the data known to be durable."""
         corrupt_files = self.files.list_corrupt_files()
         file_names = self.files.list_directory(DATA_DIRECTORY)
-        must_succeed = self.durable.must_startup_succeed(file_names, corrupt_files)
+        must_succeed = self.durable.is_recoverable(file_names, corrupt_files)
         self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
@@ -273,7 +273,7 @@ class SimServer:
     def _reset_state_machine(self) -> None:
         """Replace the state machine with an empty one."""
         self.machine = CheckedMachine(self._on_batch_applied)
-        self.setup.prepare_machine(self.machine)
+        self.setup.prepare_state_machine(self.machine)
         # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
         slice_sizes = self.context.plan.features.slice_rows
         server_offset = int.from_bytes(self.name.encode())
@@ -301,13 +301,13 @@ class SimServer:
             self.context.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in corrupt_files):
             self.context.world.probes["log used without its snapshot"] += 1
-        self.context.world.record_story_step(self.name, "starts", "running")
+        self.context.world.record_story_event(self.name, "starts", "running")
 
     def _on_main_task_done(self, task: asyncio.Task[None]) -> None:
         """Handle the exit of a process that wasn't killed."""
         error = None if task.cancelled() else task.exception()
         if isinstance(error, PowerCut):
-            terminate: Callback = self._cut_power_with_random_tearing
+            terminate: Callback = self._cut_power_with_random_torn_writes
         elif error is None:
             terminate = partial(self._terminate_process, "stops", torn_writes=None)
         elif isinstance(error, FatalNodeError):
@@ -332,7 +332,7 @@ class SimServer:
         """Simulate a power cut. ``torn_writes`` determines what remains of unsynced data."""
         self._terminate_process(f"loses power, {torn_writes.value}", torn_writes)
 
-    def _cut_power_with_random_tearing(self) -> None:
+    def _cut_power_with_random_torn_writes(self) -> None:
         self.cut_power(self.context.world.random.choice(list(TornWriteMode)))
 
     def kill(self) -> None:
@@ -342,7 +342,7 @@ class SimServer:
 
     def _terminate_process(self, description: str, torn_writes: TornWriteMode | None) -> None:
         """Terminate the process. Unless ``torn_writes`` is None, the server also loses power."""
-        self.context.world.record_story_step(self.name, description, "down")
+        self.context.world.record_story_event(self.name, description, "down")
         if self.durable.is_blank:
             self.context.world.probes["initial member ended before it joined"] += 1
         self.is_up = self.is_open_to_clients = False
@@ -360,20 +360,20 @@ class SimServer:
     def stop(self) -> None:
         """Simulate SIGTERM."""
         self.is_stopping = True
-        self.context.world.record_story_step(self.name, "is told to stop")
+        self.context.world.record_story_event(self.name, "is told to stop")
         if self.node is not None:
-            self.loop.post_callback(self.node.stop, "SIGTERM")
+            self.loop.post_external_callback(self.node.stop, "SIGTERM")
         elif self._main_task is not None:
-            self.loop.post_callback(self._main_task.cancel)
+            self.loop.post_external_callback(self._main_task.cancel)
 
     def pause(self) -> None:
-        self.context.world.record_story_step(self.name, "is paused", "paused")
+        self.context.world.record_story_event(self.name, "is paused", "paused")
         self.loop.pause()
 
     def resume(self) -> None:
         if self.loop.is_paused:
-            self.context.world.record_story_step(self.name, "continues", "running")
-            self.resumed_ms = self.context.world.now_ms
+            self.context.world.record_story_event(self.name, "continues", "running")
+            self.resumed_at_ms = self.context.world.now_ms
             self.loop.resume()
 
     # -- threads and the disk ------------------------------------------------------------------------------
@@ -385,7 +385,7 @@ class SimServer:
             try:
                 call()
             except PowerCut:
-                self._cut_power_with_random_tearing()
+                self._cut_power_with_random_torn_writes()
 
         self.loop.call_later_off_loop(delay_ms / 1000, run)
 
@@ -401,18 +401,18 @@ class SimServer:
     def copy_disk(self) -> DiskCopy:
         return DiskCopy(self.files.copy_durable_files(), self.durable.copy())
 
-    def replace_disk(self, disk: DiskCopy | None, *, is_foreign: bool) -> None:
+    def replace_disk(self, disk: DiskCopy | None, *, is_detectable: bool) -> None:
         """Replace the disk with ``disk``, or with an empty disk if None. The server must be down.
 
         ``is_detectable`` means that all members can detect the replacement.
         """
-        disk = disk or DiskCopy({}, DurableState(self.durable.committed))
+        disk = disk or DiskCopy({}, ExpectedDiskState(self.durable.committed))
         self.files.replace_all_files(disk.files)
         self.archive.delete()
-        lost_entries = self.durable.entries if is_foreign else ()
-        self.durable.record_disk_replacement(disk.durable, lost=lost_entries)
+        lost_entries = self.durable.entries if is_detectable else ()
+        self.durable.record_disk_replacement(disk.durable, lost_entries=lost_entries)
         self.has_replaced_disk = True
-        self.has_foreign_disk = is_foreign
+        self.has_detectably_replaced_disk = is_detectable
 
     def _on_directory_synced(self, durable_names: set[str], new_names: set[str]) -> None:
         """Record newly durable snapshots, and check that they match the log and that enough are retained."""
@@ -420,7 +420,7 @@ class SimServer:
             path = DATA_DIRECTORY / name
             with SnapshotReader(self.files.open_without_faults(path), path) as reader:
                 meta = reader.meta
-                self.durable.add_snapshot(meta)
+                self.durable.record_snapshot(meta)
                 batch_count = self.context.checks.batch_counts[meta.index]
                 self.context.reference.check_snapshot(
                     f"the snapshot of {self.name}", batch_count, list(reader)
@@ -432,18 +432,20 @@ class SimServer:
         if self.node is not None:
             # A node retains two snapshots, but may lose one to a full disk or to a scrub (integrity check).
             may_retain_only_one = self.files.was_space_ever_limited or self.context.plan.scrub_interval_ms
-            self.durable.record_remaining_snapshots(durable_names, count=1 if may_retain_only_one else 2)
+            self.durable.record_remaining_snapshots(
+                durable_names, required_count=1 if may_retain_only_one else 2
+            )
 
     # -- the network and requests --------------------------------------------------------------------------
 
     def receive_envelopes(self, envelopes: Sequence[Envelope]) -> None:
         if self.peer_network is not None and self.peer_network.try_accept_peer(envelopes[0].sender):
-            self.loop.post_callback(self.peer_network.callbacks.on_envelopes, envelopes)
+            self.loop.post_external_callback(self.peer_network.callbacks.on_envelopes, envelopes)
 
     def on_peer_lost(self, peer: NodeId) -> None:
         if self.peer_network is not None:
             self.context.world.trace(f"{self.name} loses {peer}")
-            self.loop.post_callback(self.peer_network.on_connection_lost, peer)
+            self.loop.post_external_callback(self.peer_network.on_connection_lost, peer)
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None:
         if self.peer_network is not None and self.peer_network.try_accept_peer(sender):
@@ -578,7 +580,7 @@ class SimServer:
             reference.check_snapshot(self.name, batch_count, self.machine.export())
 
 
-class SimFrontEnd:
+class StubFrontEnd:
     """A front end that serves no protocol. It only maintains ``SimServer.is_open_to_clients``."""
 
     def __init__(self, server: SimServer) -> None:
@@ -594,7 +596,7 @@ class SimFrontEnd:
         loop = self._server.loop
         deadline = loop.time() + timeout_s
         while self._server.has_pending_requests and loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
         outcome = "with pending requests" if self._server.has_pending_requests else "gracefully"
         self._server.context.world.probes[f"stopped {outcome}"] += 1
 
@@ -617,12 +619,12 @@ class SimEnvironment:
 
     def create_log_writer(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
-    ) -> SimDisk:
-        self._server.disk = SimDisk(self._server, wal, on_failure)
+    ) -> SimLogWriter:
+        self._server.disk = SimLogWriter(self._server, wal, on_failure)
         return self._server.disk
 
-    def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerNetwork:
-        transport = self._server.peer_network = SimPeerNetwork(self._server, local_hello, callbacks)
+    def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerTransport:
+        transport = self._server.peer_network = SimPeerTransport(self._server, local_hello, callbacks)
         return transport
 
     def create_io_thread(self, name: str) -> SimIoThread:
@@ -632,7 +634,7 @@ class SimEnvironment:
         return self._server.archive.open(cluster_id)
 
     def create_group_transport(self) -> GroupTransport | None:
-        return self._server.setup.make_group_connections(self._server)
+        return self._server.setup.make_group_transport(self._server)
 
     def create_front_end(self, database: NodeDatabase) -> FrontEnd:
         self._server.front_end = self._server.setup.make_front_end(self._server, self._config, database)

@@ -28,7 +28,7 @@ from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.programs.formatting import format_call, format_error_suffix, format_result_suffix, short_repr
 from raftkv.sim.programs.host import HostLoop, ProgramLoop
-from raftkv.sim.programs.run import get_run
+from raftkv.sim.programs.run import get_program_run
 from raftkv.sim.programs.sandbox import patch
 from raftkv.sim.world.internals import running_loop
 from raftkv.state_machine.commands.commands import OnceForClient
@@ -50,7 +50,7 @@ _IGNORED_METHODS = {
     *("close", "partition_table", "status", "cluster", "ready", "transfer", "take_snapshot"),
     *("members", "add_member", "replace_member", "promote_member", "remove_member", "move_member"),
 }
-_signature = cache(inspect.signature)
+_cached_signature = cache(inspect.signature)
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def observe_client_calls() -> Iterator[None]:
         (BaseLock, "acquire", _observe_lock_acquire),
         (BaseLock, "release", _observe_lock_release),
         (AsyncKeptLease, "start", _observe_lease_start),
-        (AsyncPartitions, "changed", _observe_partition_change),
+        (AsyncPartitions, "changed", _observe_work_partition_change),
         (RetryingCall, "run", _observe_retrying_call),
     ]
     for cls in (AsyncClient, AsyncTxnBuilder):
@@ -78,7 +78,7 @@ def observe_client_calls() -> Iterator[None]:
         patch(stack, lifecycle, "stop_on_sigterm", _stop_on_simulated_sigterm)
         for name, observer in (
             ("execute_once", _observe_idempotent_command),
-            ("execute_new_numbered_writes", _observe_idempotent_writes),
+            ("execute_new_numbered_writes", _observe_bulk_writes),
         ):
             patch(stack, machine, name, partial(observer, getattr(machine, name)))
         yield
@@ -115,7 +115,7 @@ async def _observe_request(
     loop: ProgramLoop, method: Method, client: Any, /, *args: Any, **options: Any
 ) -> Any:
     """Record a request and its result, and allow a fault before it is sent and after it succeeds."""
-    run = get_run(loop)
+    run = get_program_run(loop)
     name = method.__name__
 
     # A batch's operations may be an iterator. Convert them to a list, because they are also recorded.
@@ -124,7 +124,7 @@ async def _observe_request(
         args = (list(operations), *args[1:])
     await run.faults.on_process_step(loop)
     request = method(client, *args, **options)
-    arguments = _signature(method).bind(client, *args, **options).arguments
+    arguments = _cached_signature(method).bind(client, *args, **options).arguments
     if isinstance(client, AsyncTxnBuilder):
         arguments["txn"] = client.txn
         args = (client.txn,)
@@ -133,19 +133,19 @@ async def _observe_request(
     run.faults.record_ttl(arguments.get("ttl"))
 
     # All methods that write keys take an idempotency key, except ``delete_prefix``.
-    is_write = "idempotency_key" in _signature(method).parameters or name == "delete_prefix"
+    is_write = "idempotency_key" in _cached_signature(method).parameters or name == "delete_prefix"
     if is_write:
         run.writes_in_flight[call] = loop, call_text
     try:
         result = await request
     except BaseException as error:
         run.history.record_result(call, error)
-        loop.record_step(f"calls {call_text}{format_error_suffix(error)}")
+        loop.add_to_story(f"calls {call_text}{format_error_suffix(error)}")
         raise
     finally:
         run.writes_in_flight.pop(call, None)
     run.history.record_result(call, result)
-    loop.record_step(f"calls {call_text}{format_result_suffix(result)}")
+    loop.add_to_story(f"calls {call_text}{format_result_suffix(result)}")
     await run.faults.on_process_step(loop)
     return result
 
@@ -161,7 +161,7 @@ async def _observe_retrying_call(loop: ProgramLoop, method: Method, call: Retryi
         if error.outcome is Outcome.NOT_APPLIED:
             key = parse_numbered_key(call._request.idempotency_key or "")
             if key:
-                get_run(loop).outcome_checker.record_not_applied(key, loop.name, error)
+                get_program_run(loop).outcome_checker.record_not_applied(key, loop.name, error)
         raise
 
 
@@ -176,7 +176,7 @@ def _observe_idempotent_command(
     return result
 
 
-def _observe_idempotent_writes(
+def _observe_bulk_writes(
     execute: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any
 ) -> Any:
     """Execute writes through the state machine's bulk path, and record those that weren't rejected."""
@@ -191,33 +191,33 @@ def _observe_idempotent_writes(
 
 def _record_applied_write(key: NumberedKey) -> None:
     if isinstance(loop := running_loop(), HostLoop):
-        get_run(loop).outcome_checker.record_applied(key)
+        get_program_run(loop).outcome_checker.record_applied(key)
 
 
 async def _observe_worker_function(loop: ProgramLoop, method: Method, function: Method) -> Any:
     """Run a worker's function, and fail the test on a failed assertion, which the worker would only log."""
     error = await method(function)
     if isinstance(error, AssertionError):
-        get_run(loop).report_exception(loop.name, error)
+        get_program_run(loop).report_exception(loop.name, error)
     return error
 
 
 async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> int:
-    loop.lock_wait_started_ms = get_run(loop).world.now_ms
+    loop.waiting_for_lock_since_ms = get_program_run(loop).world.now_ms
     try:
         token: int = await method(lock, **options)
     except RaftkvError as error:
-        loop.record_step(f"doesn't get {lock}{format_error_suffix(error)}")
+        loop.add_to_story(f"doesn't get {lock}{format_error_suffix(error)}")
         raise
     finally:
-        loop.lock_wait_started_ms = _NOT_WAITING
+        loop.waiting_for_lock_since_ms = _NOT_WAITING
     loop.held_lock_count += 1
-    get_run(loop).locks_by_lease[lock.lease] = loop.name, str(lock)
-    loop.record_step(f"gets {lock}, fencing token {token}")
+    get_program_run(loop).lock_holders_by_lease[lock.lease] = loop.name, str(lock)
+    loop.add_to_story(f"gets {lock}, fencing token {token}")
 
     # Allow a fault that targets lock holders. Don't await here, because the task could be cancelled after it
     # has already acquired the lock.
-    get_run(loop).faults.fire_trigger("holding", loop)
+    get_program_run(loop).faults.fire_trigger("holding", loop)
     return token
 
 
@@ -226,17 +226,17 @@ async def _observe_lock_release(loop: ProgramLoop, method: Method, lock: BaseLoc
     if lock._fencing_token is None:
         await method(lock, **options)
         return
-    run = get_run(loop)
+    run = get_program_run(loop)
     lease = lock.lease
     is_lost = lock.lost
     loop.held_lock_count -= 1
-    loop.record_step(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
-    if not is_lost and (holder := run.locks_by_lease.pop(lease, None)):
+    loop.add_to_story(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
+    if not is_lost and (holder := run.lock_holders_by_lease.pop(lease, None)):
         # If the lease still exists after the delay, the release hasn't reached the cluster. In that case,
         # track the lease again, so that the story shows when it ends.
         def track_lease_if_alive() -> None:
             if run.cluster.leases.get(lease):
-                run.locks_by_lease[lease] = holder
+                run.lock_holders_by_lease[lease] = holder
 
         run.world.call_later(_LOCK_RELEASE_DELAY_MS, track_lease_if_alive)
     await method(lock, **options)
@@ -245,16 +245,18 @@ async def _observe_lock_release(loop: ProgramLoop, method: Method, lock: BaseLoc
 async def _observe_lease_start(
     loop: ProgramLoop, method: Method, lease: AsyncKeptLease, **options: Any
 ) -> None:
-    get_run(loop).faults.record_ttl(lease.ttl_s, is_renewed=True)
+    get_program_run(loop).faults.record_ttl(lease.ttl_s, is_renewed=True)
     await method(lease, **options)
 
 
-async def _observe_partition_change(loop: ProgramLoop, method: Method, /, *args: Any, **options: Any) -> Any:
+async def _observe_work_partition_change(
+    loop: ProgramLoop, method: Method, /, *args: Any, **options: Any
+) -> Any:
     """Record the work partitions that a process gains or loses, and allow a fault as for a lock holder."""
     change = await method(*args, **options)
     if change is not None:
         for verb, partitions in (("gets", change.gained), ("gives up", change.lost)):
             if partitions:
-                loop.record_step(f"{verb} the partitions {short_repr(sorted(partitions))}")
-        get_run(loop).faults.fire_trigger("holding", loop)
+                loop.add_to_story(f"{verb} the partitions {short_repr(sorted(partitions))}")
+        get_program_run(loop).faults.fire_trigger("holding", loop)
     return change

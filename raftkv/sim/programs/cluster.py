@@ -20,9 +20,9 @@ from raftkv.errors import RaftkvError
 from raftkv.server.environment import FrontEnd, TaskIntervals
 from raftkv.server.os_environment import build_api_limits
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.node.checked_node import CheckedNode, CheckedServer
-from raftkv.sim.node.server import SimFrontEnd, SimServer
-from raftkv.sim.programs.host import HostContext, HostLoop
+from raftkv.sim.node.checked_node import CheckedNode, CheckedNodeHost
+from raftkv.sim.node.server import SimServer, StubFrontEnd
+from raftkv.sim.programs.host import HostLoop, HostLoopOwner
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FeaturesPlan, SimulationPlan, SnapshotPlan
@@ -47,29 +47,29 @@ class _UncheckedNode(CheckedNode):
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
-    def attach_checks(self, server: CheckedServer) -> None:
+    def attach_checks(self, server: CheckedNodeHost) -> None:
         """Connect the node to its server and cluster, without enabling any checks."""
         assert isinstance(server, SimServer)
-        assert isinstance(server.setup, SimCluster)
+        assert isinstance(server.setup, ProgramClusterSimulation)
         self._server = server
         self._context = server.context
         self.replica = self._replica
-        self._report_applied: Callable[[CheckedServer, Entry], None] = server.setup.on_entry_applied
+        self._report_applied: Callable[[CheckedNodeHost, Entry], None] = server.setup.on_entry_applied
 
-    def _on_turn(self, ready: Ready) -> None:
+    def _on_turn_with_changes(self, ready: Ready) -> None:
         """After each iteration of the node's driver, report the last entry that it applied."""
-        super()._on_turn(ready)
+        super()._on_turn_with_changes(ready)
         if ready.committed:
             self._report_applied(self._server, ready.committed[-1])
 
 
-class SimCluster(Simulation):
+class ProgramClusterSimulation(Simulation):
     """A ``Simulation`` that serves the programs' requests, and injects no faults of its own."""
 
     node_class = _UncheckedNode
-    is_checked = False
+    checks_invariants = False
 
-    def __init__(self, seed: int, run: HostContext, on_applied: Callable[[], None]) -> None:
+    def __init__(self, seed: int, run: HostLoopOwner, on_applied: Callable[[], None]) -> None:
         """``on_applied`` is called whenever a node is the first to apply an entry."""
         super().__init__(seed, world=run.world, plan=_PLAN)
         for server in self.servers.values():
@@ -78,7 +78,7 @@ class SimCluster(Simulation):
         # The leases of the node that has applied the most entries.
         self.leases = LeaseTable()
         # Process name -> the error with which the nodes reject all requests from that process.
-        self.rejected_processes: dict[str, type[RaftkvError]] = {}
+        self.access_errors_by_process: dict[str, type[RaftkvError]] = {}
         self._run = run
         self._on_applied = on_applied
 
@@ -97,12 +97,12 @@ class SimCluster(Simulation):
             (server for server in self.servers.values() if server.is_leader and server.accepts_requests), None
         )
 
-    def on_entry_applied(self, server: CheckedServer, entry: Entry) -> None:
+    def on_entry_applied(self, server: CheckedNodeHost, entry: Entry) -> None:
         """Record that ``server`` has applied ``entry``. Called before the server responds to any client."""
         if entry.index > self._last_applied_index:
             is_first_election = self._last_applied_term == 0
             if entry.term > self._last_applied_term and not is_first_election:
-                self.world.record_story_step(server.name, "is the cluster's new leader")
+                self.world.record_story_event(server.name, "is the cluster's new leader")
             self._last_applied_index = entry.index
             self._last_applied_term = entry.term
             self.leases = server.machine.leases
@@ -118,11 +118,11 @@ class SimCluster(Simulation):
         authenticate = rest._dispatcher._authenticate
 
         async def authenticate_unless_rejected(exchange: HttpExchange, route: Route | None) -> Database:
-            error_class = self.rejected_processes.get(get_client_address(exchange.http.transport))
+            error_class = self.access_errors_by_process.get(get_client_address(exchange.http.transport))
             if error_class is not None:
                 raise error_class("an operator has locked this process out by mistake")
             return await authenticate(exchange, route)
 
         rest._dispatcher._authenticate = authenticate_unless_rejected  # type: ignore[method-assign]
         self._run.sockets.listeners[server.name] = server.loop, rest
-        return SimFrontEnd(server)
+        return StubFrontEnd(server)

@@ -18,10 +18,10 @@ from raftkv.sim.world.world import SimWorld
 
 ConditionFunction = Callable[[], Any]
 
-_DATA_TYPES = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque, type(None))
+_PLAIN_DATA_TYPES = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque, type(None))
 
 
-class FailableRun(Protocol):
+class CheckerOwner(Protocol):
     """The subset of ``ProgramRun`` that its checkers use to report failures."""
 
     world: SimWorld
@@ -37,13 +37,13 @@ class ConditionChecker:
     run's step-by-step report), which is slow.
     """
 
-    def __init__(self, run: FailableRun, *, shows_variables: bool) -> None:
+    def __init__(self, run: CheckerOwner, *, shows_variables: bool) -> None:
         self.always_conditions: list[ConditionFunction] = []
         self.eventually_conditions: list[ConditionFunction] = []
 
         # True while a condition function is being called, but not while an async condition is being awaited.
         # Fake services respond synchronously during that time.
-        self.is_checking = False
+        self.is_calling_condition = False
         self._run = run
         # Variable name -> its last formatted value. None if variables aren't shown.
         self._recorded_values: dict[str, str] | None = {} if shows_variables else None
@@ -55,7 +55,7 @@ class ConditionChecker:
                 for name, text in _format_closure_variables(condition):
                     if self._recorded_values.setdefault(name, text) != text:
                         self._recorded_values[name] = text
-                        self._run.world.record_story_step(process_name, f"changes {name} to {text}")
+                        self._run.world.record_story_event(process_name, f"changes {name} to {text}")
 
     def check_always(self, process_name: str) -> None:
         """Check the ``always`` conditions after the process has run a callback."""
@@ -89,11 +89,11 @@ class ConditionChecker:
         return None
 
     def _call_condition(self, condition: ConditionFunction) -> Any:
-        self.is_checking = True
+        self.is_calling_condition = True
         try:
             return condition()
         finally:
-            self.is_checking = False
+            self.is_calling_condition = False
 
 
 class RunFailure(Exception):
@@ -172,11 +172,11 @@ def _format_closure_variables(condition: ConditionFunction) -> Iterator[tuple[st
         # Reading the cell of an unassigned variable raises ValueError.
         with suppress(ValueError):
             value = cell.cell_contents
-            if isinstance(value, _DATA_TYPES):
+            if isinstance(value, _PLAIN_DATA_TYPES):
                 yield name, short_repr(value)
                 continue
             # ``__wrapped__`` leads from a service's proxy to the fake service itself.
             attributes = getattr(getattr(value, "__wrapped__", value), "__dict__", {})
             for attribute in condition.__code__.co_names:
-                if attribute in attributes and isinstance(attributes[attribute], _DATA_TYPES):
+                if attribute in attributes and isinstance(attributes[attribute], _PLAIN_DATA_TYPES):
                     yield f"{name}.{attribute}", short_repr(attributes[attribute])

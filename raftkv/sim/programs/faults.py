@@ -26,12 +26,12 @@ from raftkv.base.durations import to_seconds
 from raftkv.consensus.types import NodeId
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.programs.cluster import SimCluster
-from raftkv.sim.programs.history import ClientCall
+from raftkv.sim.programs.cluster import ProgramClusterSimulation
+from raftkv.sim.programs.history import RecordedClientCall
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import SimProcess
 from raftkv.sim.world.plan import ScheduledFault
-from raftkv.sim.world.sockets import IdleTimeoutProxy, ProxyIdleAction, SocketNetwork
+from raftkv.sim.world.sockets import ProxyConfig, ProxyIdleAction, SocketNetwork
 from raftkv.sim.world.world import Callback, SimWorld
 
 _PROCESS_FAULTS = ("pause", "pause", "kill", "isolate")
@@ -52,7 +52,7 @@ _FAULTS_BY_TRIGGER = {
 }
 
 # Choices for the number of faults per trigger.
-_FAULT_COUNTS = (0, 0, 1, 1, 2, 3)
+_FAULT_COUNT_CHOICES = (0, 0, 1, 1, 2, 3)
 
 # Triggers for deployments, which are drawn in addition to the other faults.
 _DEPLOY_TRIGGERS = ("time", "step")
@@ -72,7 +72,7 @@ _REFUSAL_PROBABILITY = 1 / 4
 _REFUSAL_TRIGGERS = ("time", "step", "holding")
 
 # A fault is due at the nth occurrence of its trigger, where n is log-uniform up to one of these limits.
-_MAX_TRIGGER_COUNTS = (10, 100, 1000)
+_OCCURRENCE_NUMBER_LIMITS = (10, 100, 1000)
 _SEED_BITS = 32
 
 # Faults are scaled to the TTL of a renewed lease up to this limit, even in a shorter run.
@@ -89,7 +89,7 @@ _PROXY_DESCRIPTIONS: dict[ProxyIdleAction, str] = {
 }
 
 
-class _Occurrence(NamedTuple):
+class _TriggerOccurrence(NamedTuple):
     """The nth occurrence of a trigger. For example, ("step", 3) is the third step that any process takes.
 
     The triggers "time" and "start" (of fault injection) aren't counted, so their ``number`` only
@@ -106,27 +106,27 @@ class _DrawnFault(NamedTuple):
     seed: int
 
 
-class FaultTarget(Protocol):
+class FaultInjectorOwner(Protocol):
     """The subset of ``ProgramRun`` that ``ProgramFaultInjector`` uses."""
 
     seed: int
     duration_ms: float
     world: SimWorld
     sockets: SocketNetwork
-    cluster: SimCluster
+    cluster: ProgramClusterSimulation
     processes: dict[str, SimProcess]
     # In-flight writes: call -> (the calling process's loop, the call's description).
-    writes_in_flight: dict[ClientCall, tuple[ProgramLoop, str]]
+    writes_in_flight: dict[RecordedClientCall, tuple[ProgramLoop, str]]
 
 
-class ProgramFaults:
+class ProgramFaultInjector:
     """Draws and injects the faults of one run.
 
     A fault's ``at_ms`` is meaningful only in ``injected``, where it is the time of the injection. If ``only``
     is given, only the faults with those numbers are scheduled.
     """
 
-    def __init__(self, run: FaultTarget, only: frozenset[int] | None) -> None:
+    def __init__(self, run: FaultInjectorOwner, only: frozenset[int] | None) -> None:
         self.injected: list[ScheduledFault] = []
         # Set by the run when no more faults may be injected.
         self.has_injection_ended = False
@@ -136,10 +136,10 @@ class ProgramFaults:
         self._ttls_ms: list[float] = []
         self._trigger_counts: Counter[str] = Counter()
 
-        self._faults_by_occurrence: dict[_Occurrence, ScheduledFault] = {}
+        self._faults_by_occurrence: dict[_TriggerOccurrence, ScheduledFault] = {}
 
         # Keyed by the callback that repairs the fault. Only pending repairs are included.
-        self._pending_repairs: dict[Callback, float] = {}
+        self._repair_deadlines_ms: dict[Callback, float] = {}
 
         # Each injection replaces ``_random`` with a generator for that fault's own seed.
         self._random = Random(f"faults of {run.seed}")
@@ -161,10 +161,10 @@ class ProgramFaults:
 
     @property
     def are_all_repaired(self) -> bool:
-        return not self._pending_repairs
+        return not self._repair_deadlines_ms
 
     def repair_all_now(self) -> None:
-        for repair in list(self._pending_repairs):
+        for repair in list(self._repair_deadlines_ms):
             self._run_repair(repair)
 
     def record_ttl(self, ttl: object, *, is_renewed: bool = False) -> None:
@@ -216,7 +216,7 @@ class ProgramFaults:
         fault = self._count_trigger_and_get_fault("request", loop)
         if fault is None:
             return None, 0.0
-        self._begin_injection(fault)
+        self._record_injection_and_reseed(fault)
         delay_ms = self._draw_duration_ms() if fault.kind == "delay_request" else 0.0
         return fault.kind, delay_ms
 
@@ -225,9 +225,9 @@ class ProgramFaults:
         if self.has_injection_ended or loop.name not in self._run.processes:
             return None
         self._trigger_counts[trigger] += 1
-        return self._faults_by_occurrence.get(_Occurrence(trigger, self._trigger_counts[trigger]))
+        return self._faults_by_occurrence.get(_TriggerOccurrence(trigger, self._trigger_counts[trigger]))
 
-    def _begin_injection(self, fault: ScheduledFault) -> None:
+    def _record_injection_and_reseed(self, fault: ScheduledFault) -> None:
         """Add ``fault`` to ``injected``, and switch to its random generator."""
         self.injected.append(replace(fault, at_ms=self._world.now_ms))
         self._random = Random(fault.seed)
@@ -240,7 +240,7 @@ class ProgramFaults:
         """
         unfinished = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
         if unfinished and not self.has_injection_ended:
-            self._begin_injection(fault)
+            self._record_injection_and_reseed(fault)
             lock_holders = [
                 candidate
                 for candidate in unfinished
@@ -269,11 +269,11 @@ class ProgramFaults:
         repair = partial(repair)
         if after_ms is None:
             after_ms = self._draw_duration_ms()
-        self._pending_repairs[repair] = self._world.now_ms + after_ms
-        self._world.call_at(self._pending_repairs[repair], partial(self._run_repair, repair))
+        self._repair_deadlines_ms[repair] = self._world.now_ms + after_ms
+        self._world.call_at(self._repair_deadlines_ms[repair], partial(self._run_repair, repair))
 
     def _run_repair(self, repair: Callback) -> None:
-        if self._pending_repairs.pop(repair, None) is not None:
+        if self._repair_deadlines_ms.pop(repair, None) is not None:
             repair()
 
     # -- processes -----------------------------------------------------------------------------------------
@@ -281,7 +281,7 @@ class ProgramFaults:
     def _inject_kill(self, process: SimProcess) -> None:
         for loop, call_text in self._run.writes_in_flight.values():
             if loop is process.loop:
-                self._world.record_story_step(
+                self._world.record_story_event(
                     process.name, f"has sent {call_text}, and waits for the response"
                 )
         process.kill()
@@ -299,27 +299,27 @@ class ProgramFaults:
 
         def resume() -> None:
             if not loop.is_closed():
-                self._world.record_story_step(process.name, "continues", "running")
+                self._world.record_story_event(process.name, "continues", "running")
                 loop.resume()
 
-        self._world.record_story_step(process.name, f"is paused for {duration_ms / 1000:.1f} s", "paused")
+        self._world.record_story_event(process.name, f"is paused for {duration_ms / 1000:.1f} s", "paused")
         loop.pause()
         self._schedule_repair(resume, duration_ms)
 
     def _inject_refusal(self, process: SimProcess) -> None:
         """Temporarily deny a process access, as if its role were wrong or its token had expired."""
-        access_errors = self._run.cluster.rejected_processes
+        access_errors = self._run.cluster.access_errors_by_process
         error_class = self._random.choice((PermissionDenied, Unauthenticated))
         access_errors[process.name] = error_class
 
         def restore_access() -> None:
             access_errors.pop(process.name, None)
-            self._world.record_story_step(process.name, "is accepted again")
+            self._world.record_story_event(process.name, "is accepted again")
 
         # Real nodes also terminate the watches and waits that are no longer authorized.
         if process.loop is not None:
             self._run.sockets.reset_connections(process.loop)
-        self._world.record_story_step(process.name, f"is refused with {error_class.__name__}")
+        self._world.record_story_event(process.name, f"is refused with {error_class.__name__}")
         self._schedule_repair(restore_access)
 
     def _inject_isolate(self, process: SimProcess) -> None:
@@ -340,9 +340,9 @@ class ProgramFaults:
             network.heal_links(links)
             if from_clients:
                 sockets.heal_partition(host)
-            self._world.record_story_step(host, "is connected again")
+            self._world.record_story_event(host, "is connected again")
 
-        self._world.record_story_step(host, description)
+        self._world.record_story_event(host, description)
         self._schedule_repair(reconnect)
 
     def _inject_slow(self, host: SimProcess | SimServer) -> None:
@@ -352,9 +352,9 @@ class ProgramFaults:
 
         def speed_up() -> None:
             delays_ms.pop(host.name, None)
-            self._world.record_story_step(host.name, "has a fast network again")
+            self._world.record_story_event(host.name, "has a fast network again")
 
-        self._world.record_story_step(
+        self._world.record_story_event(
             host.name, f"has a slow network: {delays_ms[host.name]:.0f} ms each way"
         )
         self._schedule_repair(speed_up)
@@ -368,17 +368,15 @@ class ProgramFaults:
         # The proxy that responds with 504 imitates nginx, which doesn't forward WebSocket upgrades by
         # default.
         passes_upgrade = idle_action != "answers"
-        self._run.sockets.proxy = IdleTimeoutProxy(
-            self._run.processes, idle_s * 1000, idle_action, passes_upgrade
-        )
-        self._world.record_story_step(
+        self._run.sockets.proxy = ProxyConfig(self._run.processes, idle_s * 1000, idle_action, passes_upgrade)
+        self._world.record_story_event(
             "", f"A proxy {_PROXY_DESCRIPTIONS[idle_action]} connections that are idle for {idle_s} s"
         )
 
     def _inject_balancer(self, _: SimProcess) -> None:
         """Put a TCP load balancer between the processes and the nodes until the end of the run."""
         self._run.sockets.enable_load_balancer(self._run.processes, [server.name for server in self._servers])
-        self._world.record_story_step("", "A TCP load balancer passes each connection on to any node")
+        self._world.record_story_event("", "A TCP load balancer passes each connection on to any node")
 
     # -- nodes ---------------------------------------------------------------------------------------------
 
@@ -407,7 +405,7 @@ class ProgramFaults:
 
         sockets.inject_foreign_responses(server.name, status)
         self._kill_node_temporarily(server, duration_ms)
-        self._world.record_story_step(server.name, f"is replaced by another server, which answers {status}")
+        self._world.record_story_event(server.name, f"is replaced by another server, which answers {status}")
         self._schedule_repair(remove_foreign_server, duration_ms)
 
     def _inject_pause_node(self, _: SimProcess) -> None:
@@ -449,39 +447,41 @@ class ProgramFaults:
             self._inject_kill(target)
 
 
-def _draw_faults(random: Random, refusal_random: Random) -> dict[_Occurrence, _DrawnFault]:
+def _draw_faults(random: Random, refusal_random: Random) -> dict[_TriggerOccurrence, _DrawnFault]:
     """Draw the faults of a run.
 
     An occurrence has at most one fault. Reordering the draws would change the faults of every run.
     """
-    faults: dict[_Occurrence, _DrawnFault] = {}
+    faults: dict[_TriggerOccurrence, _DrawnFault] = {}
 
-    def add_if_free(occurrence: _Occurrence, kind: str, seed_source: Random = random) -> None:
+    def add_if_free(occurrence: _TriggerOccurrence, kind: str, seed_source: Random = random) -> None:
         faults.setdefault(occurrence, _DrawnFault(kind, seed_source.getrandbits(_SEED_BITS)))
 
     for trigger, kinds in _FAULTS_BY_TRIGGER.items():
-        for _ in range(random.choice(_FAULT_COUNTS)):
-            occurrence = _Occurrence(trigger, _draw_trigger_count(random))
+        for _ in range(random.choice(_FAULT_COUNT_CHOICES)):
+            occurrence = _TriggerOccurrence(trigger, _draw_occurrence_number(random))
             faults[occurrence] = _DrawnFault(random.choice(kinds), random.getrandbits(_SEED_BITS))
     if random.random() < _PROXY_PROBABILITY:
-        add_if_free(_Occurrence("start", 1), "proxy")
+        add_if_free(_TriggerOccurrence("start", 1), "proxy")
     for trigger in _DEPLOY_TRIGGERS:
-        for _ in range(random.choice(_FAULT_COUNTS)):
-            add_if_free(_Occurrence(trigger, _draw_trigger_count(random)), "deploy")
+        for _ in range(random.choice(_FAULT_COUNT_CHOICES)):
+            add_if_free(_TriggerOccurrence(trigger, _draw_occurrence_number(random)), "deploy")
     if random.random() < _BALANCER_PROBABILITY:
-        add_if_free(_Occurrence("start", 2), "balancer")
+        add_if_free(_TriggerOccurrence("start", 2), "balancer")
     if random.random() < _FOREIGN_SERVER_PROBABILITY:
-        number = _draw_trigger_count(random)
-        add_if_free(_Occurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), number), "foreign_server")
+        number = _draw_occurrence_number(random)
+        add_if_free(_TriggerOccurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), number), "foreign_server")
     if refusal_random.random() < _REFUSAL_PROBABILITY:
-        number = _draw_trigger_count(refusal_random)
-        add_if_free(_Occurrence(refusal_random.choice(_REFUSAL_TRIGGERS), number), "refusal", refusal_random)
+        number = _draw_occurrence_number(refusal_random)
+        add_if_free(
+            _TriggerOccurrence(refusal_random.choice(_REFUSAL_TRIGGERS), number), "refusal", refusal_random
+        )
     return faults
 
 
-def _draw_trigger_count(random: Random) -> int:
+def _draw_occurrence_number(random: Random) -> int:
     """Draw how many times a trigger must occur for a fault to be due. Small counts are more likely."""
-    return int(random.choice(_MAX_TRIGGER_COUNTS) ** random.random())
+    return int(random.choice(_OCCURRENCE_NUMBER_LIMITS) ** random.random())
 
 
 def _seed_to_fraction(fault: ScheduledFault) -> float:

@@ -17,7 +17,7 @@ from raftkv.client.operations import Txn
 _MAX_ITEMS = 6
 _MAX_DEPTH = 3
 _MAX_CHARACTERS = 60
-_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
+_MEMORY_ADDRESS_PATTERN = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 def short_repr(value: Any, depth: int = 0) -> str:
@@ -35,7 +35,7 @@ def short_repr(value: Any, depth: int = 0) -> str:
             field_value for field_value, default in values_and_defaults if field_value is not default
         ]
         return f"{type(value).__name__}{_format_collection(tuple(non_defaults), depth + 1)}"
-    text = f"{value:.3f}" if isinstance(value, float) else _ADDRESS.sub("", repr(value))
+    text = f"{value:.3f}" if isinstance(value, float) else _MEMORY_ADDRESS_PATTERN.sub("", repr(value))
     return text if len(text) <= _MAX_CHARACTERS else f"{text[:_MAX_CHARACTERS]}…"
 
 

@@ -25,7 +25,7 @@ KeyRange = tuple[bytes, bytes | None]
 
 
 @dataclass(slots=True, eq=False)
-class ClientCall:
+class RecordedClientCall:
     """A call to an ``AsyncClient`` method.
 
     ``finished_at_s`` is ``inf`` until the call returns or raises. ``result`` is its return value or
@@ -35,8 +35,8 @@ class ClientCall:
     process: str
     method: str
     arguments: Mapping[str, Any]
-    started_s: float
-    finished_s: float = inf
+    started_at_s: float
+    finished_at_s: float = inf
     result: object = None
 
 
@@ -45,17 +45,17 @@ class CallHistory:
 
     def __init__(self, world: SimWorld) -> None:
         self._world = world
-        self._calls: list[ClientCall] = []
+        self._calls: list[RecordedClientCall] = []
 
-    def record_call(self, process: str, method: str, arguments: Mapping[str, Any]) -> ClientCall:
+    def record_call(self, process: str, method: str, arguments: Mapping[str, Any]) -> RecordedClientCall:
         if isinstance(value := arguments.get("value"), dict | list):
             # Copy the value, because the program may mutate it before the history is checked.
             arguments = {**arguments, "value": deepcopy(value)}
-        self._calls.append(ClientCall(process, method, arguments, self._world.now_ms / 1000))
+        self._calls.append(RecordedClientCall(process, method, arguments, self._world.now_ms / 1000))
         return self._calls[-1]
 
-    def record_result(self, call: ClientCall, result: object) -> None:
-        call.finished_s = self._world.now_ms / 1000
+    def record_result(self, call: RecordedClientCall, result: object) -> None:
+        call.finished_at_s = self._world.now_ms / 1000
         call.result = result
 
     def to_operations(self) -> list[history.Operation]:
@@ -79,7 +79,7 @@ def _single_key_range(key: str | bytes) -> KeyRange:
     return start, start + b"\0"
 
 
-def _find_untracked_ranges(call: ClientCall) -> Iterator[KeyRange]:
+def _find_untracked_ranges(call: RecordedClientCall) -> Iterator[KeyRange]:
     """Yield the key ranges that ``call`` may change in a way that the history can't represent."""
     arguments = call.arguments
     match call.method:
@@ -115,7 +115,7 @@ def _iter_written_ranges(ops: Iterable[object]) -> Iterator[KeyRange]:
                 yield _single_key_range(key)
 
 
-def _to_history_action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
+def _to_history_action(call: RecordedClientCall) -> history.Get | history.Put | history.Delete | None:
     """Return what ``call`` requested, or None unless it is a linearizable read, a put or a delete."""
     arguments = call.arguments
     condition = None
@@ -134,7 +134,7 @@ def _to_history_action(call: ClientCall) -> history.Get | history.Put | history.
             return None
 
 
-def _to_history_operation(call: ClientCall, action: history.Action) -> history.Operation:
+def _to_history_operation(call: RecordedClientCall, action: history.Action) -> history.Operation:
     """Combine ``action`` with the times and the result of its ``call``."""
     result: history.Result
     returned = call.result.item if isinstance(call.result, results.ReadResult) else call.result
@@ -145,7 +145,7 @@ def _to_history_operation(call: ClientCall, action: history.Action) -> history.O
             )
             result = history.ReadResult(item)
         # A finished call that returned None is a read of a missing key.
-        case None if call.finished_s < inf:
+        case None if call.finished_at_s < inf:
             result = history.ReadResult(None)
         case results.PutResult():
             result = history.WriteResult(version=returned.version)
@@ -155,13 +155,13 @@ def _to_history_operation(call: ClientCall, action: history.Action) -> history.O
             result = history.ConditionNotMet()
         case RaftkvError(outcome=Outcome.NOT_APPLIED):
             return history.Operation(
-                call.process, action, call.started_s, call.finished_s, history.RecordedOutcome.FAIL
+                call.process, action, call.started_at_s, call.finished_at_s, history.RecordedOutcome.FAIL
             )
         # The call is unfinished, or failed with an unknown outcome. It may take effect at any later time.
         case _:
             return history.Operation(
-                call.process, action, call.started_s, inf, history.RecordedOutcome.UNKNOWN
+                call.process, action, call.started_at_s, inf, history.RecordedOutcome.UNKNOWN
             )
     return history.Operation(
-        call.process, action, call.started_s, call.finished_s, history.RecordedOutcome.OK, result
+        call.process, action, call.started_at_s, call.finished_at_s, history.RecordedOutcome.OK, result
     )

@@ -40,7 +40,7 @@ def is_expected_crash(error: BaseException) -> bool:
     return isinstance(error, RaftkvError)
 
 
-class HostContext(Protocol):
+class HostLoopOwner(Protocol):
     """The subset of ``ProgramRun`` that event loops use."""
 
     world: SimWorld
@@ -61,10 +61,10 @@ def _make_unsupported_method(operation: str) -> Any:
 class HostLoop(NetworkLoop):
     """The event loop of a node, and the base class of ``ProgramLoop``. All hosts share one clock."""
 
-    def __init__(self, run: HostContext, name: str) -> None:
+    def __init__(self, run: HostLoopOwner, name: str) -> None:
         super().__init__(run.sockets, name)
         # Count time from the start of the run, instead of from the creation of this loop.
-        self._started_ms = 0.0
+        self._started_at_ms = 0.0
         self.run = run
         run.loops.append(self)
 
@@ -79,14 +79,14 @@ class HostLoop(NetworkLoop):
 class ProgramLoop(HostLoop):
     """The event loop of a process that runs the user's code."""
 
-    def __init__(self, run: HostContext, name: str) -> None:
+    def __init__(self, run: HostLoopOwner, name: str) -> None:
         super().__init__(run, name)
 
         # The number of locks and leaderships that the process believes it holds.
         self.held_lock_count = 0
 
         # When the process started waiting for a lock or leadership; infinity if it isn't waiting.
-        self.lock_wait_started_ms = float("inf")
+        self.waiting_for_lock_since_ms = float("inf")
         # The longest ``asyncio.sleep`` so far, for the warnings at the end of the run.
         self.longest_sleep_ms = 0.0
         self.sigterm = SigtermDispatcher(self)
@@ -94,10 +94,10 @@ class ProgramLoop(HostLoop):
         # Check the test's ``sim.always`` conditions after every callback of this loop.
         self.after_callback = lambda: run.conditions.check_always(name)
 
-    def record_step(self, action: str) -> None:
+    def add_to_story(self, action: str) -> None:
         """Add an action of this process to the story, after any changes to the conditions' variables."""
         self.run.conditions.record_variable_changes(self.name)
-        self.run.world.record_story_step(self.name, action)
+        self.run.world.record_story_event(self.name, action)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, name=options.get("name"), context=options.get("context"))
@@ -159,11 +159,11 @@ class ProgramLoop(HostLoop):
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
         """Set the SIGTERM handler. Other signals are ignored, because they are never delivered."""
         if sig == signal.SIGTERM:
-            self.sigterm.handler = partial(callback, *args)
+            self.sigterm.program_handler = partial(callback, *args)
 
     def remove_signal_handler(self, sig: int) -> bool:
         if sig == signal.SIGTERM:
-            self.sigterm.handler = None
+            self.sigterm.program_handler = None
         return True
 
     def raise_not_simulated(self, operation: str, advice: str) -> NoReturn:

@@ -7,14 +7,14 @@ program aren't tracked, because the program may reuse such a key for a retry.
 from __future__ import annotations
 
 from raftkv.errors import RaftkvError
-from raftkv.sim.programs.conditions import FailableRun, RunFailure, summarize_error
+from raftkv.sim.programs.conditions import CheckerOwner, RunFailure, summarize_error
 from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
 
 
 class WriteOutcomeChecker:
     """Fails the run if the same write is recorded as both applied and not applied."""
 
-    def __init__(self, run: FailableRun) -> None:
+    def __init__(self, run: CheckerOwner) -> None:
         self._run = run
         self._applied: set[NumberedKey] = set()
 

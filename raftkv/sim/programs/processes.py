@@ -19,20 +19,20 @@ _CRASH_LOOP_THRESHOLD = 10
 _MAX_START_DELAY_MS = 10.0
 
 # Minimum and maximum delay before a restart after a crash or a redeployment.
-_RESTART_DELAY_MS = (500.0, 2_000.0)
+_RESTART_DELAY_RANGE_MS = (500.0, 2_000.0)
 
 # Time between SIGTERM and SIGKILL, as in Kubernetes.
 _GRACE_PERIOD_MS = 30_000.0
 
 
-class ProcessSupervisor(Protocol):
+class SimProcessOwner(Protocol):
     """The subset of ``ProgramRun`` that a ``SimProcess`` uses."""
 
     world: SimWorld
     duration_ms: float
 
     @property
-    def faults_have_ended(self) -> bool: ...
+    def has_fault_injection_ended(self) -> bool: ...
 
     def new_loop(self, name: str) -> ProgramLoop: ...
 
@@ -47,7 +47,7 @@ class SimProcess:
     """A process that runs the user's function ``main``, with a new event loop and client at every start."""
 
     def __init__(
-        self, run: ProcessSupervisor, name: str, main: Callable[[AsyncClient], Awaitable[object]]
+        self, run: SimProcessOwner, name: str, main: Callable[[AsyncClient], Awaitable[object]]
     ) -> None:
         self.name = name
 
@@ -68,7 +68,7 @@ class SimProcess:
         if self.loop is None and not self.has_finished:
             loop = self.loop = self._run.new_loop(self.name)
             self._is_redeploying = False
-            self._world.record_story_step(self.name, "starts", "running")
+            self._world.record_story_event(self.name, "starts", "running")
             loop.create_task(self._call_main()).add_done_callback(partial(self._on_main_task_done, loop))
 
     @property
@@ -89,14 +89,14 @@ class SimProcess:
         # ``waiting_for_lock_since_ms`` is infinite unless the process is waiting for a lock.
         if (
             loop.held_lock_count
-            and self._world.now_ms - loop.lock_wait_started_ms > self._run.duration_ms / 2
+            and self._world.now_ms - loop.waiting_for_lock_since_ms > self._run.duration_ms / 2
         ):
             return f"{self.name} holds a lock, and keeps waiting for another one: is that a deadlock?"
         return ""
 
     def kill(self) -> None:
         if self.loop is not None:
-            self._world.record_story_step(self.name, "is killed", "down")
+            self._world.record_story_event(self.name, "is killed", "down")
             self.loop.kill()
             self.loop = None
 
@@ -108,20 +108,20 @@ class SimProcess:
         def terminate(description: str) -> None:
             # Do nothing if the process that got the signal has already exited.
             if self.loop is loop:
-                self._world.record_story_step(self.name, description, "down")
+                self._world.record_story_event(self.name, description, "down")
                 loop.kill()
                 self.loop = None
                 self._schedule_restart()
 
         self._is_redeploying = True
-        self._world.record_story_step(self.name, "gets SIGTERM for a deployment")
+        self._world.record_story_event(self.name, "gets SIGTERM for a deployment")
         loop.call_soon(loop.sigterm.deliver, partial(terminate, "is ended by SIGTERM"))
         self._world.call_later(
             _GRACE_PERIOD_MS, partial(terminate, "is killed, because it hasn't stopped in time")
         )
 
     def _schedule_restart(self) -> None:
-        self._world.call_later(self._world.random.uniform(*_RESTART_DELAY_MS), self.start)
+        self._world.call_later(self._world.random.uniform(*_RESTART_DELAY_RANGE_MS), self.start)
 
     async def _call_main(self) -> BaseException | None:
         """Run the process's function, and return the error if it crashes as expected (``RaftkvError``).
@@ -151,26 +151,28 @@ class SimProcess:
         async def wait_and_exit() -> None:
             if remaining_tasks:
                 await asyncio.wait(remaining_tasks)
-            loop.call_later_off_loop(0.0, partial(self._exit, loop, main_task.result()))
+            loop.call_later_off_loop(
+                0.0, partial(self._tear_down_and_maybe_restart, loop, main_task.result())
+            )
 
         loop.create_task(wait_and_exit())
 
-    def _exit(self, loop: ProgramLoop, crash: BaseException | None) -> None:
+    def _tear_down_and_maybe_restart(self, loop: ProgramLoop, crash: BaseException | None) -> None:
         """Tear down the process, and schedule a restart if it crashed or is being redeployed."""
         self._run.report_unretrieved_errors(loop)
         loop.kill()
         self.loop = None
         if crash is None and self._is_redeploying:
-            self._world.record_story_step(self.name, "stops", "down")
+            self._world.record_story_event(self.name, "stops", "down")
             self._schedule_restart()
             return
         if crash is None:
             self.has_finished = True
-            self._world.record_story_step(self.name, "finishes", "finished")
+            self._world.record_story_event(self.name, "finishes", "finished")
             return
         while isinstance(crash, BaseExceptionGroup):
             crash = crash.exceptions[0]
-        self._world.record_story_step(self.name, f"crashes with {type(crash).__name__}", "down")
-        if self._run.faults_have_ended:
+        self._world.record_story_event(self.name, f"crashes with {type(crash).__name__}", "down")
+        if self._run.has_fault_injection_ended:
             self._crashes_after_faults.append(f"{type(crash).__name__}: {crash}")
         self._schedule_restart()

@@ -37,11 +37,11 @@ from typing import Any
 import raftkv
 from raftkv.client import forks
 from raftkv.sim.programs.host import USE_FAKE_HINT, USE_TASKS_HINT, HostLoop, ProgramLoop
-from raftkv.sim.programs.run import get_run
-from raftkv.sim.world.internals import LOOP_LOOKUP, running_loop
+from raftkv.sim.programs.run import get_program_run
+from raftkv.sim.world.internals import LOOP_BINDING_METHOD, running_loop
 
 _PACKAGE_PATH = f"{Path(raftkv.__file__).parent}{os.sep}"
-_STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
+_STDLIB_PATH_PREFIXES = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
 _FIRST_SIMULATED_PID = 100
 
 # Forbidden audit events (PEP 578), each with the index of the argument to show in the error message.
@@ -74,7 +74,7 @@ _TOOLING_PACKAGES = frozenset(
 @cache
 def is_user_file(path: str) -> bool:
     """Return whether a file is user code: outside raftkv, the standard library and installed packages."""
-    library_prefixes = (_PACKAGE_PATH, *_STANDARD_LIBRARY)
+    library_prefixes = (_PACKAGE_PATH, *_STDLIB_PATH_PREFIXES)
     # Installed packages are in "site-packages" or "dist-packages".
     return not path.startswith(library_prefixes) and "-packages" + os.sep not in path
 
@@ -85,9 +85,9 @@ def sandbox() -> Iterator[None]:
     _install_audit_hook()
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
-        _wrap_method(stack, threading.Thread, "start", _guard_thread_start)
-        loop_bound_class, get_loop_name = LOOP_LOOKUP
-        _wrap_method(stack, loop_bound_class, get_loop_name, _fake_get_loop)
+        _patch_method(stack, threading.Thread, "start", _guard_thread_start)
+        loop_bound_class, get_loop_name = LOOP_BINDING_METHOD
+        _patch_method(stack, loop_bound_class, get_loop_name, _fake_get_loop)
         modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
         for module in modules:
             if _is_user_module(module):
@@ -104,7 +104,7 @@ def patch(stack: ExitStack, owner: object, name: str, value: object) -> None:
     setattr(owner, name, value)
 
 
-def _wrap_method(stack: ExitStack, cls: type, name: str, wrapper: Callable[..., object]) -> None:
+def _patch_method(stack: ExitStack, cls: type, name: str, wrapper: Callable[..., object]) -> None:
     """Replace a method with ``wrapper(instance, real_method)`` until ``stack`` is closed."""
     patch(stack, cls, name, partialmethod(wrapper, getattr(cls, name)))
 
@@ -123,7 +123,7 @@ def _patch_library_module(stack: ExitStack, module: ModuleType) -> None:
 def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> None:
     """Patch the real functions in a user's module or class, including default arguments and closures."""
     for name, value in list(vars(owner).items()):
-        if (simulated := _get_replacement(value)) is not value:
+        if (simulated := _get_replacement_or_original(value)) is not value:
             patch(stack, owner, name, simulated)
         # Recurse into the classes that the module itself defines.
         elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module_name:
@@ -135,19 +135,23 @@ def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> 
 def _patch_defaults_and_closure(stack: ExitStack, function: FunctionType) -> None:
     """Patch the real functions that ``function`` has captured, as in ``def poll(clock=time.time)``."""
     if function.__defaults__:
-        patch(stack, function, "__defaults__", tuple(map(_get_replacement, function.__defaults__)))
+        patch(
+            stack, function, "__defaults__", tuple(map(_get_replacement_or_original, function.__defaults__))
+        )
     if keyword_defaults := function.__kwdefaults__:
-        replacements = {name: _get_replacement(default) for name, default in keyword_defaults.items()}
+        replacements = {
+            name: _get_replacement_or_original(default) for name, default in keyword_defaults.items()
+        }
         patch(stack, function, "__kwdefaults__", replacements)
     # For example, the ``__init__`` of a dataclass has each ``default_factory`` in its closure.
     for cell in function.__closure__ or ():
         # An empty cell raises ValueError.
         with suppress(ValueError):
-            if (simulated := _get_replacement(cell.cell_contents)) is not cell.cell_contents:
+            if (simulated := _get_replacement_or_original(cell.cell_contents)) is not cell.cell_contents:
                 patch(stack, cell, "cell_contents", simulated)
 
 
-def _get_replacement(value: object) -> object:
+def _get_replacement_or_original(value: object) -> object:
     """Return the simulated replacement for ``value`` in user code, or ``value`` itself if there is none."""
     # A bound class method, such as ``datetime.now``, is a new object on each access, so its id is useless.
     if type(value) is BuiltinMethodType and value.__self__ is datetime.datetime:
@@ -191,7 +195,7 @@ def _get_caller_filename() -> str:
 
 def _fake_asyncio_sleep(loop: HostLoop, delay: float, result: Any = None) -> Any:
     if isinstance(loop, ProgramLoop) and not _get_caller_filename().startswith(_PACKAGE_PATH):
-        get_run(loop).on_sleep(loop, delay * 1000)
+        get_program_run(loop).on_sleep(loop, delay * 1000)
     return _real_asyncio_sleep(delay, result)
 
 
@@ -232,11 +236,15 @@ def _fake_getpid(loop: HostLoop) -> int:
     use_simulated_pid = caller_file != forks.__file__ and (
         is_user_file(caller_file) or caller_file.startswith(_PACKAGE_PATH)
     )
-    return _FIRST_SIMULATED_PID + get_run(loop).loops.index(loop) if use_simulated_pid else _real_getpid()
+    return (
+        _FIRST_SIMULATED_PID + get_program_run(loop).loops.index(loop)
+        if use_simulated_pid
+        else _real_getpid()
+    )
 
 
 def _read_unix_time_s(loop: HostLoop) -> float:
-    return get_run(loop).start_unix_time_s + get_run(loop).read_clock(loop)
+    return get_program_run(loop).start_unix_time_s + get_program_run(loop).read_clock_s(loop)
 
 
 def _wrap_with_simulated_now(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -273,10 +281,10 @@ class _SimulatedDatetime(datetime.datetime, metaclass=_SimulatedDatetimeMeta):
 
 # Real function -> replacement. Each replacement takes the host's event loop as an extra first argument.
 _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
-    time.monotonic: lambda loop: get_run(loop).read_clock(loop),
-    time.perf_counter: lambda loop: get_run(loop).read_clock(loop),
-    time.monotonic_ns: lambda loop: round(get_run(loop).read_clock(loop) * 1e9),
-    time.perf_counter_ns: lambda loop: round(get_run(loop).read_clock(loop) * 1e9),
+    time.monotonic: lambda loop: get_program_run(loop).read_clock_s(loop),
+    time.perf_counter: lambda loop: get_program_run(loop).read_clock_s(loop),
+    time.monotonic_ns: lambda loop: round(get_program_run(loop).read_clock_s(loop) * 1e9),
+    time.perf_counter_ns: lambda loop: round(get_program_run(loop).read_clock_s(loop) * 1e9),
     time.time: _read_unix_time_s,
     time.time_ns: lambda loop: round(_read_unix_time_s(loop) * 1e9),
     time.gmtime: _wrap_with_simulated_now(time.gmtime),
@@ -286,7 +294,7 @@ _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     ),
     time.sleep: _guard_time_sleep,
     asyncio.sleep: _fake_asyncio_sleep,
-    os.urandom: lambda loop, size: get_run(loop).entropy.randbytes(size),
+    os.urandom: lambda loop, size: get_program_run(loop).entropy.randbytes(size),
     os.getpid: _fake_getpid,
     socket.gethostname: lambda loop: loop.name,
     # ``gc.collect`` does nothing, because ``internals.disable_coroutine_finalizers`` finds only the
@@ -296,18 +304,18 @@ _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
 # Not available on Windows.
 if hasattr(time, "clock_gettime"):
     _SIMULATED_FUNCTIONS[time.clock_gettime] = lambda loop, clock: (
-        _read_unix_time_s(loop) if clock == time.CLOCK_REALTIME else get_run(loop).read_clock(loop)
+        _read_unix_time_s(loop) if clock == time.CLOCK_REALTIME else get_program_run(loop).read_clock_s(loop)
     )
 # A copy of the ``datetime`` module with the simulated class, for user code that has ``import datetime``.
-_DATETIME_MODULE = ModuleType("datetime")
-vars(_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
+_SIMULATED_DATETIME_MODULE = ModuleType("datetime")
+vars(_SIMULATED_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
 # Both tables are keyed by the ``id`` of the real object. ``datetime`` is replaced only in user code.
 _GLOBAL_REPLACEMENTS: dict[int, object] = {
     id(real): _SandboxedFunction(real, simulated) for real, simulated in _SIMULATED_FUNCTIONS.items()
 }
 _USER_CODE_REPLACEMENTS = {
     **_GLOBAL_REPLACEMENTS,
-    id(datetime): _DATETIME_MODULE,
+    id(datetime): _SIMULATED_DATETIME_MODULE,
     id(datetime.datetime): _SimulatedDatetime,
 }
 

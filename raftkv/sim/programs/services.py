@@ -16,9 +16,9 @@ from typing import Any
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.programs.formatting import format_call, format_error_suffix, short_repr
 from raftkv.sim.programs.host import ProgramLoop
-from raftkv.sim.programs.run import get_run
+from raftkv.sim.programs.run import get_program_run
 from raftkv.sim.world.loop import resolve_future
-from raftkv.sim.world.story import StoryStep
+from raftkv.sim.world.story import StoryEvent
 
 
 class ServiceError(RaftkvError, ConnectionError):
@@ -52,7 +52,7 @@ class ServiceProxy:
         loop = self._service_loop
         path = self._service_path
         # A synchronous ``sim.always`` or ``sim.eventually`` check can't await, so it bypasses the network.
-        if get_run(loop).conditions.is_checking:
+        if get_program_run(loop).conditions.is_calling_condition:
             return _resolve_synchronously(path, self.__wrapped__(*args, **options))
         coroutine: Any = _call_service(
             loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(options)
@@ -116,7 +116,7 @@ async def _call_service(
     options: dict[str, Any],
 ) -> Any:
     """Call ``method`` on the service's loop, with simulated delays and lost requests or responses."""
-    run = get_run(service_loop)
+    run = get_program_run(service_loop)
     caller_loop = asyncio.get_running_loop()
     world = run.world
     assert isinstance(caller_loop, ProgramLoop)
@@ -132,7 +132,7 @@ async def _call_service(
     def respond(result: object, error: BaseException | None) -> None:
         delay_ms = run.sockets.draw_delay_ms(service_loop.name, caller_loop.name)
         world.call_later(
-            delay_ms, partial(caller_loop.post_callback, resolve_future, response, result, error)
+            delay_ms, partial(caller_loop.post_external_callback, resolve_future, response, result, error)
         )
 
     async def execute() -> None:
@@ -149,35 +149,37 @@ async def _call_service(
             # A failed assertion fails the test even if the caller never receives the error.
             if isinstance(error, AssertionError):
                 run.report_exception(service_loop.name, error)
-        _record_call_step(caller_loop, service_loop.name, call_text, result, error)
+        _add_call_to_story(caller_loop, service_loop.name, call_text, result, error)
         if fault_kind == "lose_response":
-            world.record_story_step(
+            world.record_story_event(
                 service_loop.name, f"responds to {caller_loop.name}, but the response is lost"
             )
             error = no_response_error
-        run.pending_service_calls -= 1
+        run.pending_service_call_count -= 1
         if _has_async_methods(result):
             respond(ServiceProxy(service_loop, f"{path}()", result), error)
         else:
             respond(_copy_payload(result), error)
 
     if fault_kind == "lose_request":
-        world.record_story_step(caller_loop.name, f"calls {call_text}, but the request is lost")
+        world.record_story_event(caller_loop.name, f"calls {call_text}, but the request is lost")
         respond(None, no_response_error)
     else:
         if extra_delay_ms:
-            world.record_story_step(
+            world.record_story_event(
                 caller_loop.name, f"sends {call_text}, which is delayed by {extra_delay_ms / 1000:.1f} s"
             )
         delay_ms = extra_delay_ms + run.sockets.draw_delay_ms(caller_loop.name, service_loop.name)
-        run.pending_service_calls += 1
-        world.call_later(delay_ms, lambda: service_loop.post_callback(service_loop.create_task, execute()))
+        run.pending_service_call_count += 1
+        world.call_later(
+            delay_ms, lambda: service_loop.post_external_callback(service_loop.create_task, execute())
+        )
     result = await response
     await run.faults.on_process_step(caller_loop)
     return result
 
 
-def _record_call_step(
+def _add_call_to_story(
     caller_loop: ProgramLoop, service_name: str, call_text: str, result: object, error: Exception | None
 ) -> None:
     """Add an executed call to the story, as an event that involves both the caller and the service."""
@@ -189,6 +191,6 @@ def _record_call_step(
         result_text = f" → {short_repr(result)}"
     line = f"{caller_loop.name} calls {call_text}{result_text}"
     world = caller_loop.run.world
-    world.story_steps.append(
-        StoryStep(round(world.now_ms), caller_loop.name, line, others={service_name: None})
+    world.story_events.append(
+        StoryEvent(round(world.now_ms), caller_loop.name, line, others={service_name: None})
     )

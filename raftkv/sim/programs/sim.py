@@ -147,7 +147,7 @@ class Sim:
         """
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProgramLoop)
-        loop.record_step(str(text))
+        loop.add_to_story(str(text))
 
 
 SimTestFunction = Callable[[Sim], Awaitable[object]]

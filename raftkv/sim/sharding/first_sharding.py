@@ -50,12 +50,12 @@ class InitialShardingSimulation(ShardedSimulation):
 
     registry_class = _ThreeNodeClusterRegistry
 
-    def _play(self) -> None:
+    def _run_scenario(self) -> None:
         self.world.trace(f"seed {self.seed}")
         for group in self.groups:
             group.start()
         servers = [server for group in self.groups for server in group.servers.values()]
-        task = self._clusters.start_task(self._run_lagging_node_scenario())
+        task = self._clusters.start_client_task(self._run_lagging_node_scenario())
         home = self.groups[0]
         home.run_until(_FINISH_TIMEOUT_MS, task.done, servers, error="the lists didn't succeed")
         task.result()
@@ -85,7 +85,7 @@ class InitialShardingSimulation(ShardedSimulation):
             )
             await asyncio.sleep(_ADMIN_RETRY_DELAY_S)
         shard = shard_of_key(random.choice(_KEYS).encode())
-        while not second_group.serving_flags[shard]:
+        while not second_group.served_shard_flags[shard]:
             home.send_admin_request(
                 "move a shard", lambda admin, deadline: admin.move_shard(shard, second_group.name, deadline)
             )
@@ -104,7 +104,7 @@ class InitialShardingSimulation(ShardedSimulation):
         """Retry a request until it succeeds, and return the decoded JSON response."""
         while True:
             is_unsharded_locally = server.node is not None and server.node.database.sharding.shards is None
-            is_store_sharded = self.groups[0].is_store_member
+            is_store_sharded = self.groups[0].is_in_sharded_store
             has_missed_sharding = is_unsharded_locally and is_store_sharded
             with suppress(RaftkvError):
                 response = await send_http_request(

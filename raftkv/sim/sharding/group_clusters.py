@@ -51,7 +51,7 @@ from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.sharding.owners import ShardOwnerTable
 from raftkv.state_machine.store.ring import SHARDS
 
-_FAULTS = (
+_FAULT_KINDS = (
     *("power_cut", "kill", "mass_power_cut", "leader_churn", "fail_on_progress", "stop", "transfer"),
     *("pause", "pause_all", "isolate", "split", "one_way", "slow_disk", "snapshot"),
 )
@@ -96,7 +96,7 @@ class GroupPlan(SimulationPlan):
         )
 
 
-def _draw_plan(random: Random, cluster_number: int, backup: GroupBackup | None) -> GroupPlan:
+def _draw_group_plan(random: Random, cluster_number: int, backup: GroupBackup | None) -> GroupPlan:
     """Draw a random plan for one cluster.
 
     The plan has no tight limits or disk corruption, because the single-cluster ``Simulation`` covers those.
@@ -104,7 +104,7 @@ def _draw_plan(random: Random, cluster_number: int, backup: GroupBackup | None) 
     base_plan = draw_base_plan(random)
     faults_per_election_timeout = random.uniform(0.1, 1.5)
     faults_per_second = faults_per_election_timeout / base_plan.timing.election_timeout_max_ms * 1000
-    fault_kinds = random.sample(_FAULTS, random.randint(1, 4))
+    fault_kinds = random.sample(_FAULT_KINDS, random.randint(1, 4))
     plan = replace(
         base_plan,
         size=random.choice((1, 1, 3)),
@@ -205,7 +205,7 @@ class SimGroup(Simulation):
         )
         # The reference state machine. It belongs to no node, and is as up to date as the most advanced one.
         self.machine = self.make_reference_machine()
-        self.prepare_machine(self.machine)
+        self.prepare_state_machine(self.machine)
         self._shard_locator = ShardLocator(self.machine)
         super().__init__(
             clusters.seed,
@@ -231,12 +231,12 @@ class SimGroup(Simulation):
         return max(server.durable.cluster_id for server in self.servers.values())
 
     @property
-    def is_store_member(self) -> bool:
+    def is_in_sharded_store(self) -> bool:
         """Whether this cluster is part of a sharded store, according to its own state machine."""
         return self.machine.shards is not None and self.machine.shards.is_member
 
     @property
-    def serving_flags(self) -> bytes:
+    def served_shard_flags(self) -> bytes:
         """One byte per shard: 1 if this group serves the shard, otherwise 0."""
         return bytes(SHARDS) if self.machine.shards is None else self.machine.shards.serves_shard
 
@@ -249,7 +249,7 @@ class SimGroup(Simulation):
         """Return a node's host name, such as ``s4-2`` for the second node at site 4."""
         return f"s{self.site}-{name[-1]}"
 
-    def prepare_machine(self, machine: KvMachine) -> None:
+    def prepare_state_machine(self, machine: KvMachine) -> None:
         """Load the backup into ``machine``, if this group was restored from one."""
         if self._backup_chunks:
             restorer = machine.create_restorer()
@@ -264,7 +264,7 @@ class SimGroup(Simulation):
         database.accounts.set_root_tokens(self.root_tokens)
         return RestFrontEnd(server, self._sockets, config, database)
 
-    def make_group_connections(self, server: SimServer) -> GroupTransport:
+    def make_group_transport(self, server: SimServer) -> GroupTransport:
         return HttpGroupTransport(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
 
     def take_backup(self) -> GroupBackup:
@@ -330,7 +330,7 @@ class ClusterRegistry:
         self.live_groups: dict[str, SimGroup] = {}
         self._last_site = 0
 
-    def start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def start_client_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run ``coroutine`` on the clients' loop. An exception in it fails the run."""
 
         def fail_on_error(task: asyncio.Task[None]) -> None:
@@ -370,7 +370,7 @@ class ClusterRegistry:
         return SimGroup(self, name, backup)
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
-        return _draw_plan(random, number, backup)
+        return _draw_group_plan(random, number, backup)
 
     def assign_addresses(self, group: SimGroup, site: int = NEW_SITE) -> None:
         """Give the group the addresses of ``site``. Its nodes listen on them from their next start."""

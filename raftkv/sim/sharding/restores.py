@@ -16,14 +16,14 @@ from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.sim.sharding.group_clusters import NEW_SITE, ClusterRegistry, GroupBackup, SimGroup
 from raftkv.state_machine.store.ring import SHARDS
 
-_CONFIRM_EVERY_MS = 500.0
+_CONFIRM_RETRY_INTERVAL_MS = 500.0
 
 # Each backup covers one random group.
-_BACKUP_EVERY_MS = 150.0
+_MEAN_BACKUP_INTERVAL_MS = 150.0
 
 # The number of admin commands that are sent to a clone, and their interval.
-_CLONE_COMMANDS = 9
-_CLONE_COMMAND_EVERY_MS = 150.0
+_CLONE_COMMAND_COUNT = 9
+_CLONE_COMMAND_INTERVAL_MS = 150.0
 
 # Probability that an operator remembers to list a group's addresses in a confirmation.
 _LIST_GROUP_PROBABILITY = 0.7
@@ -66,10 +66,10 @@ class RestoreWorkload:
 
     def on_state_change(self) -> None:
         """Detect restored groups that have started serving. Called after every state machine change."""
-        for group in [group for group in self.unconfirmed_groups if group.is_store_member]:
+        for group in [group for group in self.unconfirmed_groups if group.is_in_sharded_store]:
             self.unconfirmed_groups.remove(group)
             self._world.probes["group replaced"] += 1
-            self._on_writes_lost(group.serving_flags)
+            self._on_writes_lost(group.served_shard_flags)
 
     def _call_unless_stopped(self, action: Callable[[], None]) -> None:
         if not self.is_stopped:
@@ -82,12 +82,12 @@ class RestoreWorkload:
         """
         random = self._world.random
         group = random.choice(list(self._clusters.live_groups.values()))
-        if group.is_store_member or (
+        if group.is_in_sharded_store or (
             group.name == HOME_GROUP_NAME and group.cluster_id and not self.unconfirmed_groups
         ):
             self._backups[group.name] = group.take_backup()
         self._world.call_later(
-            random.expovariate(1 / _BACKUP_EVERY_MS),
+            random.expovariate(1 / _MEAN_BACKUP_INTERVAL_MS),
             partial(self._call_unless_stopped, self._on_backup_timer),
         )
 
@@ -103,10 +103,10 @@ class RestoreWorkload:
         restorable_names = [
             name
             for name in self._backups
-            if name in registered_groups and clusters.live_groups[name].is_store_member
+            if name in registered_groups and clusters.live_groups[name].is_in_sharded_store
         ]
         has_second_group = any(
-            clusters.live_groups[name].is_store_member
+            clusters.live_groups[name].is_in_sharded_store
             for name in registered_groups
             if name != HOME_GROUP_NAME
         )
@@ -115,8 +115,10 @@ class RestoreWorkload:
         for name in random.sample(restorable_names, random.randint(1, len(restorable_names))):
             old_group = clusters.live_groups[name]
             placement = random.choice(("in place", "elsewhere", "beside the old one"))
-            self._world.record_story_step("", f"{name} is restored {placement}")
-            self._on_writes_lost(old_group.serving_flags if old_group.is_store_member else bytes(SHARDS))
+            self._world.record_story_event("", f"{name} is restored {placement}")
+            self._on_writes_lost(
+                old_group.served_shard_flags if old_group.is_in_sharded_store else bytes(SHARDS)
+            )
             if placement != "beside the old one":
                 clusters.destroy_group(old_group)
             site = old_group.site if placement == "in place" else NEW_SITE
@@ -140,24 +142,24 @@ class RestoreWorkload:
             _send_restore_confirmation(
                 live_groups[HOME_GROUP_NAME], {group.name: group for group in listed_groups}, replace=True
             )
-            self._world.call_later(_CONFIRM_EVERY_MS, self._confirm_restore_until_serving)
+            self._world.call_later(_CONFIRM_RETRY_INTERVAL_MS, self._confirm_restore_until_serving)
 
     def _maybe_clone_store(self) -> None:
         """Restore all groups as a separate clone of the store, as in a disaster recovery drill."""
         live_groups = self._clusters.live_groups
-        if live_groups[HOME_GROUP_NAME].is_store_member:
-            self._world.record_story_step("", "a copy is restored")
+        if live_groups[HOME_GROUP_NAME].is_in_sharded_store:
+            self._world.record_story_event("", "a copy is restored")
             for name, group in live_groups.items():
-                if group.is_store_member:
+                if group.is_in_sharded_store:
                     self.cloned_groups[name] = self._clusters.add_group(name, group.take_backup())
                     self.cloned_groups[name].start()
-            for number in range(1, _CLONE_COMMANDS + 1):
-                self._world.call_later(number * _CLONE_COMMAND_EVERY_MS, self._confirm_or_rebalance_clone)
+            for number in range(1, _CLONE_COMMAND_COUNT + 1):
+                self._world.call_later(number * _CLONE_COMMAND_INTERVAL_MS, self._confirm_or_rebalance_clone)
 
     def _confirm_or_rebalance_clone(self) -> None:
         random = self._world.random
         home = self.cloned_groups[HOME_GROUP_NAME]
-        if home.is_store_member:
+        if home.is_in_sharded_store:
             self._world.probes["copy used"] += 1
             home.send_admin_request("rebalance the copy", lambda admin, deadline: admin.rebalance(deadline))
         else:
@@ -170,11 +172,11 @@ class RestoreWorkload:
 
     def _maybe_relocate_group(self) -> None:
         """Restart all nodes of a random group at new addresses."""
-        store_groups = [group for group in self._clusters.live_groups.values() if group.is_store_member]
+        store_groups = [group for group in self._clusters.live_groups.values() if group.is_in_sharded_store]
         if self.unconfirmed_groups or not store_groups:
             return
         group = self._world.random.choice(store_groups)
-        self._world.record_story_step("", f"{group.name} gets new addresses")
+        self._world.record_story_event("", f"{group.name} gets new addresses")
         self._world.probes["group at new addresses"] += 1
         for server in group.servers.values():
             server.kill()

@@ -25,7 +25,7 @@ from raftkv.sim.checks.reference import decode_row
 from raftkv.sim.checks.responses import ResponseChecker
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
-from raftkv.state_machine.commands.commands import Once, OnceForClient, UserCommand, encode
+from raftkv.state_machine.commands.commands import Once, OnceForClient, RequestCommand, encode
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult, PutResult
 from raftkv.state_machine.store.history import CompactedError
@@ -46,10 +46,10 @@ _ANY_SERVER_PROBABILITY = 0.02
 _DELETE_PROBABILITY = 0.2
 
 
-class _Acknowledgment(NamedTuple):
+class _AcknowledgedRevision(NamedTuple):
     """A response that reported a higher revision than all earlier responses."""
 
-    time_ms: float
+    acknowledged_at_ms: float
     revision: int
 
 
@@ -67,7 +67,7 @@ class ClientRequest:
 
     commit_index_at_start: int
     server: SimServer
-    started_ms: float
+    started_at_ms: float
     timeout_at_ms: float  # by the server's clock
 
     # Whether this is a read that may be served under the leader lease.
@@ -91,7 +91,7 @@ class ClientRequest:
         return f"c{self.client} #{self.number} {kind} {self.key.decode()}"
 
 
-class SimClients:
+class KeyValueWorkload:
     """The clients of one cluster. Each client has at most one request in flight."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
@@ -107,7 +107,7 @@ class SimClients:
         self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
 
         # Oldest first. The initial item ensures that every lookup by time finds one.
-        self._acknowledgments = [_Acknowledgment(time_ms=float("-inf"), revision=0)]
+        self._acknowledgments = [_AcknowledgedRevision(acknowledged_at_ms=float("-inf"), revision=0)]
         self._not_applied_writes: list[ClientRequest] = []
 
         # The last observed ``mod_revision`` of each key.
@@ -119,10 +119,10 @@ class SimClients:
 
         # Maximum padding added to the values of plain puts.
         self.max_padding_bytes = context.plan.max_value_bytes
-        self._stopped = False
+        self._is_stopped = False
 
     @property
-    def _acknowledged_revision(self) -> int:
+    def _highest_acknowledged_revision(self) -> int:
         """The highest revision that any response has reported so far."""
         return self._acknowledgments[-1].revision
 
@@ -132,14 +132,14 @@ class SimClients:
 
     def stop(self) -> None:
         """Stop sending new requests."""
-        self._stopped = True
+        self._is_stopped = True
 
     def _schedule_next_request(self, client: int) -> None:
         think_ms = self._world.random.expovariate(1 / self._plan.think_ms)
         self._world.call_later(think_ms, partial(self._send_next_request, client))
 
     def _send_next_request(self, client: int) -> None:
-        if not self._stopped:
+        if not self._is_stopped:
             random = self._world.random
             servers = [server for server in self._servers.values() if server.accepts_requests]
             if not servers or random.random() < _ANY_SERVER_PROBABILITY:
@@ -163,10 +163,10 @@ class SimClients:
             client=client,
             key=b"k%d" % random.randrange(plan.key_count),
             is_read=is_read,
-            min_revision=self._acknowledged_revision,
+            min_revision=self._highest_acknowledged_revision,
             commit_index_at_start=len(self._context.checks.committed),
             server=server,
-            started_ms=self._world.now_ms,
+            started_at_ms=self._world.now_ms,
             timeout_at_ms=server.clock_ms + timeout_ms,
             by_lease=is_read and plan.lease_read_fraction > 0 and random.random() < plan.lease_read_fraction,
         )
@@ -199,17 +199,19 @@ class SimClients:
         confirmed as of 120 ms must have revision 7.
         """
         assert server.replica is not None
-        read_confirmed_at_ms = server.to_world_ms(server.replica.read_confirmed_ms)
-        earlier_count = bisect_right(self._acknowledgments, read_confirmed_at_ms, key=lambda ack: ack.time_ms)
+        read_confirmed_at_ms = server.to_world_ms(server.replica.proven_up_to_date_at_ms)
+        earlier_count = bisect_right(
+            self._acknowledgments, read_confirmed_at_ms, key=lambda ack: ack.acknowledged_at_ms
+        )
         required_revision = self._acknowledgments[earlier_count - 1].revision
         if server.machine.store.revision < required_revision:
             raise InvariantViolation(f"bounded staleness: {server.name} lacks revision {required_revision}")
 
     def _record_acknowledged_revision(self, revision: int) -> None:
-        if revision > self._acknowledged_revision:
-            self._acknowledgments.append(_Acknowledgment(self._world.now_ms, revision))
+        if revision > self._highest_acknowledged_revision:
+            self._acknowledgments.append(_AcknowledgedRevision(self._world.now_ms, revision))
 
-    def _draw_write(self, request: ClientRequest) -> UserCommand | Once | OnceForClient:
+    def _draw_write(self, request: ClientRequest) -> RequestCommand | Once | OnceForClient:
         """Return a random write command, and record in ``request`` what it writes."""
         random = self._world.random
         key = request.key
@@ -251,7 +253,7 @@ class SimClients:
             raise InvariantViolation(f"{request} is answered twice")
         try:
             late_ms = server.clock_ms - request.timeout_at_ms
-            was_paused = server.resumed_ms >= request.started_ms
+            was_paused = server.resumed_at_ms >= request.started_at_ms
             if late_ms > MAX_LATE_MS and not was_paused:
                 raise InvariantViolation(f"answered {late_ms} ms after its timeout")
             outcome = self._check_result(request, result)
@@ -292,7 +294,7 @@ class SimClients:
                 return "not_applied"
             case None if request.is_read:
                 # A read barrier completes without a result.
-                revision = self._check_read(request)
+                revision = self._read_and_check_key(request)
             case _ if request.command is not None:
                 revision = self._response_checker.check(request.command, result)
             case PutResult(revision=revision):
@@ -321,11 +323,11 @@ class SimClients:
     def _check_write(self, request: ClientRequest, revision: int) -> None:
         if revision <= request.min_revision:
             raise InvariantViolation(f"real time: {request.min_revision} was acknowledged before the request")
-        changes = self._reference.changes_at(revision)
+        changes = self._reference.values_changed_at(revision)
         if changes != {request.key: request.value}:
             raise InvariantViolation(f"revision {revision} doesn't match the write: it changed {changes!r}")
 
-    def _check_read(self, request: ClientRequest) -> int:
+    def _read_and_check_key(self, request: ClientRequest) -> int:
         """Read the key now that the read barrier has completed, check it, and return the store's revision."""
         server = request.server
         store = request.server.machine.store
@@ -346,7 +348,7 @@ class SimClients:
         self._mod_revisions[request.key] = expected.mod_revision
         self._response_checker.check_historical_read(server.machine)
 
-        elapsed_ms = self._world.now_ms - request.started_ms
+        elapsed_ms = self._world.now_ms - request.started_at_ms
         if request.by_lease and server.is_leader and self._plan.size > 1:
             used_lease = elapsed_ms < MAX_LEASE_READ_MS
             self._world.probes["read under the lease"] += int(used_lease)
@@ -356,14 +358,14 @@ class SimClients:
         self._world.probes["read confirmed late"] += int(is_late)
         return store.revision
 
-    def check_rejected_writes_absent(self) -> None:
+    def check_not_applied_writes_absent(self) -> None:
         """Check, at the end of a run, that no write reported as not applied took effect."""
         for request in self._not_applied_writes:
             if request.value is not None and self._reference.model.was_value_written(request.value):
                 raise InvariantViolation(f"{request} was reported as not applied, but it was")
 
 
-class WatchClient:
+class WatchWorkload:
     """A watcher that switches between nodes, and checks that it sees every change once and in order."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
@@ -425,12 +427,12 @@ class WatchClient:
             events = [(key, decode_row(old), decode_row(new)) for _, key, old, new in changes]
             self._check_events(server, self._last_revision, revision, events)
             self._last_revision = revision
-        if self._expects_changes(after=self._last_revision, through=server.machine.store.revision):
+        if self._model_has_changes(after=self._last_revision, through=server.machine.store.revision):
             raise InvariantViolation(
                 f"watch: {server.name} doesn't send its changes after {self._last_revision}"
             )
 
-    def _expects_changes(self, *, after: int, through: int) -> bool:
+    def _model_has_changes(self, *, after: int, through: int) -> bool:
         """Return whether any revision in the range changed a key, according to the model."""
         # ``changes[0]`` holds the changes of revision 1.
         return any(self._expected_history.changes[after:through])
@@ -439,7 +441,7 @@ class WatchClient:
         self, server: SimServer, last_revision: int, revision: int, events: Sequence[object]
     ) -> None:
         """Check that ``events`` match the first revision after ``last_revision`` that has changes."""
-        if self._expects_changes(after=last_revision, through=revision - 1):
+        if self._model_has_changes(after=last_revision, through=revision - 1):
             raise InvariantViolation(
                 f"watch: {server.name} omits changes between {last_revision} and {revision}"
             )

@@ -19,7 +19,7 @@ from raftkv.sim.node.server import SimServer
 _MEAN_INTERVAL_MS = 20.0
 
 
-class ReplicationAckClient:
+class ReplicationAckWorkload:
     """Requests confirmations through random nodes, and checks all nodes against the confirmed index."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
@@ -66,7 +66,7 @@ class ReplicationAckClient:
             if replica is None or server.has_replaced_disk or replica.last_applied >= index:
                 continue
             # Both times are -inf until the node first catches up after startup.
-            serves_stale_reads = max(replica.up_to_date_at_ms, replica.read_confirmed_ms) > -inf
+            serves_stale_reads = max(replica.up_to_date_at_ms, replica.proven_up_to_date_at_ms) > -inf
             if serves_stale_reads and not self._has_unapplied_removal(name, replica.last_applied):
                 raise InvariantViolation(f"all members confirmed entry {index}, but {name} reads without it")
 

@@ -30,14 +30,14 @@ from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
 from raftkv.state_machine.store.ring import shard_of_key
 
 # Mean delay between a client's requests.
-_THINK_MS = 20.0
+_MEAN_THINK_TIME_MS = 20.0
 _RETRY_DELAY_MS = 10.0
 _TIMEOUT_MS = 600.0
 _RESPONSE_LOSS_RATE = 0.2  # fraction of responses
 _INCREMENT_PROBABILITY = 0.6  # the other requests are reads
 
 # Mean delay before retrying a request whose response was lost.
-_LOST_RESPONSE_RETRY_MS = 500.0
+_MEAN_LOST_RESPONSE_RETRY_MS = 500.0
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class _CounterRequest:
 
     # The lowest (value, revision) that the response may have: those known when the request started.
     lower_bound: tuple[int, int]
-    attempts: int = 0
+    attempt_count: int = 0
     is_done: bool = False
 
     @property
@@ -144,7 +144,7 @@ class CounterWorkload:
 
     def _schedule_next_request(self, client: int) -> None:
         self._world.call_later(
-            self._world.random.expovariate(1 / _THINK_MS), partial(self._send_next_request, client)
+            self._world.random.expovariate(1 / _MEAN_THINK_TIME_MS), partial(self._send_next_request, client)
         )
 
     def _send_next_request(self, client: int) -> None:
@@ -179,13 +179,13 @@ class CounterWorkload:
 
         An error and a timeout can both schedule the same retry, but only the first sends it.
         """
-        if request.is_done or request.attempts != attempt:
+        if request.is_done or request.attempt_count != attempt:
             return
         if request.counter.is_abandoned:
             self._finish_request(request, client)
             return
-        request.attempts += 1
-        retry = partial(self._send_attempt, request, client, request.attempts)
+        request.attempt_count += 1
+        retry = partial(self._send_attempt, request, client, request.attempt_count)
         server = self._pick_server(request.counter.key)
         node = None if server is None else server.node
         if server is None or node is None or not server.accepts_requests:
@@ -211,7 +211,9 @@ class CounterWorkload:
                 self._world.call_later(_RETRY_DELAY_MS, retry)
             else:
                 if self._world.random.random() < _RESPONSE_LOSS_RATE and not self._is_stopped:
-                    self._world.call_later(self._world.random.expovariate(1 / _LOST_RESPONSE_RETRY_MS), retry)
+                    self._world.call_later(
+                        self._world.random.expovariate(1 / _MEAN_LOST_RESPONSE_RETRY_MS), retry
+                    )
                 else:
                     self._world.call_later(0.0, partial(self._on_response, request, client, server, result))
 

@@ -14,7 +14,7 @@ from http import HTTPStatus
 import msgspec
 
 from raftkv.base.cluster_id import FORWARDED_HEADER
-from raftkv.client.requests import Request, parse_error
+from raftkv.client.requests import Request, parse_error_response
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.node.rest import send_http_request
@@ -81,5 +81,5 @@ class ForwardedWriteWorkload:
             raise InvariantViolation(f"{server.name} returned 500 for the write of {key}: {response.body!r}")
         if response.status == HTTPStatus.OK:
             self._world.probes["write forwarded"] += FORWARDED_HEADER.lower() in response.headers
-        elif parse_error(response).outcome is Outcome.NOT_APPLIED:
+        elif parse_error_response(response).outcome is Outcome.NOT_APPLIED:
             self._max_values[key.encode()] = 0

@@ -36,7 +36,7 @@ from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
 
 
 @dataclass(slots=True)
-class DurableState:
+class ExpectedDiskState:
     """The expected durable state of one server's disk."""
 
     # The entries that any node has committed, from index 1. All disks share this list.
@@ -53,7 +53,7 @@ class DurableState:
     directory_id: str = ""
 
     # These may or may not survive a crash.
-    unconfirmed_writes: list[StorageWrite] = field(default_factory=list)
+    in_flight_writes: list[StorageWrite] = field(default_factory=list)
 
     snapshot_names: set[str] = field(default_factory=set)
 
@@ -65,10 +65,10 @@ class DurableState:
     log_restart_index: Index = Index(0)
 
     # Log segments up to this index may be gone, because they were compacted or discarded.
-    removed_index: Index = Index(0)
+    removed_through_index: Index = Index(0)
 
     # The log and snapshots up to this index were discarded for lack of disk space.
-    discarded_index: Index = Index(0)
+    discarded_through_index: Index = Index(0)
 
     # True from such a discard until a new snapshot covers the discarded entries, or a startup repairs the
     # gap.
@@ -89,12 +89,14 @@ class DurableState:
     # Where the log ended before the last repair, as far as the node knows.
     log_end_before_repair: LogEnd = NOTHING_LOST
 
-    def copy(self) -> DurableState:
+    def copy(self) -> ExpectedDiskState:
         return replace(
-            self, entries=list(self.entries), snapshot_names=set(self.snapshot_names), unconfirmed_writes=[]
+            self, entries=list(self.entries), snapshot_names=set(self.snapshot_names), in_flight_writes=[]
         )
 
-    def record_disk_replacement(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
+    def record_disk_replacement(
+        self, other: ExpectedDiskState, *, lost_entries: Sequence[Entry] = ()
+    ) -> None:
         """Record that the disk was replaced by a disk with the state ``other``.
 
         ``lost_entries`` is the old disk's log, which still counts towards a majority. That is safe because
@@ -102,10 +104,10 @@ class DurableState:
         them.
         """
         replacement = other.copy()
-        for state_field in fields(DurableState):
+        for state_field in fields(ExpectedDiskState):
             setattr(self, state_field.name, getattr(replacement, state_field.name))
         self.is_replaced = True
-        self.lost_entries = list(lost)
+        self.lost_entries = list(lost_entries)
 
     def record_repair(
         self, hard_state: HardState, entries: list[Entry], log_end_before_repair: LogEnd
@@ -118,8 +120,8 @@ class DurableState:
         self.hard_state = hard_state
         self.entries = entries
         self.log_end_before_repair = log_end_before_repair
-        self.unconfirmed_writes = []
-        self.removed_index = Index(0)
+        self.in_flight_writes = []
+        self.removed_through_index = Index(0)
 
     @property
     def is_repairing(self) -> bool:
@@ -148,7 +150,7 @@ class DurableState:
             return self.lost_entries
         return self.entries
 
-    def confirm_writes(self, writes: list[StorageWrite]) -> bool:
+    def record_durable_writes(self, writes: list[StorageWrite]) -> bool:
         """Record that ``writes`` are durable, and return whether they overwrote existing entries."""
         was_truncated = False
         for write in writes:
@@ -168,12 +170,12 @@ class DurableState:
                 self.entries[retained_count:] = write.entries
         return was_truncated
 
-    def with_unconfirmed_writes(self) -> DurableState:
+    def with_in_flight_writes(self) -> ExpectedDiskState:
         """Return the state that the disk would have if all in-flight writes had completed."""
-        state = DurableState(
+        state = ExpectedDiskState(
             self.committed, self.hard_state, list(self.entries), log_restart_index=self.log_restart_index
         )
-        state.confirm_writes(self.unconfirmed_writes)
+        state.record_durable_writes(self.in_flight_writes)
         return state
 
     def predict_recovery(self, snapshot: SnapshotMeta | None) -> tuple[HardState, list[Entry]]:
@@ -187,28 +189,30 @@ class DurableState:
                 entries = self.committed[: snapshot.index]
         return hard_state, entries
 
-    def add_snapshot(self, meta: SnapshotMeta) -> None:
+    def record_snapshot(self, meta: SnapshotMeta) -> None:
         self.snapshot_names.add(snapshot_name(meta))
         self.snapshot_index = max(self.snapshot_index, meta.index)
-        if meta.index >= self.discarded_index:
+        if meta.index >= self.discarded_through_index:
             self.has_discard_gap = False
 
     def is_backed_by_snapshot(self, write: StorageWrite) -> bool:
         """Return whether a durable snapshot covers the write's boundary, or the write has no boundary."""
         return write.boundary is None or write.boundary.index <= self.snapshot_index
 
-    def record_remaining_snapshots(self, file_names: set[str], count: int = 2) -> None:
+    def record_remaining_snapshots(self, file_names: set[str], required_count: int = 2) -> None:
         """Record that only ``file_names`` remain, which must include the newest ``required_count`` snapshots.
 
         A corrupt snapshot that was quarantined (renamed) still counts as retained.
         """
         original_names = {name.removesuffix(QUARANTINE_SUFFIX) for name in file_names}
-        newest_names = sorted(self.snapshot_names)[-count:]
-        required_names = {name for name in newest_names if parse_snapshot_index(name) > self.discarded_index}
+        newest_names = sorted(self.snapshot_names)[-required_count:]
+        required_names = {
+            name for name in newest_names if parse_snapshot_index(name) > self.discarded_through_index
+        }
         missing = required_names - original_names
         if missing:
             raise InvariantViolation(
-                f"durability: {sorted(missing)} removed, of the newest {count} snapshots"
+                f"durability: {sorted(missing)} removed, of the newest {required_count} snapshots"
             )
         self.snapshot_names = {name for name in file_names if name.endswith(".snap")}
 
@@ -224,11 +228,11 @@ class DurableState:
         if is_log_restarting:
             self.log_restart_index = max(self.log_restart_index, index)
         needed_from = self._oldest_usable_snapshot_index
-        if index > max(needed_from, self.discarded_index):
+        if index > max(needed_from, self.discarded_through_index):
             raise InvariantViolation(
                 f"durability: the log is removed up to {index}, but needed from {needed_from}"
             )
-        self.removed_index = max(self.removed_index, index)
+        self.removed_through_index = max(self.removed_through_index, index)
 
     @property
     def _oldest_usable_snapshot_index(self) -> Index:
@@ -247,14 +251,14 @@ class DurableState:
         """
         if len(self.committed) <= len(self.entries) and self.has_entry(self.committed[-1]):
             raise InvariantViolation("durability: a log is discarded, although the majority may count on it")
-        self.discarded_index = index
+        self.discarded_through_index = index
         self.has_discard_gap = True
         self.log_restart_index = max(self.log_restart_index, index)
-        self.removed_index = max(self.removed_index, index)
+        self.removed_through_index = max(self.removed_through_index, index)
 
-    def must_startup_succeed(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> bool:
+    def is_recoverable(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> bool:
         """Return whether the files that aren't corrupt suffice for a startup without a repair."""
-        pending_boundaries = [write.boundary.index for write in self.unconfirmed_writes if write.boundary]
+        pending_boundaries = [write.boundary.index for write in self.in_flight_writes if write.boundary]
         min_snapshot_index = max([self.log_restart_index, *pending_boundaries])
         intact_snapshot_indexes = [
             parse_snapshot_index(name)
@@ -262,7 +266,7 @@ class DurableState:
             if name.endswith(".snap") and name not in corrupt_files
         ]
         log_is_intact = not any(name.endswith(".log") for name in corrupt_files)
-        log_starts_at_first_entry = min_snapshot_index == 0 and self.removed_index == 0
+        log_starts_at_first_entry = min_snapshot_index == 0 and self.removed_through_index == 0
         has_usable_snapshot = any(index >= min_snapshot_index for index in intact_snapshot_indexes)
         return log_is_intact and (log_starts_at_first_entry or has_usable_snapshot)
 
@@ -283,7 +287,7 @@ class DurableState:
             (parse_snapshot_index(name) for name in self.snapshot_names if name not in corrupt_files),
             default=0,
         )
-        if newest_index > max(used_snapshot.index if used_snapshot else 0, self.discarded_index):
+        if newest_index > max(used_snapshot.index if used_snapshot else 0, self.discarded_through_index):
             raise InvariantViolation(
                 f"durability: startup uses snapshot {used_snapshot}, but one at {newest_index} was durable"
             )
@@ -297,7 +301,7 @@ class DiskCopy:
     """A copy of a disk's files, together with the matching model state."""
 
     files: Mapping[Path, bytes]
-    durable: DurableState
+    durable: ExpectedDiskState
 
 
 def get_log_end(entries: Sequence[Entry]) -> LogEnd:

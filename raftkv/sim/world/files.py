@@ -28,7 +28,7 @@ from raftkv.storage.files import DiskUsage, LockHeldError
 
 SECTOR_BYTES = 512
 
-TOTAL_BYTES = 64 << 20
+DEFAULT_DISK_BYTES = 64 << 20
 
 # Cap on preallocation. A few sectors and a partial one are enough to leave trailing zeros for recovery.
 MAX_PREALLOCATED_BYTES = 3 * SECTOR_BYTES + 100
@@ -73,7 +73,7 @@ class Inode:
     # The size of ``durable`` after the last successful sync.
     synced_bytes: int = 0
 
-    # The number of zeros written ahead of the data (``create(ahead_bytes=...)``). Only recovery needs to see
+    # The number of zeros written ahead of the data (``create(preallocate_bytes=...)``). Only recovery needs to see
     # them, so they are appended to the contents when the process dies.
     preallocated_bytes: int = 0
 
@@ -89,7 +89,7 @@ class Inode:
     placeholder_bytes: int = 0
 
     # The ``process_number`` of the process that has the file open for writing, or None if none has.
-    writer_process: int | None = None
+    writer_process_number: int | None = None
 
     @property
     def content(self) -> bytes:
@@ -161,20 +161,20 @@ def _raise_if_errno(error_number: int) -> None:
         raise OSError(error_number, os.strerror(error_number))
 
 
-class SimFile:
+class SimAppendFile:
     """Implements ``storage.files.AppendFile``. Unusable once the process that opened it has died."""
 
     def __init__(self, files: SimFileSystem, inode: Inode) -> None:
         self._files = files
         self._inode = inode
-        self._process_number = inode.writer_process = files.process_number
+        self._process_number = inode.writer_process_number = files.process_number
         self._closed = False
 
     def append(self, data: bytes) -> None:
         self._begin_operation()
         files = self._files
         inode = self._inode
-        error_number = files.next_write_errno() or files.get_space_errno(len(data))
+        error_number = files.consume_write_errno() or files.get_space_errno(len(data))
         if error_number:
             # A failed write may still write a prefix of the data.
             data = data[: files.random.randint(0, min(len(data), files.free_bytes))]
@@ -196,7 +196,7 @@ class SimFile:
 
         # The pages are marked clean even if the sync fails.
         dirty, inode.dirty_ranges = inode.dirty_ranges, []
-        _raise_if_errno(self._files.next_sync_errno())
+        _raise_if_errno(self._files.consume_sync_errno())
         inode.write_back(dirty)
 
         # The file may have been shortened.
@@ -221,7 +221,7 @@ class SimFile:
     def close(self) -> None:
         """Close the file. Preallocated space is released, but not durably."""
         self._closed = True
-        self._inode.writer_process = None
+        self._inode.writer_process_number = None
 
     def _begin_operation(self) -> None:
         if self._closed or self._process_number != self._files.process_number:
@@ -229,7 +229,7 @@ class SimFile:
         self._files.count_down_to_power_cut()
 
 
-class SimReadFile:
+class SimReadableFile:
     """Implements ``storage.files.ReadableFile``. Data that is appended while it is open can be read."""
 
     def __init__(self, files: SimFileSystem, inode: Inode) -> None:
@@ -288,9 +288,9 @@ class SimFileSystem:
         self.reads_to_fail = 0
 
         # The space available to the server's files. Another program may be using the rest of the disk.
-        self._limit_bytes = TOTAL_BYTES
+        self._space_limit_bytes = DEFAULT_DISK_BYTES
         # The disk size that ``disk_usage`` reports, unless the disk is shrunk.
-        self.total_bytes = TOTAL_BYTES
+        self.total_bytes = DEFAULT_DISK_BYTES
         self.was_space_ever_limited = False
         self._is_shrunk = False
 
@@ -311,7 +311,7 @@ class SimFileSystem:
         self._durable_directory: dict[Path, Inode] = {}
 
         # The complete directory state after each unsynced directory change, oldest first.
-        self._unsynced_directories: list[dict[Path, Inode]] = []
+        self._unsynced_directory_states: list[dict[Path, Inode]] = []
 
     # -- faults --------------------------------------------------------------------------------------------
 
@@ -328,16 +328,18 @@ class SimFileSystem:
 
     def lose_power(self, mode: TornWriteMode) -> None:
         """Simulate a power loss. A random prefix of the unsynced directory changes survives."""
-        self._directory = dict(self.random.choice([self._durable_directory, *self._unsynced_directories]))
+        self._directory = dict(
+            self.random.choice([self._durable_directory, *self._unsynced_directory_states])
+        )
         self._durable_directory = dict(self._directory)
-        self._unsynced_directories = []
+        self._unsynced_directory_states = []
         for inode in self._directory.values():
             inode.lose_power(mode, self.random)
         self.on_process_death()
 
     def _possible_directory_states(self) -> list[dict[Path, Inode]]:
         """Return the current directory state, and every state that a crash could revert to."""
-        return [self._directory, self._durable_directory, *self._unsynced_directories]
+        return [self._directory, self._durable_directory, *self._unsynced_directory_states]
 
     def copy_durable_files(self) -> dict[Path, bytes]:
         """Return a copy of the disk's durable contents."""
@@ -347,7 +349,7 @@ class SimFileSystem:
         """Replace the whole disk with ``contents``. No process may be running."""
         self._directory = {}
         self._durable_directory = {}
-        self._unsynced_directories = []
+        self._unsynced_directory_states = []
         self._missing_segment = None
         for path, content in contents.items():
             self.put_durable_file(path, content)
@@ -383,7 +385,7 @@ class SimFileSystem:
         return f"bit {bit} of byte {offset} of {path.name}"
 
     @property
-    def last_segment(self) -> tuple[Path, int]:
+    def last_segment_path_and_size(self) -> tuple[Path, int]:
         """The path and synced size of the newest log segment."""
         segments = [path for path in self._durable_directory if path.suffix == ".log"]
         assert segments, "a node has run, but no segment of its log is durable"
@@ -401,21 +403,21 @@ class SimFileSystem:
 
     def lose_last_segment(self) -> None:
         """Remove the newest log segment."""
-        self._missing_segment, _ = self.last_segment
+        self._missing_segment, _ = self.last_segment_path_and_size
         for directory in self._possible_directory_states():
             directory.pop(self._missing_segment, None)
 
     def lose_open_segment(self, disk_copy: Mapping[Path, bytes] | None = None) -> None:
         """Remove the segment that the process is writing, or replace it with its version in ``disk_copy``."""
         self.has_lost_open_file = True
-        path, _ = self.last_segment
+        path, _ = self.last_segment_path_and_size
         if disk_copy is None:
             self.lose_last_segment()
         else:
             self.put_durable_file(path, disk_copy[path])
             self._get_inode(path).is_corrupt = True
 
-    def move_to_new_directory(self) -> None:
+    def replace_directory_with_copy(self) -> None:
         """Swap a running process's directory for a different directory with the same files."""
         self.has_lost_open_file = True
         self._directory_id = object()
@@ -463,7 +465,7 @@ class SimFileSystem:
 
     def fill_disk(self, free_bytes: int) -> None:
         """Simulate another program using all disk space except ``free_bytes``."""
-        self._limit_bytes = self._used_bytes + free_bytes
+        self._space_limit_bytes = self._used_bytes + free_bytes
         self.was_space_ever_limited = True
 
     def shrink_disk(self, free_bytes: int) -> None:
@@ -478,17 +480,19 @@ class SimFileSystem:
         self._is_shrunk = True
 
     def restore_free_space(self) -> None:
-        self._limit_bytes = TOTAL_BYTES
+        self._space_limit_bytes = DEFAULT_DISK_BYTES
         self._is_shrunk = False
 
     @property
     def is_space_limited(self) -> bool:
         """Whether ``fill_disk`` or ``shrink_disk`` currently limits the space. If not, it never runs out."""
-        return self._limit_bytes < TOTAL_BYTES
+        return self._space_limit_bytes < DEFAULT_DISK_BYTES
 
     @property
     def free_bytes(self) -> int:
-        return max(0, self._limit_bytes - self._used_bytes) if self.is_space_limited else self.total_bytes
+        return (
+            max(0, self._space_limit_bytes - self._used_bytes) if self.is_space_limited else self.total_bytes
+        )
 
     @property
     def _used_bytes(self) -> int:
@@ -498,14 +502,14 @@ class SimFileSystem:
         """Return ENOSPC if ``size_bytes`` don't fit on the disk, otherwise 0."""
         return errno.ENOSPC if self.is_space_limited and size_bytes > self.free_bytes else 0
 
-    def next_write_errno(self) -> int:
+    def consume_write_errno(self) -> int:
         """Consume one injected write failure and return its errno, or return 0 if there is none."""
         if self.writes_to_fail:
             self.writes_to_fail -= 1
             return errno.EIO
         return 0
 
-    def next_sync_errno(self) -> int:
+    def consume_sync_errno(self) -> int:
         """Consume one injected sync failure and return its errno, or return 0 if there is none."""
         if self.syncs_to_fail:
             self.syncs_to_fail -= 1
@@ -533,8 +537,8 @@ class SimFileSystem:
         self.maybe_fail_read()
         return self._get_inode(path).content
 
-    def open(self, path: Path) -> SimReadFile:
-        return SimReadFile(self, self._get_inode(path))
+    def open(self, path: Path) -> SimReadableFile:
+        return SimReadableFile(self, self._get_inode(path))
 
     def drop_page_cache(self, path: Path) -> None:
         pass
@@ -543,13 +547,13 @@ class SimFileSystem:
         """Open a file for an invariant check, bypassing fault injection."""
         return BytesIO(self._get_inode(path).cached)
 
-    def create(self, path: Path, *, ahead_bytes: int = 0) -> SimFile:
+    def create(self, path: Path, *, preallocate_bytes: int = 0) -> SimAppendFile:
         self.count_down_to_power_cut()
-        if path in self._directory and self._directory[path].writer_process == self.process_number:
+        if path in self._directory and self._directory[path].writer_process_number == self.process_number:
             self.doubly_opened_path = path
-        inode = Inode(preallocated_bytes=min(ahead_bytes, MAX_PREALLOCATED_BYTES))
+        inode = Inode(preallocated_bytes=min(preallocate_bytes, MAX_PREALLOCATED_BYTES))
         self._update_directory({**self._directory, path: inode})
-        return SimFile(self, inode)
+        return SimAppendFile(self, inode)
 
     def rename(self, old: Path, new: Path) -> None:
         self.count_down_to_power_cut()
@@ -557,7 +561,7 @@ class SimFileSystem:
         directory[new] = directory.pop(old)
         self._update_directory(directory)
 
-    def rewrite(self, path: Path, data: bytes) -> SimFile:
+    def open_and_overwrite(self, path: Path, data: bytes) -> SimAppendFile:
         """Overwrite a file from its start without shrinking it, and open it for appending after ``data``."""
         self.count_down_to_power_cut()
         inode = self._get_inode(path)
@@ -565,17 +569,17 @@ class SimFileSystem:
             inode.padded_size = max(inode.padded_size, len(inode.cached))
         inode.cached[:] = data
         inode.dirty_ranges = [(0, len(data))]
-        return SimFile(self, inode)
+        return SimAppendFile(self, inode)
 
     def disk_usage(self, path: Path) -> DiskUsage:
-        return DiskUsage(self.free_bytes, self._limit_bytes if self._is_shrunk else self.total_bytes)
+        return DiskUsage(self.free_bytes, self._space_limit_bytes if self._is_shrunk else self.total_bytes)
 
     def size_bytes(self, path: Path) -> int:
         inode = self._get_inode(path)
         return max(len(inode.cached), inode.padded_size, inode.placeholder_bytes)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
-        _raise_if_errno(self.next_write_errno() or self.get_space_errno(size_bytes))
+        _raise_if_errno(self.consume_write_errno() or self.get_space_errno(size_bytes))
         self._update_directory({**self._directory, path: Inode(placeholder_bytes=size_bytes)})
 
     def unlink(self, path: Path) -> None:
@@ -589,7 +593,7 @@ class SimFileSystem:
         self.sync_calls += 1
         previous = self._durable_directory
         self._durable_directory = dict(self._directory)
-        self._unsynced_directories = []
+        self._unsynced_directory_states = []
         if self._on_directory_synced is not None:
             new_names = {
                 file.name for file, inode in self._directory.items() if previous.get(file) is not inode
@@ -598,7 +602,7 @@ class SimFileSystem:
 
     def lock(self, path: Path) -> SimFileLock:
         if path in self._locked_paths:
-            raise LockHeldError(owner="1")  # an arbitrary pid
+            raise LockHeldError(owner_pid="1")  # an arbitrary pid
         self._locked_paths.add(path)
         return SimFileLock(self._locked_paths, path)
 
@@ -612,4 +616,4 @@ class SimFileSystem:
 
     def _update_directory(self, directory: dict[Path, Inode]) -> None:
         self._directory = directory
-        self._unsynced_directories.append(directory)
+        self._unsynced_directory_states.append(directory)

@@ -21,7 +21,7 @@ running_loop = events._get_running_loop
 
 set_running_loop = events._set_running_loop
 
-LOOP_LOOKUP = mixins._LoopBoundMixin, "_get_loop"
+LOOP_BINDING_METHOD = mixins._LoopBoundMixin, "_get_loop"
 """The class and the method by which locks, events and queues bind themselves to one event loop."""
 
 _SUSPENDABLE_TYPES = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})

@@ -72,7 +72,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     task_class: type[asyncio.Task[Any]] = asyncio.Task
 
     def __init__(
-        self, world: SimWorld, name: str = "", rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
+        self,
+        world: SimWorld,
+        name: str = "",
+        clock_rate: float = 1.0,
+        get_disk_wait_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """Create a loop whose clock starts at 0 and runs ``clock_rate`` times as fast as virtual time.
 
@@ -82,10 +86,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.name = name
         # An optional hook that runs after every callback, for example to check invariants.
         self.after_callback: Callable[[], None] | None = None
-        self._get_disk_wait_s = waited_s
+        self._get_disk_wait_s = get_disk_wait_s
         self._world = world
-        self._clock_rate = rate
-        self._started_ms = world.now_ms
+        self._clock_rate = clock_rate
+        self._started_at_ms = world.now_ms
         self._ready: deque[CallbackHandle] = deque()
 
         # True while an iteration is scheduled or running. Stays true after a kill, so that none is scheduled.
@@ -105,14 +109,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         """Return the seconds since the loop was created, by its own clock."""
-        time_s = (self._world.now_ms - self._started_ms) * self._clock_rate / 1000
+        time_s = (self._world.now_ms - self._started_at_ms) * self._clock_rate / 1000
 
         # max() would take twice as long.
         return time_s if time_s > self._min_time_s else self._min_time_s
 
     def to_world_ms(self, time_s: float) -> float:
         """Convert a time on this loop's clock to the world's virtual time."""
-        return self._started_ms + time_s * 1000 / self._clock_rate
+        return self._started_at_ms + time_s * 1000 / self._clock_rate
 
     # -- scheduling (arguments aren't type-checked against the callback) -----------------------------------
 
@@ -143,14 +147,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     ) -> CallbackHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
-    def post_callback(self, callback: Callback, *args: Any) -> None:
+    def post_external_callback(self, callback: Callback, *args: Any) -> None:
         """Submit a callback for an external event, such as a message. An idle loop runs it immediately."""
         if not self._closed:
             self._enqueue_and_wake(CallbackHandle(callback, args, None))
 
     def spawn(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
         """Start ``function`` as a task from outside the loop, like ``post_external_callback``."""
-        self.post_callback(lambda: self.create_task(function()))
+        self.post_external_callback(lambda: self.create_task(function()))
 
     def call_later_off_loop(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Run ``callback`` after ``delay_s``, as if in another thread of this process."""
@@ -179,7 +183,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 error = raised
             elapsed_s = self._get_disk_wait_s() - waited_before_s
             self.call_later_off_loop(
-                elapsed_s, lambda: self.post_callback(resolve_future, future, result, error)
+                elapsed_s, lambda: self.post_external_callback(resolve_future, future, result, error)
             )
 
         self.call_later_off_loop(ITERATION_MS / 1000, run)

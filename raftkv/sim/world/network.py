@@ -33,21 +33,21 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.types import NodeId
 from raftkv.sim.world.plan import NetworkPlan
-from raftkv.sim.world.trace import format_envelope, to_story_step
+from raftkv.sim.world.trace import format_envelope, to_story_event
 from raftkv.sim.world.world import SimWorld
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
 # Stream chunks (see ``send_stream_chunk``) are lost at the frame loss rate divided by this number.
 STREAM_LOSS_DIVISOR = 10
 # The fraction of frames that make a round trip through the real codec.
-ENCODE_PROBABILITY = 0.02
+CODEC_ROUND_TRIP_PROBABILITY = 0.02
 # The fraction of duplicates on an unordered link that arrive very late.
 _VERY_LATE_PROBABILITY = 0.1
 # The maximum time that a node takes to notice a broken connection.
 _MAX_DISCONNECT_DETECTION_MS = 10
 
 # The size of a message without its payload. Unrealistically small, because simulated bandwidths are too.
-MESSAGE_BYTES = 5
+MESSAGE_OVERHEAD_BYTES = 5
 _PERIODIC_MESSAGES = (Heartbeat, HeartbeatReply, LeaseGrant)
 
 Link = tuple[NodeId, NodeId]
@@ -62,11 +62,11 @@ class LinkState:
     cut_count: int = 0
 
     # Incremented on every disconnect. Frames that were sent over an earlier connection are dropped.
-    generation: int = 0
+    connection_number: int = 0
 
     frames_in_flight: int = 0
     clogged_until_ms: float = 0.0
-    last_arrival_ms: float = 0.0
+    last_arrival_at_ms: float = 0.0
 
     # The bandwidth of each of the link's two connections, or 0 for unlimited.
     bytes_per_ms: float = 0.0
@@ -79,11 +79,11 @@ def estimate_wire_bytes(envelope: Envelope) -> int:
     """Return the approximate size of ``envelope`` on the wire."""
     match envelope.message:
         case AppendEntries(entries=entries) | Promise(entries=entries):
-            return MESSAGE_BYTES + sum([len(entry.data) for entry in entries])
+            return MESSAGE_OVERHEAD_BYTES + sum([len(entry.data) for entry in entries])
         case Propose(batches=batches):
-            return MESSAGE_BYTES + sum(map(len, batches))
+            return MESSAGE_OVERHEAD_BYTES + sum(map(len, batches))
         case _:
-            return MESSAGE_BYTES
+            return MESSAGE_OVERHEAD_BYTES
 
 
 @dataclass(slots=True)
@@ -127,7 +127,7 @@ class SimNetwork:
             frames.setdefault((envelope.receiver, is_bulk), []).append(envelope)
         for (receiver, is_bulk), frame in frames.items():
             link = frame[0].sender, receiver
-            if self.world.random.random() < ENCODE_PROBABILITY:
+            if self.world.random.random() < CODEC_ROUND_TRIP_PROBABILITY:
                 frame[:] = self._round_trip_through_codec(frame)
             if self.plan.keeps_order:
                 self._send_frame(link, frame, is_bulk)
@@ -182,17 +182,17 @@ class SimNetwork:
             state.busy_until_ms[is_bulk] = sent_at_ms
             arrival_at_ms = max(sent_at_ms + plan.min_delay_ms, state.clogged_until_ms)
         elif plan.keeps_order:
-            arrival_at_ms = max(arrival_at_ms, state.last_arrival_ms)
-        elif arrival_at_ms < state.last_arrival_ms:
+            arrival_at_ms = max(arrival_at_ms, state.last_arrival_at_ms)
+        elif arrival_at_ms < state.last_arrival_at_ms:
             world.probes["frame overtaken"] += 1
-        state.last_arrival_ms = max(state.last_arrival_ms, arrival_at_ms)
+        state.last_arrival_at_ms = max(state.last_arrival_at_ms, arrival_at_ms)
         state.frames_in_flight += 1
-        world.call_at(arrival_at_ms, partial(self._deliver_frame, link, state.generation, frame))
+        world.call_at(arrival_at_ms, partial(self._deliver_frame, link, state.connection_number, frame))
 
     def _deliver_frame(self, link: Link, connection_number: int, frame: list[Envelope]) -> None:
         state = self.links[link]
         state.frames_in_flight -= 1
-        if state.generation == connection_number and not state.cut_count:
+        if state.connection_number == connection_number and not state.cut_count:
             _, receiver = link
             self.deliver(receiver, frame)
 
@@ -213,7 +213,7 @@ class SimNetwork:
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
 
         def arrive() -> None:
-            if state.generation == connection_number and not state.cut_count:
+            if state.connection_number == connection_number and not state.cut_count:
                 on_arrival()
 
         world.call_at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
@@ -225,7 +225,7 @@ class SimNetwork:
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.is_story_detailed:
-            self.world.story_steps.append(to_story_step(envelope, self.world.now_ms))
+            self.world.story_events.append(to_story_event(envelope, self.world.now_ms))
         match envelope.message:
             case PreVoteReply(granted=False):
                 self.world.probes["PreVote refused"] += 1
@@ -281,8 +281,8 @@ class SimNetwork:
     def disconnect(self, node_a: NodeId, node_b: NodeId, notified: Iterable[NodeId]) -> None:
         """Break the connections between two nodes. The ``notified`` nodes detect it after a short delay."""
         for link in ((node_a, node_b), (node_b, node_a)):
-            self.links[link].generation += 1
-            self.links[link].last_arrival_ms = 0.0
+            self.links[link].connection_number += 1
+            self.links[link].last_arrival_at_ms = 0.0
             self.links[link].busy_until_ms.clear()
         for node in notified:
             lost_peer = node_b if node == node_a else node_a

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.sockets import SocketNetwork
-from raftkv.sim.world.transport import SimulatedTransport
+from raftkv.sim.world.transport import SimHttpTransport
 
 
 class _DeterministicTask(asyncio.Task[Any]):
@@ -36,11 +36,11 @@ class NetworkLoop(VirtualLoop):
         self,
         sockets: SocketNetwork,
         name: str,
-        rate: float = 1.0,
-        waited_s: Callable[[], float] = lambda: 0.0,
+        clock_rate: float = 1.0,
+        get_disk_wait_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """Create a loop for the host ``name``. ``VirtualLoop`` describes the clock and disk arguments."""
-        super().__init__(sockets.world, name, rate, waited_s)
+        super().__init__(sockets.world, name, clock_rate, get_disk_wait_s)
         self.sockets = sockets
         self.created_task_count = 0
 
@@ -50,9 +50,9 @@ class NetworkLoop(VirtualLoop):
         """Connect to ``host``. Each host has only one port, so ``port`` is ignored."""
         return await self.sockets.connect(self, host, protocol_factory())
 
-    def client_transport(self) -> SimulatedTransport:
+    def client_transport(self) -> SimHttpTransport:
         """Return the transport for an HTTP client on this loop (see ``transport.VirtualNetworkLoop``)."""
-        return SimulatedTransport()
+        return SimHttpTransport()
 
     def kill(self) -> None:
         # Reset the connections first, so that coroutines can't send anything while they are being closed.

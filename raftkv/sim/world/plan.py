@@ -12,7 +12,7 @@ from random import Random
 from raftkv.consensus.types import Membership, NodeId, RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.server.environment import TaskIntervals
-from raftkv.state_machine.commands.cost import MAX_WORK
+from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
 FAULTS = (
@@ -134,7 +134,7 @@ class FeaturesPlan:
     watch_interval_ms: float
 
     # Limits on how much one command may read and change. Each process picks one at random.
-    work_limits: tuple[int, ...] = (MAX_WORK,)
+    work_limits: tuple[int, ...] = (DEFAULT_WORK_LIMIT,)
 
     # A large command is applied in slices of this many keys. Each process picks one of these sizes. With a
     # small size, most commands take several slices.

@@ -43,7 +43,7 @@ MAX_LATE_DELIVERY_MS = 1_000.0
 
 
 @dataclass(frozen=True, slots=True)
-class SocketFaults:
+class SocketFaultRates:
     """The probability of each fault, per socket write."""
 
     # The connection breaks, and the data never arrives.
@@ -59,7 +59,7 @@ class SocketFaults:
 
 
 @dataclass(frozen=True, slots=True)
-class IdleTimeoutProxy:
+class ProxyConfig:
     """The settings of a proxy that terminates connections from ``hosts`` after ``idle_ms`` without traffic.
 
     ``idle_action`` selects how:
@@ -99,7 +99,7 @@ class SocketNetwork:
         self.blocked_pipes: dict[_OneWayPipe, None] = {}
 
         # None if there is no proxy. A change only applies to new connections.
-        self.proxy: IdleTimeoutProxy | None = None
+        self.proxy: ProxyConfig | None = None
 
         # Host -> the HTTP status with which a server other than raftkv responds while that host is down.
         self.foreign_statuses: dict[str, str] = {}
@@ -109,7 +109,7 @@ class SocketNetwork:
         self._backends: Sequence[str] = ()
 
         # None disables these faults. A change also applies to existing connections.
-        self.faults: SocketFaults | None = None
+        self.faults: SocketFaultRates | None = None
 
     def draw_delay_ms(self, sender: str, receiver: str) -> float:
         host_delay_ms = self.host_delays_ms.get(sender, 0.0) + self.host_delays_ms.get(receiver, 0.0)
@@ -193,7 +193,7 @@ class SocketNetwork:
                 server_socket = _SimSocket(self, server_loop, to_client)
                 client_socket.peer = server_socket
                 server_socket.peer = client_socket
-                server_loop.post_callback(lambda: server_socket.attach_protocol(make_protocol()))
+                server_loop.post_external_callback(lambda: server_socket.attach_protocol(make_protocol()))
             elif host in self.foreign_statuses:
                 response = _build_error_response(self.foreign_statuses[host])
                 to_client.send(partial(client_socket.feed_data_and_eof, response))
@@ -205,7 +205,7 @@ class SocketNetwork:
             else:
                 error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
             # Complete ``accepted`` on the client's loop, with ``error`` if the connection was refused.
-            to_client.send(partial(loop.post_callback, resolve_future, accepted, None, error))
+            to_client.send(partial(loop.post_external_callback, resolve_future, accepted, None, error))
 
         to_server.send(accept_or_refuse)
         client_socket.may_upgrade = proxy is None or proxy.passes_upgrade
@@ -226,7 +226,7 @@ def _build_error_response(status: str) -> bytes:
 
 
 class _Packet(NamedTuple):
-    arrival_ms: float
+    arrival_at_ms: float
     on_arrival: Callback
 
 
@@ -252,7 +252,7 @@ class _OneWayPipe:
         if network.partition_counts.get(sender) or network.partition_counts.get(receiver):
             network.blocked_pipes[self] = None
             return
-        while queue and queue[0].arrival_ms <= network.world.now_ms:
+        while queue and queue[0].arrival_at_ms <= network.world.now_ms:
             queue.popleft().on_arrival()
 
 
@@ -402,7 +402,7 @@ class _SimSocket(asyncio.Transport):
             self._world.probes["WebSocket opened"] += 1
         self._received_at_ms = self._world.now_ms
         self._receive_buffer.append(data)
-        self.loop.post_callback(self._drain_receive_buffer)
+        self.loop.post_external_callback(self._drain_receive_buffer)
 
     def feed_data_and_eof(self, data: bytes) -> None:
         """Receive ``data``, if any, followed by EOF."""
@@ -417,7 +417,7 @@ class _SimSocket(asyncio.Transport):
     def is_awaiting_response(self) -> bool:
         return self._written_at_ms > self._received_at_ms and not self._is_upgraded
 
-    def enforce_idle_timeout(self, proxy: IdleTimeoutProxy) -> None:
+    def enforce_idle_timeout(self, proxy: ProxyConfig) -> None:
         """Apply the proxy's idle timeout to this connection. Must be called on the client's end."""
         peer = self.peer
         idle_deadline_ms = max(self._written_at_ms, self._received_at_ms) + proxy.idle_ms

@@ -29,7 +29,7 @@ class LogView:
 
 
 @dataclass(frozen=True, slots=True)
-class StoryStep:
+class StoryEvent:
     """A recorded event, which is one step of a story: a request, the replies to it, or a local event.
 
     - A request from ``node``: ``others`` maps each receiver to None.
@@ -61,7 +61,7 @@ class Story:
 
     # The names of the nodes, processes and services, from left to right.
     lanes: list[str] = field(default_factory=list)
-    steps: list[StoryStep] = field(default_factory=list)
+    steps: list[StoryEvent] = field(default_factory=list)
     # Each node's log at the start and at the end of the story. Empty if the story doesn't show logs.
     first_logs: Mapping[str, LogView] = field(default_factory=dict)
     last_logs: Mapping[str, LogView] = field(default_factory=dict)
@@ -94,7 +94,7 @@ def decode_stories(data: bytes) -> list[Story]:
 
 def _decode_story(fields: Any) -> Story:
     lanes = [_require_type(lane, str) for lane in fields["lanes"]]
-    steps = [_decode_step(step) for step in fields["steps"]]
+    steps = [_decode_event(step) for step in fields["steps"]]
     if unknown := {name for step in steps for name in (step.node, *step.others)} - {"", *lanes}:
         raise ValueError(f"there is no lane for {min(unknown)!r}")
     return Story(
@@ -109,12 +109,12 @@ def _decode_story(fields: Any) -> Story:
     )
 
 
-def _decode_step(fields: Any) -> StoryStep:
+def _decode_event(fields: Any) -> StoryEvent:
     string_fields: dict[str, Any] = {
         name: _require_type(fields[name], str) for name in ("node", "text", "message", "state")
     }
     others = _require_type(fields["others"], dict)
-    return StoryStep(
+    return StoryEvent(
         _require_type(fields["at_ms"], int), logs=_decode_logs(fields["logs"]), others=others, **string_fields
     )
 

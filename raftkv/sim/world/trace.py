@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftkv.consensus import messages
-from raftkv.sim.world.story import StoryStep
+from raftkv.sim.world.story import StoryEvent
 
 
 def _format_last_log_position(message: Any) -> str:
@@ -63,12 +63,12 @@ _MESSAGE_FORMATTERS: dict[type, Callable[[Any], str]] = {
 }
 
 
-def to_story_step(envelope: messages.Envelope, at_ms: float) -> StoryStep:
+def to_story_event(envelope: messages.Envelope, at_ms: float) -> StoryEvent:
     """Describe a message as an event in the run's story, the account that is drawn as a sequence diagram."""
     message_type = type(envelope.message)
     text = f"{_MESSAGE_FORMATTERS[message_type](envelope.message)} (term {envelope.term})".strip()
     # In ``others``, None marks a receiver, as opposed to a node that accepts or rejects a request.
-    return StoryStep(
+    return StoryEvent(
         round(at_ms), envelope.sender, text, message=message_type.__name__, others={envelope.receiver: None}
     )
 

@@ -42,7 +42,7 @@ class _HttpConnection(asyncio.StreamReader):
             self.transport.abort()
 
 
-class SimulatedTransport:
+class SimHttpTransport:
     """Implements the client's ``Transport`` on the running event loop, with a keep-alive connection pool."""
 
     def __init__(self) -> None:

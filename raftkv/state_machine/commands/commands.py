@@ -30,7 +30,7 @@ from msgspec import DecodeError, Meta, Raw, Struct
 from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.state_machine.commands.base import CommandStruct, Keyless, KeySpan
-from raftkv.state_machine.commands.cost import MAX_WORK
+from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.commands.etcd import EtcdCommand, EtcdImport
 from raftkv.state_machine.commands.operations import Delete, Operation, Put
 from raftkv.state_machine.commands.steps import ShardingStep
@@ -136,7 +136,7 @@ class Etcd(CommandStruct, frozen=True, tag=18):
         return self.command.describe()
 
 
-UserCommand = BatchableCommand | Batch | Etcd | Purge
+RequestCommand = BatchableCommand | Batch | Etcd | Purge
 """The commands that a client request can produce."""
 
 
@@ -149,7 +149,7 @@ class Once(Keyless, frozen=True, tag=11):
 
     idempotency_key: str
     fingerprint: bytes
-    command: UserCommand
+    command: RequestCommand
 
 
 class OnceForClient(Keyless, frozen=True, tag=16):
@@ -163,7 +163,7 @@ class OnceForClient(Keyless, frozen=True, tag=16):
     seq: int
     low: int
     fingerprint: bytes
-    command: UserCommand
+    command: RequestCommand
 
     def __post_init__(self) -> None:
         if not is_seq_in_window(self.seq, self.low):
@@ -183,7 +183,7 @@ class AsUser(Keyless, frozen=True, tag=19):
     """
 
     user: str
-    command: UserCommand | Once | OnceForClient
+    command: RequestCommand | Once | OnceForClient
 
 
 class Level(Keyless, frozen=True, tag=3):
@@ -206,7 +206,7 @@ class FromHome(Keyless, frozen=True, tag=17):
         return {**step_fields, "op": f"shards_{self.step.op}", "home": self.home}
 
 
-Command = UserCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
+Command = RequestCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
 
 
 def is_unleased_write(command: Command) -> bool:
@@ -223,7 +223,7 @@ _import_decoder = Decoder(EtcdImport)
 _raw_fields_decoder = Decoder(list[Raw])
 
 KEEP_ALIVE_TAG = KeepAlive.__struct_config__.tag
-_WRAPPER_TAGS = {wrapper.__struct_config__.tag for wrapper in (AsUser, Once, OnceForClient)}
+_USER_AND_IDEMPOTENCY_TAGS = {wrapper.__struct_config__.tag for wrapper in (AsUser, Once, OnceForClient)}
 
 
 def encode(command: Command | ShardingStep | EtcdImport) -> bytes:
@@ -233,7 +233,7 @@ def encode(command: Command | ShardingStep | EtcdImport) -> bytes:
 
 def decode(data: bytes | memoryview) -> Command:
     """Decode a command. Raises ``ValueError`` if ``data`` is malformed."""
-    return _decode(_command_decoder, data)
+    return _decode_or_raise_value_error(_command_decoder, data)
 
 
 def peek_command_tag(data: bytes | memoryview) -> int:
@@ -243,7 +243,7 @@ def peek_command_tag(data: bytes | memoryview) -> int:
     """
     try:
         # The array's header and the tag take one byte each. A wrapper's last field is its command.
-        while data[1] in _WRAPPER_TAGS:
+        while data[1] in _USER_AND_IDEMPOTENCY_TAGS:
             data = memoryview(_raw_fields_decoder.decode(data)[-1])
         return data[1]
     except (DecodeError, IndexError, RecursionError):
@@ -252,15 +252,15 @@ def peek_command_tag(data: bytes | memoryview) -> int:
 
 def decode_sharding_step(data: bytes) -> ShardingStep:
     """Decode a sharding step. Raises ``ValueError`` if ``data`` is malformed."""
-    return _decode(_step_decoder, data)
+    return _decode_or_raise_value_error(_step_decoder, data)
 
 
 def decode_etcd_import(data: bytes) -> EtcdImport:
     """Decode one part of an etcd import. Raises ``ValueError`` if ``data`` is malformed."""
-    return _decode(_import_decoder, data)
+    return _decode_or_raise_value_error(_import_decoder, data)
 
 
-def _decode(decoder: Decoder[T], data: bytes | memoryview) -> T:
+def _decode_or_raise_value_error(decoder: Decoder[T], data: bytes | memoryview) -> T:
     try:
         return decoder.decode(data)
     except (DecodeError, UnicodeDecodeError) as error:
@@ -313,7 +313,7 @@ _batch_decoder = Decoder(LoggedBatch)
 
 
 def encode_batch(
-    batch_id: BatchId, commands: Sequence[bytes], work_limit: int = MAX_WORK, wall_ms: int = 0
+    batch_id: BatchId, commands: Sequence[bytes], work_limit: int = DEFAULT_WORK_LIMIT, wall_ms: int = 0
 ) -> bytes:
     """Encode a batch as a MessagePack array with the fields of ``LoggedBatch``.
 
@@ -326,13 +326,13 @@ def encode_batch(
 def decode_batch(data: bytes) -> LoggedBatch:
     """Decode a batch. Raises ``ValueError`` if ``data`` is malformed."""
     try:
-        return _decode(_batch_decoder, data)
+        return _decode_or_raise_value_error(_batch_decoder, data)
     except ValueError as error:
         raise ValueError(f"not a batch of version {BATCH_VERSION}: {error}") from None
 
 
 @dataclass(slots=True)
-class _NodeSession:
+class _BatchDedupSession:
     """Deduplication state for the batches from one node's latest incarnation."""
 
     incarnation: int
@@ -349,7 +349,7 @@ class AppliedBatches:
     """
 
     def __init__(self) -> None:
-        self._sessions: dict[str, _NodeSession] = {}
+        self._sessions: dict[str, _BatchDedupSession] = {}
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -358,7 +358,7 @@ class AppliedBatches:
         """Record a batch as applied and return True, or return False if it is a duplicate or obsolete."""
         session = self._sessions.get(batch_id.node)
         if session is None or batch_id.incarnation > session.incarnation:
-            session = self._sessions[batch_id.node] = _NodeSession(batch_id.incarnation)
+            session = self._sessions[batch_id.node] = _BatchDedupSession(batch_id.incarnation)
         if (
             batch_id.incarnation < session.incarnation
             or batch_id.seq < session.low_watermark
@@ -403,4 +403,4 @@ class AppliedBatches:
             raise ValueError("a session's sequence numbers are out of order or below its low watermark")
         if self._sessions and node <= next(reversed(self._sessions)):
             raise ValueError("sessions are out of order")
-        self._sessions[node] = _NodeSession(incarnation, low_watermark, set(applied_seqs))
+        self._sessions[node] = _BatchDedupSession(incarnation, low_watermark, set(applied_seqs))

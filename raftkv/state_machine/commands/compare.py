@@ -9,7 +9,7 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftkv.state_machine.commands.cost import ROW_VISIT_COST, SCAN_ROWS, WorkBudget, read_cost
+from raftkv.state_machine.commands.cost import ROW_VISIT_COST, SCAN_PAGE_ROWS, WorkBudget, read_cost
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.store.row import unpack_header, unpack_item, unpack_lease_id
 from raftkv.state_machine.store.slices import Sliced
@@ -79,7 +79,7 @@ def range_satisfies(
                 budget.spend(visited_count * ROW_VISIT_COST + read_steps)
                 return holds
         # The budget is charged only at the end, so report this page's steps for the decision to yield.
-        yield from budget.maybe_yield(SCAN_ROWS + read_steps - read_steps_before)
+        yield from budget.maybe_yield(SCAN_PAGE_ROWS + read_steps - read_steps_before)
     budget.spend(visited_count * ROW_VISIT_COST + read_steps)
     if visited_count == 0:
         return row_satisfies(None, compare)

@@ -21,9 +21,9 @@ from raftkv.state_machine.store.row import has_lease
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
 # Default for ``--work-budget``, in steps per command. A command this large delays later writes by seconds.
-MAX_WORK = 3_000_000
+DEFAULT_WORK_LIMIT = 3_000_000
 # A command of this many steps takes 5 to 15 ms, so other clients hardly notice it.
-SHORT_WORK = 8_000
+SHORT_COMMAND_STEPS = 8_000
 
 # An unconditional put, get or delete of one key.
 PLAIN_COST = 4
@@ -49,7 +49,7 @@ _KIB_SHIFT = 10
 _OVERLAY_SHIFT = 3
 
 # Number of rows that a range scan visits between opportunities to yield.
-SCAN_ROWS = 32
+SCAN_PAGE_ROWS = 32
 # Maximum size of the keys and values that a command returns. Every node temporarily holds them in memory.
 MAX_READ_BYTES = 8 << 20
 DELETE_PAGE_KEYS = 1_000  # keys per page of a range deletion
@@ -72,7 +72,7 @@ class WorkBudget:
 
     __slots__ = ("_slice_steps", "_yield_threshold", "limit", "remaining_bytes", "remaining_steps")
 
-    def __init__(self, limit: int = MAX_WORK, slice_rows: int = SLICE_ROWS) -> None:
+    def __init__(self, limit: int = DEFAULT_WORK_LIMIT, slice_rows: int = SLICE_ROWS) -> None:
         self.limit = limit
         self.remaining_steps = limit
         # Bytes of keys and values that the command may still return.
@@ -106,7 +106,7 @@ class WorkBudget:
         return BudgetExceeded()
 
 
-def format_budget_error(limit: int, needed: int = 0) -> str:
+def format_over_budget_message(limit: int, needed: int = 0) -> str:
     """Return the error message for a command that exceeds ``limit``. ``needed`` is 0 if unknown.
 
     Other operations in the same ``BatchCommand`` may still have been applied. The message is stored for
@@ -127,7 +127,7 @@ def postpone_threshold_steps(limit: int) -> int:
     This lets other clients' writes overtake expensive commands. The threshold is a quarter of
     ``SHORT_COMMAND_STEPS``, or of ``limit`` if that is smaller.
     """
-    return min(limit, SHORT_WORK) // 4
+    return min(limit, SHORT_COMMAND_STEPS) // 4
 
 
 def max_keys_per_lease(limit: int) -> int:
@@ -137,7 +137,7 @@ def max_keys_per_lease(limit: int) -> int:
     time. This cap bounds that work in advance. It allows 4 steps per key, slightly more than the
     ``revocation_cost`` of a short key.
     """
-    return max(limit, SHORT_WORK) // 4
+    return max(limit, SHORT_COMMAND_STEPS) // 4
 
 
 def max_deletable_keys(limit: int, *, with_leases: bool = False) -> int:

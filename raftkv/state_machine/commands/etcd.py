@@ -26,7 +26,7 @@ from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MI
 # Maximum nesting depth of transactions.
 MAX_DEPTH = 32
 # Matches any import. Used to finish an import whose process is no longer running.
-ANY_IMPORT = -1
+WILDCARD_IMPORT_ID = -1
 _MAX_PART_ITEMS = 20_000
 
 _LeaseId = Annotated[int, Meta(ge=MIN_ID, le=MAX_ID)]

@@ -41,7 +41,7 @@ MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, bool | tuple[bool, str]]
 MovedResult = tuple[str, _TimeMs, bytes, bytes]
 """An idempotency key, its age, and the fingerprint and result of its ``StoredResult``."""
 MovedClient = tuple[str, int, int, bytes]
-"""A client's id, last use time, low watermark and packed results (``numbered_keys.pack_client_row``)."""
+"""A client's id, last use time, low watermark and packed results (``numbered_keys.pack_client_session``)."""
 
 
 # -- group membership: see ``state_machine/engine/sharding/group_membership.py`` ---------------------------
@@ -113,7 +113,7 @@ class TakeOver(CommandStruct, frozen=True, tag=15):
     table: bytes
 
 
-GroupStep = Begin | Join | Confirm | Follow | Leave | Fence | TakeOver
+AnyMembershipStep = Begin | Join | Confirm | Follow | Leave | Fence | TakeOver
 
 
 # -- shard moves: see ``state_machine/engine/sharding/moves.py`` -------------------------------------------
@@ -187,5 +187,5 @@ class Sweep(OfMove, frozen=True, tag=10):
     keys: Annotated[Sequence[bytes], Meta(max_length=MAX_SWEEP_ITEMS)] = ()
 
 
-MoveStep = Prepare | Import | Freeze | Activate | Refuse | Thaw | Drop | Sweep
-ShardingStep = GroupStep | MoveStep
+AnyMoveStep = Prepare | Import | Freeze | Activate | Refuse | Thaw | Drop | Sweep
+ShardingStep = AnyMembershipStep | AnyMoveStep

@@ -139,14 +139,14 @@ class CompositeMachine(KvMachine):
         super().__init__()
         self.custom_machine = custom_machine
         # The time passed to the custom state machine: the highest entry time so far.
-        self._now_ms = 0
+        self._custom_time_ms = 0
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
-        self._now_ms = max(self._now_ms, time_ms)
+        self._custom_time_ms = max(self._custom_time_ms, time_ms)
         return super().apply_in_slices(time_ms, data)
 
     def _execute_custom(self, command: bytes) -> Result:
-        return apply_custom_command(self.custom_machine, self._now_ms, command)
+        return apply_custom_command(self.custom_machine, self._custom_time_ms, command)
 
     def export(self) -> StateExporter:
         return _CompositeExporter(self)
@@ -193,7 +193,7 @@ class _CompositeExporter(StateExporter):
         super().__init__(machine)
         try:
             self._custom_chunks = encode_custom_chunks(
-                snapshot_custom_machine(machine.custom_machine), machine._now_ms
+                snapshot_custom_machine(machine.custom_machine), machine._custom_time_ms
             )
         except BaseException:
             super().close()
@@ -230,6 +230,6 @@ class _CompositeRestorer(StateRestorer[KvMachine]):
             raise ValueError("the custom state machine's snapshot is incomplete")
         machine = super().finish()
         assert isinstance(machine, CompositeMachine)
-        machine._now_ms = self._decoder.time_ms
+        machine._custom_time_ms = self._decoder.time_ms
         restore_custom_machine(self._custom_machine, b"".join(self._custom_payloads))
         return machine

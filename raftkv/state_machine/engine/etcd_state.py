@@ -22,7 +22,7 @@ MAX_LOGINS = 100_000
 # The last operation of every transaction that changes accounts (users, roles or tokens). It marks the
 # transaction as one that needn't consume a revision. In older logs, this put has an empty value, so it
 # doesn't match, and those transactions do consume a revision.
-ACCOUNTS_CHANGED = Put(ACCOUNTS_PREFIX + b"changed", b"1")
+ACCOUNTS_CHANGED_MARKER = Put(ACCOUNTS_PREFIX + b"changed", b"1")
 
 
 class ImportPhase(IntEnum):
@@ -45,7 +45,7 @@ class ImportState:
     # An import arrives as numbered commands, its *parts*. This is the number of the last applied part.
     last_part_number: int = 0
     # The cluster time at which that part was applied.
-    last_part_ms: int = 0
+    last_part_at_ms: int = 0
     # The store's revision, and the history's length and size, after that part. They let the history retain
     # the imported changes in addition to its usual limits (``ChangeHistory.extra_retention``).
     revision: int = 0
@@ -105,7 +105,7 @@ class EtcdLoginSession:
     # A digest of the stored password hash, so that a password change invalidates the login.
     password_digest: bytes
     # The cluster time at which the login was last used on this node.
-    last_used_ms: int
+    last_used_at_ms: int
 
 
 class EtcdState:

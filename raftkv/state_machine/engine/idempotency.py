@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
-from raftkv.state_machine.commands.commands import Batch, OnceForClient, UserCommand
+from raftkv.state_machine.commands.commands import Batch, OnceForClient, RequestCommand
 from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.commands.results import (
     BatchResult,
@@ -52,7 +52,7 @@ def execute_new_numbered_writes(
     shards = state.shards
     # Only the scoped client id is needed, so the key's sequence numbers are placeholders.
     scoped_client_id = table.scope_key(state.current_user, NumberedKey(client, 0, 0)).client
-    new_writes = table.admit_new_writes(scoped_client_id, writes, time_ms)
+    new_writes = table.admit_writes_in_bulk(scoped_client_id, writes, time_ms)
     if not new_writes:
         return []
     results = put_all([cast(PlainWrite, as_plain_write(write.command)) for write in new_writes])
@@ -62,7 +62,7 @@ def execute_new_numbered_writes(
         stored_results[write.seq] = StoredResult.for_command(
             time_ms, write.fingerprint, shard, pack_result(result)
         )
-    table.add_new_results(scoped_client_id, stored_results)
+    table.add_results_in_bulk(scoped_client_id, stored_results)
     return results
 
 
@@ -82,8 +82,8 @@ def execute_once(
     state: MachineState,
     key: str | NumberedKey,
     fingerprint: bytes,
-    command: UserCommand,
-    execute: Callable[[UserCommand], Sliced[Result]],
+    command: RequestCommand,
+    execute: Callable[[RequestCommand], Sliced[Result]],
 ) -> Sliced[Result]:
     """Execute ``command`` and store its result, or return the stored result if this is a retry.
 

@@ -55,12 +55,12 @@ from raftkv.state_machine.commands.commands import (
     is_unleased_write,
 )
 from raftkv.state_machine.commands.cost import (
-    MAX_WORK,
+    DEFAULT_WORK_LIMIT,
     OPERATION_COST,
     PLAIN_COST,
     BudgetExceeded,
     WorkBudget,
-    format_budget_error,
+    format_over_budget_message,
     postpone_threshold_steps,
     read_cost,
     revocation_cost,
@@ -85,14 +85,14 @@ from raftkv.state_machine.commands.results import (
     RevokeResult,
 )
 from raftkv.state_machine.engine.etcd import execution, importing
-from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED, ImportState
+from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED_MARKER, ImportState
 from raftkv.state_machine.engine.idempotency import as_plain_write, execute_new_numbered_writes, execute_once
 from raftkv.state_machine.engine.revision_times import RevisionTimeIndex
 from raftkv.state_machine.engine.sharding import moves
 from raftkv.state_machine.engine.shards import GroupShardState
 from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed, no_such_lease_result
+from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed, make_no_such_lease_result
 from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.ordered import Bucket
@@ -138,7 +138,7 @@ class KvMachine(MachineState):
         # If true, other members have custom state that this node lacks. Not included in snapshots.
         self.has_skipped_custom_command = False
         # The per-command work limit that this node writes into the entries that it proposes.
-        self.work_limit = MAX_WORK
+        self.work_limit = DEFAULT_WORK_LIMIT
         # The source of the timestamps in those entries.
         self.wall_clock: Callable[[], int] = lambda: 0
         # The timestamp of the entry being applied.
@@ -240,7 +240,7 @@ class KvMachine(MachineState):
         self.timeline = restored.timeline
         self.revision_times.clear()
         moves.load_shard_state(self)
-        importing.sync_leases_and_retention(self)
+        importing.sync_lease_pause_and_retention(self)
         self._update_command_guard()
         if self.history_listener is not None:
             self.history_listener.on_snapshot_installed()
@@ -263,7 +263,7 @@ class KvMachine(MachineState):
         self.store.history.time_ms = time_ms
         self.store.history.free_compacted()
         while (
-            self.leases.next_expiry_ms <= time_ms
+            self.leases.next_expiry_at_ms <= time_ms
             and self._entry_steps < postpone_threshold_steps(self._command_work_limit) // 2
         ):
             lease_id = self.leases.find_first_expired(time_ms)
@@ -332,7 +332,7 @@ class KvMachine(MachineState):
             if rejection is not None:
                 results.append(self._build_rejection(*rejection))
             elif (write := as_plain_write(unwrapped)) is not None:
-                run = self._collect_plain_writes(write, commands, position, outer_user)
+                run = self._collect_adjacent_plain_writes(write, commands, position, outer_user)
                 results += self._apply_plain_writes(run)
             elif type(unwrapped) is OnceForClient and (
                 run_results := self._try_execute_numbered_writes(unwrapped, commands, position)
@@ -341,17 +341,17 @@ class KvMachine(MachineState):
             elif has_user_wrapper and is_unleased_write(unwrapped):
                 # A conditional write inside ``UserCommand``. Execute it unwrapped, because the wrapper would
                 # need a budget, and could be postponed.
-                results.append((yield from self._execute(unwrapped, shared_budget)))
+                results.append((yield from self._execute_command(unwrapped, shared_budget)))
             else:
                 steps_before = self._entry_steps
-                results.append((yield from self._execute(command, shared_budget)))
+                results.append((yield from self._execute_command(command, shared_budget)))
                 is_top_level = shared_budget is None
                 if is_top_level and self._entry_steps > steps_before:
                     self._command_steps[position] = self._entry_steps - steps_before
         self.current_user = outer_user
         return results
 
-    def _collect_plain_writes(
+    def _collect_adjacent_plain_writes(
         self, first: PlainWrite, commands: _Commands, start: int, outer_user: str
     ) -> list[PlainWrite]:
         """Return the run of plain writes that starts with ``first``, which comes from ``commands[start]``."""
@@ -383,10 +383,13 @@ class KvMachine(MachineState):
         if as_plain_write(first.command) is None or self._must_postpone:
             return []
         return execute_new_numbered_writes(
-            self, first.client, self._iter_numbered_writes(first, commands, start), self._apply_plain_writes
+            self,
+            first.client,
+            self._iter_adjacent_numbered_writes(first, commands, start),
+            self._apply_plain_writes,
         )
 
-    def _iter_numbered_writes(
+    def _iter_adjacent_numbered_writes(
         self, first: OnceForClient, commands: _Commands, start: int
     ) -> Iterator[OnceForClient]:
         """Lazily yield the run that starts with ``first``. The caller stops iterating at the first retry."""
@@ -426,14 +429,14 @@ class KvMachine(MachineState):
 
     # -- single commands -----------------------------------------------------------------------------------
 
-    def _execute(self, command: Command, shared_budget: WorkBudget | None = None) -> Sliced[Result]:
+    def _execute_command(self, command: Command, shared_budget: WorkBudget | None = None) -> Sliced[Result]:
         """Execute one command. ``shared_budget`` belongs to the enclosing ``BatchCommand``, if any."""
         if isinstance(command, _PutOrDelete) and is_unleased_write(command):
             result = self._apply_unleased_write(command)
         elif shared_budget is None:
             result = yield from self._execute_or_postpone(command)
         else:
-            result = yield from self._execute_subcommand(command, shared_budget)
+            result = yield from self._execute_with_shared_budget(command, shared_budget)
             yield from shared_budget.maybe_yield()
         if self.store.emptied_leases:
             yield from self._remove_empty_implicit_leases()
@@ -457,7 +460,7 @@ class KvMachine(MachineState):
         self._update_command_guard()
         return result
 
-    def _execute_subcommand(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
+    def _execute_with_shared_budget(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
         """Execute one command of a ``BatchCommand``. Small gets, which may be many, take a fast path."""
         if type(command) is Get:
             row = self.store.get_row(command.key)
@@ -504,16 +507,20 @@ class KvMachine(MachineState):
             case OnceForClient():
                 key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
                 return (
-                    yield from execute_once(self, key, command.fingerprint, command.command, self._execute)
+                    yield from execute_once(
+                        self, key, command.fingerprint, command.command, self._execute_command
+                    )
                 )
             case Once():
                 key = command.idempotency_key
                 return (
-                    yield from execute_once(self, key, command.fingerprint, command.command, self._execute)
+                    yield from execute_once(
+                        self, key, command.fingerprint, command.command, self._execute_command
+                    )
                 )
             case AsUser():
                 self.current_user = command.user
-                result = yield from self._execute(command.command)
+                result = yield from self._execute_command(command.command)
                 self.current_user = NO_USER
                 return result
             case Batch():
@@ -521,8 +528,8 @@ class KvMachine(MachineState):
             case KeepAlive():
                 renewed = self.leases.keep_alive(command.lease, self.time_ms)
                 if renewed is None:
-                    return no_such_lease_result(command.lease, self.store.revision)
-                return LeaseResult(command.lease, renewed.ttl_ms, renewed.expires_ms)
+                    return make_no_such_lease_result(command.lease, self.store.revision)
+                return LeaseResult(command.lease, renewed.ttl_ms, renewed.expires_at_ms)
             case Revoke():
                 return (yield from self._revoke_lease(command.lease))
             case Tick():
@@ -532,7 +539,7 @@ class KvMachine(MachineState):
             case Purge():
                 return self._purge(command.key, command.prefix)
             case Level():
-                return self._upgrade_feature_level(command.level)
+                return self._raise_feature_level(command.level)
             case FromHome():
                 return moves.execute(self, command.home, command.step)
             case Custom():
@@ -562,11 +569,11 @@ class KvMachine(MachineState):
 
     def _revoke_lease(self, lease_id: int) -> Sliced[Result]:
         if self.leases.get(lease_id) is None:
-            return no_such_lease_result(lease_id, self.store.revision)
+            return make_no_such_lease_result(lease_id, self.store.revision)
         deleted_count = yield from self._delete_lease_and_keys(lease_id)
         return RevokeResult(deleted_count, self.store.revision)
 
-    def _upgrade_feature_level(self, level: int) -> Result:
+    def _raise_feature_level(self, level: int) -> Result:
         # Stop the node: later entries may contain commands that this release would skip, which would make its
         # state diverge.
         if level > FEATURE_LEVEL:
@@ -616,11 +623,13 @@ class KvMachine(MachineState):
         - at revision 0, because the first row needs revision 1, which is etcd's initial revision.
         """
         # An account change is a transaction whose last operation is ``ACCOUNTS_CHANGED_MARKER``.
-        changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
+        changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED_MARKER in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
 
     def _build_over_budget_rejection(self) -> RejectedResult:
-        return self._build_rejection(RejectionCode.TOO_COSTLY, format_budget_error(self._command_work_limit))
+        return self._build_rejection(
+            RejectionCode.TOO_COSTLY, format_over_budget_message(self._command_work_limit)
+        )
 
     def _compact(self, command: Compact | Trim) -> Result:
         """Discard old in-memory history. Only ``Compact`` also covers the on-disk history."""

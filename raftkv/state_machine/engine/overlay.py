@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from heapq import merge
 
-from raftkv.state_machine.commands.cost import SCAN_ROWS
+from raftkv.state_machine.commands.cost import SCAN_PAGE_ROWS
 from raftkv.state_machine.store.slices import Sliced, batched
 from raftkv.state_machine.store.store import OptionalRow, Store
 
@@ -71,10 +71,10 @@ class TxnOverlay:
 
         Each page covers up to ``SCAN_PAGE_ROWS`` rows including deleted rows, so a page can be empty.
         """
-        stored_rows = self._store.rows(start, end, reverse=reverse)
+        stored_rows = self._store.iter_rows(start, end, reverse=reverse)
         changes = self.rows
         if not changes:
-            return batched(stored_rows, SCAN_ROWS)
+            return batched(stored_rows, SCAN_PAGE_ROWS)
         created_rows = [
             (key, row)
             for key, row in self.written_rows.items()
@@ -90,5 +90,5 @@ class TxnOverlay:
         # Substitute the overlay's version of each row, and drop deleted rows.
         return (
             [(key, row) for key, base_row in page if (row := changes.get(key, base_row)) is not None]
-            for page in batched(merged, SCAN_ROWS)
+            for page in batched(merged, SCAN_PAGE_ROWS)
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.state_machine.commands.cost import BudgetExceeded, WorkBudget, format_budget_error
+from raftkv.state_machine.commands.cost import BudgetExceeded, WorkBudget, format_over_budget_message
 from raftkv.state_machine.commands.operations import Get, GetRange, Txn
 from raftkv.state_machine.commands.results import (
     FailureResult,
@@ -51,5 +51,5 @@ def execute_read(
         return failure.result
     except BudgetExceeded:
         return RejectedResult(
-            RejectionCode.TOO_COSTLY, format_budget_error(budget.limit), machine.store.revision
+            RejectionCode.TOO_COSTLY, format_over_budget_message(budget.limit), machine.store.revision
         )

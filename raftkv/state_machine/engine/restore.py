@@ -40,7 +40,7 @@ from raftkv.state_machine.store.row import MAX_REVISION
 _FALLBACK_REVISION_SKIP = 1_000_000_000
 
 # A chunk is a flat array. Each lease, stored result, client or change takes this many values in it.
-_VALUES_PER_ROW = 4
+_VALUES_PER_RECORD = 4
 # The longest array that is decoded. It has headroom, because a chunk can slightly exceed ``CHUNK_VALUES``.
 _MAX_CHUNK_VALUES = 2 * CHUNK_VALUES
 
@@ -88,23 +88,23 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     # Drop the etcd state, which only the format ``VERSION`` has, and the sessions. The etcd state and each
     # session occupy one chunk.
     etcd_chunk_count = 1 if old_header.version == VERSION else 0
-    _discard(islice(remaining_chunks, etcd_chunk_count + old_header.session_count))
+    _skip_chunks(islice(remaining_chunks, etcd_chunk_count + old_header.session_count))
 
     # Keep the leases and the stored results.
     kept_record_count = old_header.lease_count + old_header.idempotency_key_count + old_header.client_count
-    yield from _take_row_chunks(remaining_chunks, kept_record_count)
+    yield from _take_chunks_for_records(remaining_chunks, kept_record_count)
 
     # Drop the history, whose chunks each start with a timestamp, and keep the keys that follow it.
-    _discard(_take_row_chunks(remaining_chunks, old_header.change_count, leading_values=1))
+    _skip_chunks(_take_chunks_for_records(remaining_chunks, old_header.change_count, leading_values=1))
     yield from remaining_chunks
 
 
-def _discard(chunks: Iterator[bytes]) -> None:
+def _skip_chunks(chunks: Iterator[bytes]) -> None:
     for _ in chunks:
         pass
 
 
-def _take_row_chunks(
+def _take_chunks_for_records(
     chunks: Iterator[bytes], record_count: int, *, leading_values: int = 0
 ) -> Iterator[bytes]:
     """Yield chunks until ``record_count`` records have been consumed.
@@ -115,4 +115,4 @@ def _take_row_chunks(
         chunk = next(chunks)
         yield chunk
         values = unpack_chunk(chunk, _MAX_CHUNK_VALUES)
-        record_count -= (len(values) - leading_values) // _VALUES_PER_ROW
+        record_count -= (len(values) - leading_values) // _VALUES_PER_RECORD

@@ -95,7 +95,7 @@ class GroupStatus(IntEnum):
     REPLACED = 3
 
 
-class LocalShard(NamedTuple):
+class LocalShardState(NamedTuple):
     """The state of one shard in this group."""
 
     stage: ShardStage = ShardStage.NONE
@@ -122,7 +122,9 @@ class LocalShard(NamedTuple):
         return self.stage in (ShardStage.SERVING, ShardStage.FROZEN)
 
 
-def apply_move_step(shard_state: LocalShard, step: type[steps.OfMove], epoch: int) -> LocalShard | None:
+def apply_move_step(
+    shard_state: LocalShardState, step: type[steps.OfMove], epoch: int
+) -> LocalShardState | None:
     """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed."""
     is_same_move = epoch == shard_state.epoch
     is_newer_move = epoch > shard_state.epoch
@@ -133,13 +135,13 @@ def apply_move_step(shard_state: LocalShard, step: type[steps.OfMove], epoch: in
     has_leftover_rows = shard_state.may_have_rows or shard_state.last_chunk_number > 0
     match step:
         case steps.Prepare if is_newer_move and not is_serving:
-            return LocalShard(ShardStage.STAGING, epoch, may_have_rows=has_leftover_rows)
+            return LocalShardState(ShardStage.STAGING, epoch, may_have_rows=has_leftover_rows)
         case steps.Freeze if is_newer_move and is_serving:
             return shard_state._replace(stage=ShardStage.FROZEN, epoch=epoch)
         case steps.Activate if is_same_move and is_staging and not shard_state.may_have_rows:
-            return LocalShard(ShardStage.SERVING, epoch, may_have_rows=True)
+            return LocalShardState(ShardStage.SERVING, epoch, may_have_rows=True)
         case steps.Refuse if (is_same_move and is_staging) or (is_newer_move and not is_serving):
-            return LocalShard(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_rows)
+            return LocalShardState(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_rows)
         case steps.Thaw if (is_same_move and is_frozen) or (is_newer_move and is_serving):
             # If the epoch is newer, the move was aborted before ``FreezeShard`` arrived. Adopting the epoch
             # ensures that a delayed ``FreezeShard`` is rejected.
@@ -175,7 +177,7 @@ class GroupShardState:
     ``serves_shard`` is a lookup table with one byte per shard: 1 if this group serves the shard, otherwise 0.
     """
 
-    def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShard]) -> None:
+    def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShardState]) -> None:
         # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``serves_shard`` in sync.
         self.local_shards = list(local_shards)
         self._encoded_shards = [msgpack.packb(local_shard) for local_shard in local_shards]
@@ -194,7 +196,7 @@ class GroupShardState:
         """Return whether this incarnation of the home cluster may move this group's shards."""
         return self.is_member and self.membership.home_incarnation == home_incarnation
 
-    def set_shard(self, shard: int, local_shard: LocalShard) -> None:
+    def set_shard(self, shard: int, local_shard: LocalShardState) -> None:
         self.local_shards[shard] = local_shard
         self._encoded_shards[shard] = msgpack.packb(local_shard)
         is_serving = self.is_member and local_shard.stage is ShardStage.SERVING
@@ -221,7 +223,7 @@ class GroupShardState:
         else:
             membership = membership._replace(home_incarnation="", status=GroupStatus.WAITING)
         return GroupShardState(
-            membership, [LocalShard(_STAGES[stage], *rest) for stage, *rest in shard_fields]
+            membership, [LocalShardState(_STAGES[stage], *rest) for stage, *rest in shard_fields]
         )
 
     def shard_of_lease(self, lease_id: int) -> int | None:
@@ -254,7 +256,7 @@ class GroupShardState:
                 return self.rejection_reason(command.command, has_idempotency_key=True)
         try:
             shard = self.shard_of_command(command)
-        except MultipleShardsError as error:
+        except CrossShardError as error:
             return RejectionReason(RejectionCode.CROSS_SHARD, str(error))
         if shard is None or self.serves_shard[shard]:
             return None
@@ -269,13 +271,13 @@ class GroupShardState:
             case Grant(lease=0):
                 # A new lease with an automatic id belongs to the shard of the key that the client names.
                 if command.key is None:
-                    raise MultipleShardsError(
+                    raise CrossShardError(
                         "in a sharded store, a lease is for the keys of one shard: name one of them (--key)"
                     )
                 return shard_of_stored_key(command.key)
             case Grant():
                 if command.lease < self.first_sharded_lease_id:
-                    raise MultipleShardsError(
+                    raise CrossShardError(
                         f"in a sharded store, a lease's id must be at least {self.first_sharded_lease_id}"
                     )
                 return command.lease % SHARDS
@@ -305,7 +307,7 @@ class GroupShardState:
             if shard is None:
                 continue
             if common_shard is not None and common_shard != shard:
-                raise _cross_shard_keys_error(first_label, label)
+                raise _make_cross_shard_keys_error(first_label, label)
             common_shard = shard
             first_label = first_label or label
         return common_shard
@@ -350,23 +352,23 @@ class GroupShardState:
                 )
 
 
-class MultipleShardsError(Exception):
+class CrossShardError(Exception):
     """A command may access keys in several shards. The message explains how to avoid that."""
 
 
-def _cross_shard_keys_error(first_key: bytes, second_key: bytes) -> MultipleShardsError:
+def _make_cross_shard_keys_error(first_key: bytes, second_key: bytes) -> CrossShardError:
     names = " and ".join(
         repr(format_stored_key(key))[:_MAX_QUOTED_KEY_CHARS] for key in (first_key, second_key)
     )
-    return MultipleShardsError(
+    return CrossShardError(
         f"{names} are in different shards. Give keys that belong together the same tag, such as "
         "{user:7}/cart and {user:7}/name"
     )
 
 
-def _cross_shard_range_error(start: bytes) -> MultipleShardsError:
+def _make_cross_shard_range_error(start: bytes) -> CrossShardError:
     name = repr("" if start == FIRST_KEY else format_stored_key(start))[:_MAX_QUOTED_KEY_CHARS]
-    return MultipleShardsError(
+    return CrossShardError(
         f"the keys from {name} on are in different shards. Use a prefix with a tag, such as {{user:7}}/, or "
         "list the keys and handle them one by one"
     )
@@ -389,7 +391,7 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
         is_single_key = end == start + b"\0"
         if is_single_key or (is_internal and end is not None and end <= FIRST_KEY):
             return None
-        raise _cross_shard_range_error(start)
+        raise _make_cross_shard_range_error(start)
     start, end = effective_range
     if end == start + b"\0":
         # A single key. A leading NUL is stored in escaped form, so unescape it before hashing.
@@ -405,4 +407,4 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
             tagged_prefix_end = prefix_end(tagged_prefix)
             if not tagged_prefix_end or end <= tagged_prefix_end:
                 return shard_of_key(start)
-    raise _cross_shard_range_error(start)
+    raise _make_cross_shard_range_error(start)

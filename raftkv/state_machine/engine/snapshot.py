@@ -10,7 +10,7 @@ metadata, packed into bytes (``state_machine/store/row.py``). The sections and t
 - Sessions, which detect duplicate log entries: ``node, incarnation, low_watermark, applied_seqs`` (see
   ``AppliedBatches``). One chunk per session, sorted by ``node``. ``applied_seqs`` holds sorted, 8-byte
   little-endian numbers.
-- Leases, sorted by id: ``id, ttl_ms, expires_ms, origin``. ``origin`` says how the lease was created, and by
+- Leases, sorted by id: ``id, ttl_ms, expires_at_ms, origin``. ``origin`` says how the lease was created, and by
   which user.
 - User-supplied idempotency keys, oldest first: ``idempotency_key, time_ms, fingerprint, result``.
 - Clients that use sequence numbers as idempotency keys, least recently used first:
@@ -44,7 +44,7 @@ from raftkv.state_machine.engine.custom_chunks import (
 )
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.timeline import Timeline
-from raftkv.state_machine.idempotency.numbered_keys import pack_client_row, unpack_client_row
+from raftkv.state_machine.idempotency.numbered_keys import pack_client_session, unpack_client_session
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.lease import (
@@ -122,7 +122,7 @@ class StateExporter(Iterator[bytes]):
     def __init__(self, machine: MachineState) -> None:
         """Capture the state. Raises ``RuntimeError`` if ``store.MAX_OPEN_SNAPSHOTS`` exports are open."""
         self._store = machine.store
-        self._snapshot = machine.store.snapshot()
+        self._snapshot = machine.store.open_snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
         self.revision = self._snapshot.revision
         self.key_count = self._snapshot.key_count
@@ -166,9 +166,9 @@ def _export_metadata(
 ) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """Return header fields, and the chunks for the leases, idempotency keys, clients and history."""
     leases = machine.leases.iter_snapshot()
-    idempotency_keys = machine.idempotency_keys.export_rows()
+    idempotency_keys = machine.idempotency_keys.export_results()
     history_blocks = history.export_blocks()
-    clients = machine.numbered_keys.export_rows()
+    clients = machine.numbered_keys.export_sessions()
     header_fields = {
         "feature_level": machine.feature_level,
         "time_ms": machine.time_ms,
@@ -181,18 +181,20 @@ def _export_metadata(
         "restored_revision": machine.store.restored_revision,
         "client_count": len(clients),
     }
-    lease_records = ((lease_id, lease.ttl_ms, lease.expires_ms, lease.origin) for lease_id, lease in leases)
+    lease_records = (
+        (lease_id, lease.ttl_ms, lease.expires_at_ms, lease.packed_origin) for lease_id, lease in leases
+    )
     result_records = ((key, *stored_result) for key, stored_result in idempotency_keys)
-    client_records = map(pack_client_row, clients)
+    client_records = map(pack_client_session, clients)
     return header_fields, chain(
-        _chunk_records(lease_records),
-        _chunk_records(result_records),
-        _chunk_records(client_records),
-        _chunk_history(history_blocks),
+        _split_records_into_chunks(lease_records),
+        _split_records_into_chunks(result_records),
+        _split_records_into_chunks(client_records),
+        _split_history_into_chunks(history_blocks),
     )
 
 
-def _chunk_records(records: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
+def _split_records_into_chunks(records: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
     """Flatten ``records`` into chunks of bounded size, without splitting a record."""
     chunk: list[Any] = []
     size_bytes = 0
@@ -207,7 +209,7 @@ def _chunk_records(records: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
         yield chunk
 
 
-def _chunk_history(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
+def _split_history_into_chunks(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
     """Yield the chunks for the history's ``blocks``, which are (start time, changes) pairs.
 
     A block's first chunk begins with the start time, and its other chunks begin with None. A row of None
@@ -227,7 +229,7 @@ def _chunk_history(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
 
     for block_start_ms, changes in blocks:
         start_marker: int | None = block_start_ms
-        for chunk in _chunk_records(encode_changes(changes)):
+        for chunk in _split_records_into_chunks(encode_changes(changes)):
             yield [start_marker, *chunk]
             start_marker = None
 
@@ -253,21 +255,21 @@ class StateRestorer(Generic[Machine]):
         # Records still to be read, per section.
         self._remaining_counts: dict[str, int] = {}
         # None once the restore has failed or finished.
-        self._next_handler: Callable[[bytes], None] | None = self._load_header
+        self._next_loader: Callable[[bytes], None] | None = self._load_header
 
     def feed(self, chunk: bytes) -> None:
         """Consume the next chunk, ignoring empty chunks. The cost depends only on the chunk's size."""
         if not chunk:
             return
-        loader = self._pop_next_handler()
+        loader = self._pop_next_loader()
         loader(chunk)
         incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
         # Once all sections are complete, the loader for keys rejects any surplus chunk.
-        self._next_handler = self._handler_for_section(next(incomplete_sections, "keys"))
+        self._next_loader = self._loader_for_section(next(incomplete_sections, "keys"))
 
     def finish(self) -> Machine:
         """Install the state, which is fast, and return the machine. No chunks can be fed afterward."""
-        if self._pop_next_handler() == self._load_header:
+        if self._pop_next_loader() == self._load_header:
             raise ValueError("no chunk was fed")
         for section, expected in self._expected_counts.items():
             if self._remaining_counts[section]:
@@ -276,22 +278,22 @@ class StateRestorer(Generic[Machine]):
         self._latest_history_rows.clear()
         return self._install(self._state)
 
-    def _pop_next_handler(self) -> Callable[[bytes], None]:
+    def _pop_next_loader(self) -> Callable[[bytes], None]:
         """Return the next loader and clear it, so that the restore can't continue if the loader fails."""
-        loader = self._next_handler
+        loader = self._next_loader
         if loader is None:
             raise ValueError("an earlier chunk was invalid, or the restore is finished")
-        self._next_handler = None
+        self._next_loader = None
         return loader
 
-    def _handler_for_section(self, section: str) -> Callable[[bytes], None]:
+    def _loader_for_section(self, section: str) -> Callable[[bytes], None]:
         return {
             _ETCD_SECTION: self._load_etcd_state,
-            "sessions": self._load_session,
+            "sessions": self._load_dedup_session,
             "leases": self._load_leases,
             "idempotency_keys": self._load_idempotency_keys,
             "clients": self._load_clients,
-            "changes": self._load_changes,
+            "changes": self._load_history_changes,
             "keys": self._load_keys,
         }[section]
 
@@ -339,7 +341,7 @@ class StateRestorer(Generic[Machine]):
         self._state.etcd.restore_values(unpack_chunk(chunk, CHUNK_VALUES))
         self._remaining_counts[_ETCD_SECTION] -= 1
 
-    def _load_session(self, chunk: bytes) -> None:
+    def _load_dedup_session(self, chunk: bytes) -> None:
         self._state.applied_batches.restore_row(unpack_chunk(chunk, _METADATA_RECORD_VALUES))
         self._remaining_counts["sessions"] -= 1
 
@@ -359,7 +361,7 @@ class StateRestorer(Generic[Machine]):
             )
             if not has_valid_id or not has_valid_times or leases.get(lease_id) is not None:
                 raise ValueError("a lease has an invalid or duplicate id, or invalid times")
-            leases.add(lease_id, Lease.from_origin(ttl_ms, expires_ms, origin))
+            leases.add(lease_id, Lease.from_packed_fields(ttl_ms, expires_ms, origin))
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
@@ -379,9 +381,9 @@ class StateRestorer(Generic[Machine]):
 
     def _load_clients(self, chunk: bytes) -> None:
         for record in self._decode_and_count_records(chunk, "clients"):
-            self._state.numbered_keys.restore_row(unpack_client_row(record))
+            self._state.numbered_keys.restore_session(unpack_client_session(record))
 
-    def _load_changes(self, chunk: bytes) -> None:
+    def _load_history_changes(self, chunk: bytes) -> None:
         history = self._state.store.history
         latest_rows = self._latest_history_rows
         min_revision = max(history.last_revision, history.compacted_revision + 1)
@@ -433,7 +435,7 @@ class StateRestorer(Generic[Machine]):
         lease_ids = set(map(unpack_lease_id, filter(has_lease, rows)))
         if not all(map(self._state.leases.get, lease_ids)):
             raise ValueError("a key is attached to a lease that doesn't exist")
-        self._handle_rows(keys, self._share_rows_with_history(keys, rows))
+        self._consume_validated_rows(keys, self._share_rows_with_history(keys, rows))
         self._last_key = keys[-1]
 
     def _share_rows_with_history(self, keys: list[bytes], rows: list[bytes]) -> list[bytes]:
@@ -444,7 +446,7 @@ class StateRestorer(Generic[Machine]):
         pairs = zip(map(history_rows.get, keys), rows, strict=True)
         return [history_row if history_row == row else row for history_row, row in pairs]
 
-    def _handle_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
+    def _consume_validated_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
         """Add the rows to the new store. ``SnapshotChecker`` overrides this to only inspect them."""
         self._state.store.load_sorted_rows(keys, rows)
 
@@ -484,7 +486,7 @@ class SnapshotChecker(StateRestorer[None]):
         self._custom_decoder: CustomChunkDecoder | None = None
 
     def feed(self, chunk: bytes) -> None:
-        is_before_header = self._next_handler == self._load_header
+        is_before_header = self._next_loader == self._load_header
         if self._custom_decoder is None and is_before_header and is_custom_chunk(chunk):
             self._custom_decoder = CustomChunkDecoder()
         if chunk and self._custom_decoder is not None and not self._custom_decoder.is_complete:
@@ -505,7 +507,7 @@ class SnapshotChecker(StateRestorer[None]):
         """The revision of the store."""
         return self._state.store.revision
 
-    def _handle_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
+    def _consume_validated_rows(self, keys: list[bytes], rows: list[bytes]) -> None:
         for key, row in zip(keys, rows, strict=True):
             self._visit_row(key, row)
 

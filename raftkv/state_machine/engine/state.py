@@ -63,7 +63,7 @@ class MachineState:
 
         An idle cluster must then apply a ``Tick`` command, which advances the cluster time.
         """
-        return self.leases.next_expiry_ms
+        return self.leases.next_expiry_at_ms
 
     @property
     def checksum(self) -> int:

@@ -66,7 +66,7 @@ class Timeline:
     # Changes up to this revision aren't part of the history.
     start_after_revision: int = 0
     # The earliest point in time that can be read.
-    start_ms: int = 0
+    start_history_ms: int = 0
     # Whether ``start_history_ms`` is still unknown. The next timestamped log entry sets it.
     is_start_time_unknown: bool = False
     # The revision up to which a client has compacted the history. Earlier revisions can't be read by number.
@@ -74,7 +74,7 @@ class Timeline:
     # The revision of the last purge, which erases a key's old versions from the history.
     purged_revision: int = 0
     # The history time of the last timestamped log entry, or 0 if there has been none.
-    last_entry_ms: int = 0
+    last_entry_history_ms: int = 0
     # The cluster time of that entry.
     last_entry_cluster_ms: int = 0
     # The time of the last forward jump in the timestamps. They jump when the clocks are set forward, and
@@ -97,28 +97,28 @@ class Timeline:
         expected_ms = self._expected_history_ms(cluster_ms)
         if history_ms >= expected_ms - SKEW_TOLERANCE_MS:
             # The timestamp is on time or ahead, so trust it.
-            self.last_entry_ms = max(self.last_entry_ms, history_ms)
+            self.last_entry_history_ms = max(self.last_entry_history_ms, history_ms)
             self.lagging_since_cluster_ms = 0
             has_jumped_forward = history_ms > expected_ms + SKEW_TOLERANCE_MS
             if has_jumped_forward:
                 self.steady_since_ms = history_ms
         else:
             # The entry was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
-            self.last_entry_ms = expected_ms
+            self.last_entry_history_ms = expected_ms
             if not self.lagging_since_cluster_ms:
                 self.lagging_since_cluster_ms = cluster_ms
             if self._lag_confirms_rewind(cluster_ms):
                 self._record_rewind(expected_ms - history_ms)
         self.last_entry_cluster_ms = cluster_ms
         if self.is_start_time_unknown:
-            self.start_ms = self.last_entry_ms
+            self.start_history_ms = self.last_entry_history_ms
             self.is_start_time_unknown = False
 
     def _lag_confirms_rewind(self, cluster_ms: int) -> bool:
         return cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def _record_rewind(self, amount_ms: int) -> None:
-        rewinds = (*self.rewinds, ClockRewind(self.last_entry_ms, amount_ms, self.steady_since_ms))
+        rewinds = (*self.rewinds, ClockRewind(self.last_entry_history_ms, amount_ms, self.steady_since_ms))
         if len(rewinds) > MAX_REWINDS:
             first, second, *rest = rewinds
             rewinds = (second._replace(amount_ms=first.amount_ms + second.amount_ms), *rest)
@@ -128,8 +128,8 @@ class Timeline:
     def start_history_at(self, revision: int) -> None:
         """Start the history at ``revision``, so that reads of earlier points in time are rejected."""
         self.start_after_revision = revision
-        self.start_ms = self.last_entry_ms
-        self.is_start_time_unknown = not self.last_entry_ms
+        self.start_history_ms = self.last_entry_history_ms
+        self.is_start_time_unknown = not self.last_entry_history_ms
 
     def on_store_joined(self, revision: int) -> None:
         """Record that the cluster joins a sharded store at ``revision``.
@@ -137,7 +137,7 @@ class Timeline:
         Earlier points in time remain readable, because the cluster had none of the store's keys then.
         """
         self.start_after_revision = revision
-        self.start_ms = _START_OF_TIME_MS
+        self.start_history_ms = _START_OF_TIME_MS
         self.is_start_time_unknown = False
 
     # -- converting between wall time and history time -----------------------------------------------------
@@ -149,9 +149,9 @@ class Timeline:
 
     def _expected_history_ms(self, cluster_ms: int) -> int:
         """Extrapolate the history time from the elapsed cluster time. Return 0 before the first timestamp."""
-        if not self.last_entry_ms:
+        if not self.last_entry_history_ms:
             return 0
-        return self.last_entry_ms + max(0, cluster_ms - self.last_entry_cluster_ms)
+        return self.last_entry_history_ms + max(0, cluster_ms - self.last_entry_cluster_ms)
 
     @property
     def covers_all_times(self) -> bool:
@@ -160,7 +160,7 @@ class Timeline:
 
     def covers_time(self, history_ms: int) -> bool:
         """Return whether ``history_ms`` is known to be at or after the start of the history."""
-        return not self.is_start_time_unknown and history_ms >= self.start_ms
+        return not self.is_start_time_unknown and history_ms >= self.start_history_ms
 
     def to_wall_ms(self, history_ms: int) -> int:
         """Convert a history time to the wall time that the clocks showed then."""
@@ -175,7 +175,7 @@ class Timeline:
     def current_history_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
         """Return the history time that a log entry would be assigned now."""
         return max(
-            self.last_entry_ms,
+            self.last_entry_history_ms,
             wall_now_ms + self._total_rewind_ms + self.unrecorded_rewind_ms(wall_now_ms, cluster_ms),
         )
 

@@ -30,7 +30,7 @@ from raftkv.state_machine.commands.cost import (
     ROW_DELETE_COST,
     ROW_FETCH_COST,
     ROW_VISIT_COST,
-    SCAN_ROWS,
+    SCAN_PAGE_ROWS,
     WorkBudget,
     deletion_cost,
     max_keys_per_lease,
@@ -40,7 +40,7 @@ from raftkv.state_machine.commands.cost import (
 )
 from raftkv.state_machine.commands.operations import (
     CLAIM_SUFFIX,
-    MAX_NUMBER,
+    MAX_INCREMENT_RESULT,
     MAX_RECEIPT_BYTES,
     Claim,
     Compare,
@@ -105,11 +105,11 @@ class TxnFailed(Exception):
         self.result = result
 
 
-def malformed_error(reason: str) -> TxnFailed:
+def make_malformed_error(reason: str) -> TxnFailed:
     return TxnFailed(MalformedResult(reason))
 
 
-def no_such_lease_result(lease: int, revision: int) -> RejectedResult:
+def make_no_such_lease_result(lease: int, revision: int) -> RejectedResult:
     return RejectedResult(
         RejectionCode.NO_SUCH_LEASE,
         f"there is no lease {lease}; it may have expired or been revoked",
@@ -205,8 +205,8 @@ class TxnExecutor:
             case Delete():
                 return self._delete_key(operation)
             case Get():
-                row = self._read_row_and_charge(operation.key)
-                self._charge_read_bytes(0 if row is None else len(operation.key) + len(row))
+                row = self._read_row_and_charge_steps(operation.key)
+                self._deduct_from_byte_budget(0 if row is None else len(operation.key) + len(row))
                 return GetResult(None if row is None else unpack_item(row), self.revision)
             case GetRange():
                 return (yield from self._get_range(operation))
@@ -219,7 +219,7 @@ class TxnExecutor:
                 return self._increment(operation.key, operation.by)
             case Claim():
                 if operation.lease:
-                    return (yield from self._claim(operation))
+                    return (yield from self._claim_or_register_waiter(operation))
                 return (yield from self._claim_for_first_waiter(operation))
             case Txn():
                 succeeded = yield from self._evaluate_compares(operation.compares)
@@ -237,7 +237,7 @@ class TxnExecutor:
         self._check_condition(key, put.condition)
         if put.ttl_ms:
             if put.ttl_ms < MIN_TTL_MS:
-                raise malformed_error(f"a time to live must be at least {MIN_TTL_MS} ms")
+                raise make_malformed_error(f"a time to live must be at least {MIN_TTL_MS} ms")
             # A key with a TTL gets its own *implicit* lease, which is removed along with the key.
             lease = self._add_lease(put.ttl_ms, is_implicit=True, key=key)
         elif lease:
@@ -269,11 +269,11 @@ class TxnExecutor:
 
     def _require_lease(self, lease: int) -> None:
         if self._leases.get(lease) is None:
-            raise TxnFailed(no_such_lease_result(lease, self._store.revision))
+            raise TxnFailed(make_no_such_lease_result(lease, self._store.revision))
 
     def _increment(self, key: bytes, delta: int) -> IncrementResult:
         """Add ``delta`` to the key's integer value, preserving its content type and lease."""
-        row = self._read_row_and_charge(key)
+        row = self._read_row_and_charge_steps(key)
         revision = self._store.revision + 1
         item = _NO_ITEM if row is None else unpack_item(row)
         decimal_text = item.value if row is not None else b"0"
@@ -282,7 +282,7 @@ class TxnExecutor:
                 self._build_rejection(RejectionCode.NOT_A_NUMBER, "the stored value isn't an integer")
             )
         value = int(decimal_text) + delta
-        if abs(value) > MAX_NUMBER:
+        if abs(value) > MAX_INCREMENT_RESULT:
             raise TxnFailed(
                 self._build_rejection(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits")
             )
@@ -291,7 +291,7 @@ class TxnExecutor:
         self._overlay.put(key, row)
         return IncrementResult(value, revision, version)
 
-    def _claim(self, claim: Claim) -> Sliced[ClaimResult]:
+    def _claim_or_register_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
         """Claim the first unclaimed key in a range, such as the next job in a queue, for ``claim.lease``.
 
         A key is claimed while its marker key, ``key + CLAIM_SUFFIX``, exists. If no key is available and
@@ -355,12 +355,12 @@ class TxnExecutor:
                     continue
                 if claim.end is None or marker_key < claim.end:
                     return key, unpack_item(row)
-            yield from self._budget.maybe_yield(SCAN_ROWS)
+            yield from self._budget.maybe_yield(SCAN_PAGE_ROWS)
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
         """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item."""
-        self._charge_read_bytes(len(key) + len(item.value))
+        self._deduct_from_byte_budget(len(key) + len(item.value))
         self._budget.spend(write_cost(item.value))
         self._buffer_put(key + CLAIM_SUFFIX, b"", content_type=None, lease=lease)
         revision = self._store.revision + 1
@@ -392,7 +392,7 @@ class TxnExecutor:
         if has_more and is_limited_by_budget and len(items) == affordable_rows:
             raise budget.exhaust()
         budget.spend(_COST_PER_READ_ROW * len(items))
-        self._charge_read_bytes(size_bytes)
+        self._deduct_from_byte_budget(size_bytes)
         return RangeResult(tuple(items), has_more, self.revision)
 
     def _delete_range(
@@ -449,7 +449,7 @@ class TxnExecutor:
             rows.update(page[: limit - len(rows)])
             if len(rows) == limit:
                 break
-            yield from self._budget.maybe_yield(SCAN_ROWS)
+            yield from self._budget.maybe_yield(SCAN_PAGE_ROWS)
         return rows
 
     def grant_lease(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:
@@ -484,14 +484,14 @@ class TxnExecutor:
         self._granted_leases.append(granted_id)
         return granted_id
 
-    def _read_row_and_charge(self, key: bytes) -> OptionalRow:
+    def _read_row_and_charge_steps(self, key: bytes) -> OptionalRow:
         """Return the key's row, and charge the budget for reading its value."""
         row = self._overlay.get_row(key)
         if row is not None:
             self._budget.spend(read_cost(len(row)))
         return row
 
-    def _charge_read_bytes(self, size_bytes: int) -> None:
+    def _deduct_from_byte_budget(self, size_bytes: int) -> None:
         self._budget.remaining_bytes -= size_bytes
         if self._budget.remaining_bytes < 0:
             detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
@@ -513,7 +513,7 @@ class TxnExecutor:
             key = compare.key
             if compare.end is None:
                 needs_value = compare.target == CompareTarget.VALUE
-                row = self._read_row_and_charge(key) if needs_value else self._overlay.get_row(key)
+                row = self._read_row_and_charge_steps(key) if needs_value else self._overlay.get_row(key)
                 is_met = row_satisfies(row, compare)
             else:
                 self._budget.spend(RANGE_COST)

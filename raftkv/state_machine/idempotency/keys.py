@@ -21,7 +21,7 @@ from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, forma
 RETENTION_MS = 3_600_000
 # Enough for about 120,000 keys of 32 characters with small results.
 MAX_BYTES = 32 << 20
-_EVICTION_BATCH_SIZE = 1_000
+_MAX_EVICTIONS_PER_CALL = 1_000
 # Separates the user from the key in a scoped key. Keys are printable, so they can't contain it.
 _USER_SEPARATOR = "\n"
 
@@ -133,12 +133,12 @@ class IdempotencyTable:
 
     def _evict_expired(self, time_ms: int) -> None:
         """Remove a limited number of expired keys. The limit is high enough to outpace insertion."""
-        for _ in range(_EVICTION_BATCH_SIZE):
+        for _ in range(_MAX_EVICTIONS_PER_CALL):
             oldest = next(iter(self._results.values()), None)
             if oldest is None or oldest.time_ms + RETENTION_MS > time_ms:
                 return
             self._remove(next(iter(self._results)))
 
-    def export_rows(self) -> list[tuple[str, StoredResult]]:
+    def export_results(self) -> list[tuple[str, StoredResult]]:
         """Return a copy of all (scoped key, result) pairs, in insertion order."""
         return list(self._results.items())

@@ -29,7 +29,7 @@ from raftkv.state_machine.commands.commands import (
     MAX_SEQ_WINDOW,
     Once,
     OnceForClient,
-    UserCommand,
+    RequestCommand,
     is_seq_in_window,
 )
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
@@ -42,17 +42,17 @@ MAX_RETRY_MS = RETENTION_MS // 2
 MAX_CLIENTS = 50_000
 # The maximum total size of all clients' stored results.
 MAX_BYTES = 32 << 20
-_EVICTION_BATCH_SIZE = 100
+_MAX_EVICTIONS_PER_CALL = 100
 # The stored result of a *plain* put or delete (without a condition, lease or TTL) is smaller than this.
 _MAX_PLAIN_RESULT_BYTES = 300
 
-_HEX = frozenset("0123456789abcdef")
+_HEX_DIGITS = frozenset("0123456789abcdef")
 _CLIENT_ID_CHARS = 32
-_MAX_DIGITS = 15
+_MAX_SEQ_DIGITS = 15
 # A result is encoded as its sequence number, followed by the three fields of ``StoredResult``.
 _VALUES_PER_RESULT = 4
 
-MAX_SEQ: int = 10**_MAX_DIGITS - 1
+MAX_SEQ: int = 10**_MAX_SEQ_DIGITS - 1
 """The highest sequence number. A client may skip numbers."""
 
 
@@ -75,14 +75,14 @@ def parse_numbered_key(key: str) -> NumberedKey | None:
     if not key.startswith("client:"):
         return None
     match key.split(":"):
-        case [_, client, seq, low] if len(client) == _CLIENT_ID_CHARS and _HEX.issuperset(client):
+        case [_, client, seq, low] if len(client) == _CLIENT_ID_CHARS and _HEX_DIGITS.issuperset(client):
             parsed = NumberedKey(client, _parse_number_or_zero(seq), _parse_number_or_zero(low))
             return parsed if is_seq_in_window(parsed.seq, parsed.low_watermark) else None
         case _:
             return None
 
 
-def make_idempotent(key: str, fingerprint: bytes, command: UserCommand) -> Once | OnceForClient:
+def make_idempotent(key: str, fingerprint: bytes, command: RequestCommand) -> Once | OnceForClient:
     """Wrap ``command`` so that it is applied only once for a numbered or user-supplied ``key``."""
     if (numbered_key := parse_numbered_key(key)) is None:
         return Once(key, fingerprint, command)
@@ -91,14 +91,14 @@ def make_idempotent(key: str, fingerprint: bytes, command: UserCommand) -> Once 
 
 def _parse_number_or_zero(text: str) -> int:
     """Parse a decimal number. If ``text`` is invalid, return 0, which ``is_seq_in_window`` rejects."""
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else 0
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_SEQ_DIGITS else 0
 
 
-class ClientRow(NamedTuple):
+class ClientSessionRecord(NamedTuple):
     """An immutable copy of a client's session, for snapshots and shard moves."""
 
     client: str
-    last_used_ms: int
+    last_used_at_ms: int
     low_watermark: int
     # (sequence number, result) pairs, in the order in which the writes were applied.
     results: tuple[tuple[int, StoredResult], ...]
@@ -107,11 +107,11 @@ class ClientRow(NamedTuple):
 class _ClientSession:
     """One client's low watermark, and the results of its unsettled writes by sequence number."""
 
-    __slots__ = ("last_used_ms", "low_watermark", "results", "user")
+    __slots__ = ("last_used_at_ms", "low_watermark", "results", "user")
 
     def __init__(self, user: str, last_used_at_ms: int, low_watermark: int) -> None:
         self.user = user
-        self.last_used_ms = last_used_at_ms
+        self.last_used_at_ms = last_used_at_ms
         self.low_watermark = low_watermark
         self.results: dict[int, StoredResult] = {}
 
@@ -152,7 +152,7 @@ class NumberedKeyTable:
         self._evict_idle_clients(time_ms)
         session = self._sessions.get(key.client)
         if session is not None:
-            session.last_used_ms = time_ms
+            session.last_used_at_ms = time_ms
             self._sessions.move_to_end(key.client)
             self._advance_low_watermark(session, key.low_watermark)
             if key.seq < session.low_watermark:
@@ -171,7 +171,7 @@ class NumberedKeyTable:
         detail = f"too many clients are writing, or have written recently{share_hint}; try again later"
         return RejectionReason(RejectionCode.TOO_MANY_CLIENTS, detail)
 
-    def admit_new_writes(
+    def admit_writes_in_bulk(
         self, scoped_client: str, writes: Iterable[OnceForClient], time_ms: int
     ) -> list[OnceForClient]:
         """Admit one client's plain puts and deletes in bulk, and return the admitted prefix of ``writes``.
@@ -202,12 +202,12 @@ class NumberedKeyTable:
             low_watermark = max(low_watermark, write.low)
             new_writes[seq] = write
         if new_writes:
-            session.last_used_ms = time_ms
+            session.last_used_at_ms = time_ms
             self._sessions.move_to_end(scoped_client)
             self._advance_low_watermark(session, low_watermark)
         return list(new_writes.values())
 
-    def add_new_results(self, scoped_client: str, results: Mapping[int, StoredResult]) -> None:
+    def add_results_in_bulk(self, scoped_client: str, results: Mapping[int, StoredResult]) -> None:
         """Store the results, by sequence number, of the writes that ``admit_writes_in_bulk`` returned."""
         session = self._sessions[scoped_client]
         session.results.update(results)
@@ -252,38 +252,38 @@ class NumberedKeyTable:
 
     def _evict_idle_clients(self, time_ms: int) -> None:
         """Remove a limited number of clients that have been idle for at least ``RETENTION_MS``."""
-        for _ in range(_EVICTION_BATCH_SIZE):
+        for _ in range(_MAX_EVICTIONS_PER_CALL):
             session = next(iter(self._sessions.values()), None)
-            if session is None or session.last_used_ms + RETENTION_MS > time_ms:
+            if session is None or session.last_used_at_ms + RETENTION_MS > time_ms:
                 return
             self._sessions.popitem(last=False)
             self._client_count_by_user.add(session.user, -1)
             freed_bytes = sum(result.size_bytes for result in session.results.values())
             self._bytes_by_user.add(session.user, -freed_bytes)
 
-    def export_rows(self) -> list[ClientRow]:
+    def export_sessions(self) -> list[ClientSessionRecord]:
         """Return a copy of all client sessions, least recently active first."""
         return [
-            ClientRow(
-                scoped_client, session.last_used_ms, session.low_watermark, tuple(session.results.items())
+            ClientSessionRecord(
+                scoped_client, session.last_used_at_ms, session.low_watermark, tuple(session.results.items())
             )
             for scoped_client, session in self._sessions.items()
         ]
 
-    def restore_row(self, record: ClientRow) -> None:
+    def restore_session(self, record: ClientSessionRecord) -> None:
         """Add a record from ``export_sessions``, in the order of the export. Raises ValueError if invalid."""
-        if record.client in self._sessions or record.low_watermark < 1 or record.last_used_ms < 0:
+        if record.client in self._sessions or record.low_watermark < 1 or record.last_used_at_ms < 0:
             raise ValueError("a client entry is a duplicate, or has invalid numbers")
-        session = self._get_or_create_session(record.client, record.last_used_ms, record.low_watermark)
+        session = self._get_or_create_session(record.client, record.last_used_at_ms, record.low_watermark)
         for seq, result in record.results:
             if seq in session.results or seq < record.low_watermark:
                 raise ValueError("a client entry has invalid writes")
             self._store_result(session, seq, result)
 
-    def merge_row(self, record: ClientRow) -> None:
+    def merge_session(self, record: ClientSessionRecord) -> None:
         """Merge a session that arrived with a moved shard into any local session, and mark it as active."""
-        session = self._get_or_create_session(record.client, record.last_used_ms, record.low_watermark)
-        session.last_used_ms = record.last_used_ms
+        session = self._get_or_create_session(record.client, record.last_used_at_ms, record.low_watermark)
+        session.last_used_at_ms = record.last_used_at_ms
         self._sessions.move_to_end(record.client)
         self._advance_low_watermark(session, record.low_watermark)
         for seq, result in record.results:
@@ -291,13 +291,13 @@ class NumberedKeyTable:
                 self._store_result(session, seq, result)
 
 
-def pack_client_row(record: ClientRow) -> tuple[str, int, int, bytes]:
+def pack_client_session(record: ClientSessionRecord) -> tuple[str, int, int, bytes]:
     """Encode a session in its snapshot format."""
     flat_results = [value for seq, result in record.results for value in (seq, *result)]
-    return record.client, record.last_used_ms, record.low_watermark, msgpack.packb(flat_results)
+    return record.client, record.last_used_at_ms, record.low_watermark, msgpack.packb(flat_results)
 
 
-def unpack_client_row(values: Sequence[Any]) -> ClientRow:
+def unpack_client_session(values: Sequence[Any]) -> ClientSessionRecord:
     """Decode the output of ``pack_client_session``. Raises ValueError if it is invalid."""
     # The guard excludes booleans, which ``int(...)`` also matches.
     match values:
@@ -310,13 +310,13 @@ def unpack_client_row(values: Sequence[Any]) -> ClientRow:
         flat_results = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
         # Zipping an iterator with itself groups consecutive values: (seq, time, fingerprint, result).
         fields_per_result = zip(*[flat_results] * _VALUES_PER_RESULT, strict=True)
-        results = [_decode_stored_result(fields) for fields in fields_per_result]
+        results = [_decode_seq_and_result(fields) for fields in fields_per_result]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"a client entry can't be decoded: {error}") from None
-    return ClientRow(client, used_ms, low, tuple(results))
+    return ClientSessionRecord(client, used_ms, low, tuple(results))
 
 
-def _decode_stored_result(values: tuple[Any, ...]) -> tuple[int, StoredResult]:
+def _decode_seq_and_result(values: tuple[Any, ...]) -> tuple[int, StoredResult]:
     match values:
         case [int(seq), int(time_ms), bytes(fingerprint), bytes(result)] if type(seq) is type(time_ms) is int:
             return seq, StoredResult(time_ms, fingerprint, result).validate()

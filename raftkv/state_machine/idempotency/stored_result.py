@@ -59,7 +59,9 @@ class StoredResult(NamedTuple):
         retry_result = unpack_result(pack_for_retry(result, result.revision))
         assert isinstance(retry_result, BatchResult)
         results = None if retry_result.results is None else [pack_result(retry_result.results)]
-        return _StoredBatch(1 << shard, result.revision, results).to_stored_result(time_ms, fingerprint)
+        return _ShardedBatchResult(1 << shard, result.revision, results).to_stored_result(
+            time_ms, fingerprint
+        )
 
     @property
     def size_bytes(self) -> int:
@@ -95,7 +97,7 @@ class StoredResult(NamedTuple):
             if batch_shard is not None and isinstance(result, BatchResult):
                 return BatchResult(None, result.revision)
             return result
-        batch = _StoredBatch.from_stored_result(self)
+        batch = _ShardedBatchResult.from_stored_result(self)
         if batch_shard is not None and not batch.covers_shard(batch_shard):
             return None
         if batch_shard is None or batch.shard_results is None:
@@ -112,8 +114,8 @@ class StoredResult(NamedTuple):
         are_both_batches = self._is_sharded_batch and other._is_sharded_batch
         if not are_both_batches or not other.fingerprint_and_shards.startswith(fingerprint):
             return self
-        batch = _StoredBatch.from_stored_result(self)
-        other_batch = _StoredBatch.from_stored_result(other)
+        batch = _ShardedBatchResult.from_stored_result(self)
+        other_batch = _ShardedBatchResult.from_stored_result(other)
         return batch.merge(other_batch).to_stored_result(self.time_ms, fingerprint)
 
     def validate(self) -> StoredResult:
@@ -122,7 +124,7 @@ class StoredResult(NamedTuple):
         Raises ValueError if the result is malformed in a way that would make ``merge`` fail.
         """
         if self._is_sharded_batch:
-            _StoredBatch.from_stored_result(self)
+            _ShardedBatchResult.from_stored_result(self)
         return self
 
     @property
@@ -130,7 +132,7 @@ class StoredResult(NamedTuple):
         return len(self.fingerprint_and_shards) == FINGERPRINT_BYTES + _SHARD_MASK_BYTES
 
 
-class _StoredBatch(NamedTuple):
+class _ShardedBatchResult(NamedTuple):
     """The decoded ``StoredResult`` of a batch in a sharded store.
 
     For example, a batch that has been applied in shards 1 and 4 has the mask ``0b10010``.
@@ -145,17 +147,17 @@ class _StoredBatch(NamedTuple):
     shard_results: list[bytes] | None
 
     @staticmethod
-    def from_stored_result(stored: StoredResult) -> _StoredBatch:
+    def from_stored_result(stored: StoredResult) -> _ShardedBatchResult:
         """Decode the stored result of a batch. Raises ValueError if it is invalid."""
         shard_mask = int.from_bytes(stored.fingerprint_and_shards[FINGERPRINT_BYTES:])
         match msgpack.unpackb(stored.result, max_array_len=SHARDS):
             case [int(revision), None]:
-                return _StoredBatch(shard_mask, revision, None)
+                return _ShardedBatchResult(shard_mask, revision, None)
             case [int(revision), list(results)]:
                 has_one_per_shard = len(results) == shard_mask.bit_count()
                 are_all_bytes = {bytes}.issuperset(map(type, results))
                 if has_one_per_shard and are_all_bytes:
-                    return _StoredBatch(shard_mask, revision, results)
+                    return _ShardedBatchResult(shard_mask, revision, results)
         raise ValueError("not the stored result of a batch")
 
     def to_stored_result(self, time_ms: int, fingerprint: bytes) -> StoredResult:
@@ -172,12 +174,12 @@ class _StoredBatch(NamedTuple):
         lower_shards_mask = (1 << shard) - 1
         return (self.shard_mask & lower_shards_mask).bit_count()
 
-    def merge(self, other: _StoredBatch) -> _StoredBatch:
+    def merge(self, other: _ShardedBatchResult) -> _ShardedBatchResult:
         """Add the shards that only ``other`` covers. The results become None if they grow too large."""
         added_mask = other.shard_mask & ~self.shard_mask
         if not added_mask:
             return self
-        merged = _StoredBatch(
+        merged = _ShardedBatchResult(
             self.shard_mask | added_mask, max(self.revision, other.revision), shard_results=None
         )
         if self.shard_results is None or other.shard_results is None:

@@ -42,7 +42,7 @@ _FREE_BATCH_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
 _FREE_COST_PER_CHANGE_BYTES = 2 << 10
 _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
-_MAX_LAST_COMPACTED = 10_000
+_MAX_LAST_COMPACTED_CHANGES = 10_000
 # The memory overhead of one change, in addition to its key and new row.
 _CHANGE_OVERHEAD_BYTES = 80
 # Below this number, changes may have large values, and are cheaper to append individually.
@@ -72,7 +72,7 @@ class ExtraRetention(NamedTuple):
 
 
 # ``MAX_REVISION`` also serves as a count and a size that are never reached.
-_UNLIMITED = ExtraRetention(MAX_REVISION, MAX_REVISION, MAX_REVISION)
+_UNLIMITED_RETENTION = ExtraRetention(MAX_REVISION, MAX_REVISION, MAX_REVISION)
 
 
 class ChangeHistory:
@@ -97,8 +97,8 @@ class ChangeHistory:
         # Four parallel lists, with one element per block. The first block's first revision and start time are
         # placeholders, and so is the last block's size.
         self._blocks: list[list[Change]] = [[]]
-        self._first_revisions: list[int] = [0]
-        self._start_times_ms: list[int] = [0]
+        self._block_first_revisions: list[int] = [0]
+        self._block_start_times_ms: list[int] = [0]
         self._block_sizes_bytes: list[int] = [0]
         # Totals over the closed blocks.
         self._closed_change_count = 0
@@ -203,7 +203,7 @@ class ChangeHistory:
         """
         # Lift the retention limits while appending, and undo the updates of the checksum afterwards.
         saved_state = self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms
-        self.extra_retention = _UNLIMITED
+        self.extra_retention = _UNLIMITED_RETENTION
         if block_start_ms is not None and self._last_block:
             self.time_ms = block_start_ms
             self._rotate_block(_get_revision(changes[0]))
@@ -231,8 +231,8 @@ class ChangeHistory:
         self._last_block = []
         self._block_bytes_left = BLOCK_BYTES
         self._blocks.append(self._last_block)
-        self._first_revisions.append(revision)
-        self._start_times_ms.append(self.time_ms)
+        self._block_first_revisions.append(revision)
+        self._block_start_times_ms.append(self.time_ms)
         self._block_sizes_bytes.append(0)
         # Always retain two blocks: the new block, and the block that was just closed, however large, because
         # watchers may not have read it yet.
@@ -259,7 +259,8 @@ class ChangeHistory:
         """Return the changes at ``revision``, or None if they exceed ``_MAX_LAST_COMPACTED_CHANGES``."""
         changes = takewhile(lambda change: change[0] == revision, self._iter_changes_from(revision))
         copies: list[Change] = [
-            (revision, key, None, new_row) for _, key, _, new_row in islice(changes, _MAX_LAST_COMPACTED)
+            (revision, key, None, new_row)
+            for _, key, _, new_row in islice(changes, _MAX_LAST_COMPACTED_CHANGES)
         ]
         has_more = next(changes, None) is not None
         return None if has_more else copies
@@ -269,8 +270,8 @@ class ChangeHistory:
         self._blocks_to_free.append(block)
         self._closed_bytes -= self._block_sizes_bytes.pop(0)
         self._closed_change_count -= len(block)
-        del self._first_revisions[0]
-        del self._start_times_ms[0]
+        del self._block_first_revisions[0]
+        del self._block_start_times_ms[0]
 
     def free_compacted(self, budget_bytes: int = _FREE_BATCH_BYTES) -> None:
         """Free about ``budget_bytes`` of compacted changes.
@@ -351,7 +352,7 @@ class ChangeHistory:
         return self._iter_changes_from(revision + 1, offset)
 
     def _iter_changes_from(self, revision: int, offset: int = 0) -> Iterator[Change]:
-        block_index = max(0, bisect_right(self._first_revisions, revision) - 1)
+        block_index = max(0, bisect_right(self._block_first_revisions, revision) - 1)
         block = self._blocks[block_index]
         start = bisect_left(block, revision, key=_get_revision) + offset
         # Avoid ``islice``, which would iterate over all earlier changes in the block.
@@ -361,7 +362,7 @@ class ChangeHistory:
 
     def changes_at(self, revision: int) -> list[Change]:
         """Return the changes made at ``revision``, which must not be compacted."""
-        block_index = max(0, bisect_right(self._first_revisions, revision) - 1)
+        block_index = max(0, bisect_right(self._block_first_revisions, revision) - 1)
         block = self._blocks[block_index]
         start = bisect_left(block, revision, key=_get_revision)
         end = bisect_right(block, revision, key=_get_revision)
@@ -382,7 +383,7 @@ class ChangeHistory:
         change_revision = self.last_revision + 1
         for _ in range(_MAX_LOOKBACK_STEPS):
             if row is None:
-                change_revision = self._find_last_deletion(key, change_revision)
+                change_revision = self._find_last_deletion_revision(key, change_revision)
                 if change_revision <= revision:
                     return None
             else:
@@ -395,7 +396,7 @@ class ChangeHistory:
             old for _, changed_key, old, _ in self._iter_changes_from(revision + 1) if changed_key == key
         )
 
-    def _find_last_deletion(self, key: bytes, before_revision: int) -> int:
+    def _find_last_deletion_revision(self, key: bytes, before_revision: int) -> int:
         """Return the revision of the key's last deletion below ``before_revision``, or 0 if there is none."""
         if (last := self._last_deletions.get(key, 0)) < before_revision:
             return last
@@ -412,7 +413,7 @@ class ChangeHistory:
                 break
         raise KeyError(f"no change of {key!r} at {revision}")
 
-    def compactable_revision(self, keep_changes: int, before_ms: float, max_bytes: float = inf) -> int:
+    def find_compactable_revision(self, keep_changes: int, before_ms: float, max_bytes: float = inf) -> int:
         """Return the revision up to which whole blocks can be discarded, or 0 if none can.
 
         The last block is always retained. Other blocks can be discarded, oldest first, while any of these
@@ -426,7 +427,7 @@ class ChangeHistory:
         remaining_bytes = self.size_bytes
         revision = 0
         # A block is closed when the next one starts. The last block has no such time, so the loop omits it.
-        close_times_ms = self._start_times_ms[1:]
+        close_times_ms = self._block_start_times_ms[1:]
         for block, size_bytes, closed_at_ms in zip(
             self._blocks, self._block_sizes_bytes, close_times_ms, strict=False
         ):
@@ -446,7 +447,7 @@ class ChangeHistory:
     def export_blocks(self) -> list[tuple[int, list[Change]]]:
         """Return (start time, changes) for each non-empty block. Later appends don't affect the result."""
         blocks = [*self._blocks[:-1], self._last_block.copy()]
-        start_times_ms = [0, *self._start_times_ms[1:]]
+        start_times_ms = [0, *self._block_start_times_ms[1:]]
         return [(start_ms, block) for start_ms, block in zip(start_times_ms, blocks, strict=True) if block]
 
 

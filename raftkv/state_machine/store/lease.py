@@ -39,11 +39,11 @@ MAX_LEASES = 200_000
 NO_SHARD = -1
 # The expiry time of a paused lease is PAUSE_OFFSET_MS plus its remaining time. For a paused lease without a
 # shard, it is exactly PAUSED_WITHOUT_SHARD_MS, and the full TTL remains.
-PAUSED_MS = 1 << 62
+PAUSE_OFFSET_MS = 1 << 62
 PAUSED_WITHOUT_SHARD_MS = 1 << 63
 # A bound on the magnitude of real times, so a later expiry time means that the lease is paused. A time that
 # was converted from another group's cluster time may be negative.
-MAX_TIME_MS = PAUSED_MS // 2
+MAX_TIME_MS = PAUSE_OFFSET_MS // 2
 # Only etcd's API uses this whole range of ids.
 MIN_ID = -(1 << 63)
 MAX_ID = (1 << 63) - 1
@@ -54,8 +54,8 @@ MAX_NATIVE_ID = (1 << 53) - 1
 MAX_CHOSEN_ID = 1 << 52
 
 # An encoded ``Lease``: TTL, base expiry and ``is_implicit``. The user's name follows.
-_ROW = Struct("<Qq?")
-_IS_IMPLICIT_OFFSET = _ROW.size - 1
+_ROW_HEADER = Struct("<Qq?")
+_IS_IMPLICIT_OFFSET = _ROW_HEADER.size - 1
 # No lease has this id.
 _NO_LEASE = 0
 # A key in an expiry index: base expiry and lease id. Big-endian, so that the bytes sort like the numbers.
@@ -69,19 +69,19 @@ class Lease(NamedTuple):
 
     ttl_ms: int
     # A cluster time, unless the lease is paused: see ``PAUSE_OFFSET_MS``.
-    expires_ms: int
+    expires_at_ms: int
     # Whether the lease was created for one key with a TTL. It is then removed with that key.
     is_implicit: bool
     # The user that created the lease. Used only for fair-share accounting, and not for permissions.
     user: str = NO_USER
 
     @property
-    def origin(self) -> bool | tuple[bool, str]:
+    def packed_origin(self) -> bool | tuple[bool, str]:
         """The lease's *origin*, ``is_implicit`` and ``user``, as the one value in snapshots and moves."""
         return self.is_implicit if self.user == NO_USER else (self.is_implicit, self.user)
 
     @staticmethod
-    def from_origin(ttl_ms: int, expires_at_ms: int, packed_origin: Any) -> Lease:
+    def from_packed_fields(ttl_ms: int, expires_at_ms: int, packed_origin: Any) -> Lease:
         """Build a lease from a snapshot or a move. Raises ValueError if ``packed_origin`` is invalid."""
         match packed_origin:
             case bool(is_implicit):
@@ -101,7 +101,7 @@ class LeaseTable:
         # Ids at or above this one encode the lease's shard as id modulo SHARDS. None in an unsharded store.
         self.first_sharded_id: int | None = None
         # No lease expires before this cluster time.
-        self.next_expiry_ms = float("inf")
+        self.next_expiry_at_ms = float("inf")
         self._rows_by_id = OrderedRows()
         # The ids of all leases, grouped by id modulo SHARDS.
         self._ids_by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
@@ -113,7 +113,7 @@ class LeaseTable:
         self._main_expiry_index = OrderedRows()
         self._shard_expiry_indexes: dict[int, OrderedRows] = {}
         # No lease in the shard's expiry index expires before this cluster time.
-        self._next_expiry_ms_by_shard: dict[int, int] = {}
+        self._next_expiry_at_ms_by_shard: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._rows_by_id)
@@ -158,7 +158,7 @@ class LeaseTable:
             return None
         renewed = Lease(current.ttl_ms, time_ms + current.ttl_ms, current.is_implicit, current.user)
         # A paused lease without a shard stays paused. It resumes with its full TTL anyway.
-        if current.expires_ms != PAUSED_WITHOUT_SHARD_MS:
+        if current.expires_at_ms != PAUSED_WITHOUT_SHARD_MS:
             self._write_lease(lease_id, renewed)
         return renewed
 
@@ -204,24 +204,24 @@ class LeaseTable:
         This updates ``next_expiry_at_ms``, but doesn't remove the lease.
         """
         # The earliest (expiry time, lease id) of each index.
-        candidates = [self._advance_main_index(time_ms)]
-        for shard, lower_bound_ms in list(self._next_expiry_ms_by_shard.items()):
+        candidates = [self._find_earliest_in_main_index(time_ms)]
+        for shard, lower_bound_ms in list(self._next_expiry_at_ms_by_shard.items()):
             if lower_bound_ms > time_ms:
                 # Nothing in this shard has expired, so only the time matters.
                 candidates.append((lower_bound_ms, _NO_LEASE))
                 continue
             earliest = _peek_earliest_expiry(self._shard_expiry_indexes[shard])
             if earliest is None:
-                del self._next_expiry_ms_by_shard[shard]
+                del self._next_expiry_at_ms_by_shard[shard]
                 continue
             base_expiry_ms, lease_id = earliest
             expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
-            self._next_expiry_ms_by_shard[shard] = expires_at_ms
+            self._next_expiry_at_ms_by_shard[shard] = expires_at_ms
             candidates.append((expires_at_ms, lease_id))
-        self.next_expiry_ms, lease_id = min(candidates)
-        return lease_id if self.next_expiry_ms <= time_ms else None
+        self.next_expiry_at_ms, lease_id = min(candidates)
+        return lease_id if self.next_expiry_at_ms <= time_ms else None
 
-    def _advance_main_index(self, time_ms: int) -> tuple[float, int]:
+    def _find_earliest_in_main_index(self, time_ms: int) -> tuple[float, int]:
         """Return the main index's first (expiry time, lease id), or (inf, ``_NO_LEASE``) if it is empty.
 
         A lease whose shard was shifted after it was indexed may only appear to have expired by ``time_ms``.
@@ -248,7 +248,7 @@ class LeaseTable:
         """Iterate over a copy of all (id, lease) pairs in id order, unaffected by later changes."""
         return self._iter_leases(self._rows_by_id.copy(), MIN_ID)
 
-    def list_without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
+    def list_ids_without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
         """Return the sorted ids of the shard's leases that have no keys.
 
         ``key_counts`` maps lease ids to their number of keys, and omits leases without keys.
@@ -256,7 +256,7 @@ class LeaseTable:
         ids_without_keys = self._ids_by_shard[shard].difference(key_counts)
         return sorted(lease_id for lease_id in ids_without_keys if self.shard_of_lease(lease_id) == shard)
 
-    def list_by_shard(self, shard: int) -> list[int]:
+    def list_ids_in_shard(self, shard: int) -> list[int]:
         """Return the sorted ids of the shard's leases."""
         return sorted(
             lease_id for lease_id in self._ids_by_shard[shard] if self.shard_of_lease(lease_id) == shard
@@ -269,26 +269,26 @@ class LeaseTable:
 
     # -- pausing and resuming ------------------------------------------------------------------------------
 
-    def is_paused(self, shard: int) -> bool:
+    def is_shard_paused(self, shard: int) -> bool:
         return self._shifts_ms.get(shard, 0) > MAX_TIME_MS
 
     def pause_shard(self, shard: int, time_ms: int) -> None:
         """Pause the shard's leases at ``time_ms``, unless they are already paused."""
-        if not self.is_paused(shard):
-            self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + PAUSED_MS - time_ms
-            self._next_expiry_ms_by_shard.pop(shard, None)
+        if not self.is_shard_paused(shard):
+            self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + PAUSE_OFFSET_MS - time_ms
+            self._next_expiry_at_ms_by_shard.pop(shard, None)
 
     def reset_and_pause_all(self) -> None:
         """Reset all leases to their full TTL, and pause them. This visits every lease."""
         for lease_id, lease in self.iter_snapshot():
             is_sharded = self.shard_of_lease(lease_id) != NO_SHARD
-            expires_at_ms = PAUSED_MS + lease.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
-            self._write_lease(lease_id, lease._replace(expires_ms=expires_at_ms))
+            expires_at_ms = PAUSE_OFFSET_MS + lease.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
+            self._write_lease(lease_id, lease._replace(expires_at_ms=expires_at_ms))
 
     def resume_shard(self, shard: int, time_ms: int) -> None:
         """Resume the shard's leases if they are paused. Their remaining time counts from ``time_ms``."""
-        if self.is_paused(shard):
-            self._shifts_ms[shard] += time_ms - PAUSED_MS
+        if self.is_shard_paused(shard):
+            self._shifts_ms[shard] += time_ms - PAUSE_OFFSET_MS
             if shard in self._shard_expiry_indexes:
                 earliest = _peek_earliest_expiry(self._shard_expiry_indexes[shard])
                 if earliest is not None:
@@ -306,7 +306,7 @@ class LeaseTable:
         return ((lease_id, self._unpack_lease(lease_id, row, shifts_ms)) for lease_id, row in rows)
 
     def _unpack_lease(self, lease_id: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
-        ttl_ms, expires_at_ms, is_implicit = _ROW.unpack_from(row)
+        ttl_ms, expires_at_ms, is_implicit = _ROW_HEADER.unpack_from(row)
         if shifts_ms:
             shard = self.shard_of_lease(lease_id)
             expires_at_ms += shifts_ms.get(shard, 0)
@@ -327,7 +327,7 @@ class LeaseTable:
             # the store is sharded. The expiry time shows whether the lease has a shard.
             if expires_at_ms == PAUSED_WITHOUT_SHARD_MS:
                 shard = NO_SHARD
-                expires_at_ms = PAUSED_MS + ttl_ms
+                expires_at_ms = PAUSE_OFFSET_MS + ttl_ms
             else:
                 shard = lease_id % SHARDS
             # Any pause time will do for this lease, because the resulting shift is subtracted below.
@@ -335,10 +335,10 @@ class LeaseTable:
             is_shifted = True
         else:
             # The shift applies if the shard has been paused and resumed.
-            is_shifted = shard in self._shifts_ms and not self.is_paused(shard)
+            is_shifted = shard in self._shifts_ms and not self.is_shard_paused(shard)
         base_expiry_ms = expires_at_ms - self._shifts_ms[shard] if is_shifted else expires_at_ms
         key = _encode_lease_id(lease_id)
-        new_row = _ROW.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
+        new_row = _ROW_HEADER.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
         bucket = self._rows_by_id.find_bucket(key)
         self.count_by_user.add(user, 1)
         if key in bucket:
@@ -352,21 +352,21 @@ class LeaseTable:
             self._add_to_shard_expiry_index(shard, base_expiry_ms, lease_id)
         else:
             self._main_expiry_index.add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
-            self.next_expiry_ms = min(self.next_expiry_ms, base_expiry_ms)
+            self.next_expiry_at_ms = min(self.next_expiry_at_ms, base_expiry_ms)
 
     def _add_to_shard_expiry_index(self, shard: int, base_expiry_ms: int, lease_id: int) -> None:
         if shard not in self._shard_expiry_indexes:
             self._shard_expiry_indexes[shard] = OrderedRows()
         self._shard_expiry_indexes[shard].add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
-        if not self.is_paused(shard):
+        if not self.is_shard_paused(shard):
             self._update_next_expiry(shard, base_expiry_ms)
 
     def _update_next_expiry(self, shard: int, base_expiry_ms: int) -> None:
         expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
-        self._next_expiry_ms_by_shard[shard] = min(
-            expires_at_ms, self._next_expiry_ms_by_shard.get(shard, expires_at_ms)
+        self._next_expiry_at_ms_by_shard[shard] = min(
+            expires_at_ms, self._next_expiry_at_ms_by_shard.get(shard, expires_at_ms)
         )
-        self.next_expiry_ms = min(self.next_expiry_ms, expires_at_ms)
+        self.next_expiry_at_ms = min(self.next_expiry_at_ms, expires_at_ms)
 
     def _remove_from_expiry_index(self, lease_id: int, expiry_key: bytes) -> None:
         if self._main_expiry_index.remove(expiry_key) is None:
@@ -383,12 +383,12 @@ def _encode_expiry_key(base_expiry_ms: int, lease_id: int) -> bytes:
 
 
 def _expiry_key_from_row(lease_id: int, row: bytes) -> bytes:
-    _, base_expiry_ms, _ = _ROW.unpack_from(row)
+    _, base_expiry_ms, _ = _ROW_HEADER.unpack_from(row)
     return _EXPIRY_KEY.pack(base_expiry_ms + _UNSIGNED_BIAS, lease_id + _UNSIGNED_BIAS)
 
 
 def _decode_user(row: bytes) -> str:
-    return row[_ROW.size :].decode()
+    return row[_ROW_HEADER.size :].decode()
 
 
 def _peek_earliest_expiry(expiry_index: OrderedRows) -> tuple[int, int] | None:

@@ -56,7 +56,7 @@ class LockOrderIndex:
         self._keys.publish_draft(draft._keys)
         self._bytes_by_prefix = draft._bytes_by_prefix
 
-    def count(self, prefix: bytes) -> int:
+    def count_entries(self, prefix: bytes) -> int:
         # No packed revision starts with 0xff, so this range covers all of the lock's entries.
         return self._keys.count(prefix, prefix + b"\xff")
 

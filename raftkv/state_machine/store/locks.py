@@ -42,7 +42,7 @@ EXCLUSIVE = 0
 # A reader. Up to this many readers can hold a lock.
 SHARED = 250
 # This and ``SHARED`` are small, because a waiter watches as many entries as it allows holders.
-MAX_LIMIT = 100
+MAX_SEMAPHORE_SIZE = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ def parse_lock_mode(key: bytes) -> LockMode:
 
 
 def is_semaphore(mode: LockMode) -> bool:
-    return 0 < mode <= MAX_LIMIT
+    return 0 < mode <= MAX_SEMAPHORE_SIZE
 
 
 def _max_holders(mode: LockMode) -> int:
@@ -150,7 +150,7 @@ class LockQueue:
         self._prefix = lock.prefix
 
     def __len__(self) -> int:
-        return self._store.lock_order.count(self._prefix)
+        return self._store.lock_order.count_entries(self._prefix)
 
     def __iter__(self) -> Iterator[LockEntry]:
         """Iterate over the entries, oldest first. The store must not change during the iteration."""

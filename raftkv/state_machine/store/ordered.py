@@ -120,13 +120,13 @@ class OrderedRows:
 
         Keys must not be added or removed during the iteration.
         """
-        return chain.from_iterable(self._iter_bucket_ranges(start, end, reverse=False))
+        return chain.from_iterable(self._iter_range_by_bucket(start, end, reverse=False))
 
     def iter_descending(self, end: bytes | None, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Iterate like ``iter_ascending``, but in descending key order."""
-        return chain.from_iterable(self._iter_bucket_ranges(start, end, reverse=True))
+        return chain.from_iterable(self._iter_range_by_bucket(start, end, reverse=True))
 
-    def _iter_bucket_ranges(
+    def _iter_range_by_bucket(
         self, start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[Iterable[tuple[bytes, bytes]]]:
         """Yield each bucket's part of a range as a built-in iterator, so that no Python code runs per row."""

@@ -19,7 +19,7 @@ from raftkv.state_machine.store.row import FIRST_KEY, Item, to_client_key, unpac
 from raftkv.state_machine.store.store import Store, prefix_end
 
 # Processing this many changes takes a few milliseconds.
-CATCH_UP_CHANGES = 2_000
+MAX_CHANGES_PER_CATCH_UP = 2_000
 # One call of ``read_page`` skips at most this many newer keys, which takes a few milliseconds.
 _MAX_SKIPPED_KEYS = 5_000
 # A placeholder row for a key that didn't exist at the reader's revision, or is hidden.
@@ -97,7 +97,7 @@ class RangeReader:
                 # This is the first change of a later revision.
                 processed_revision = revision - 1
                 offset = 0
-            if visited_count == CATCH_UP_CHANGES:
+            if visited_count == MAX_CHANGES_PER_CATCH_UP:
                 self._processed_revision = processed_revision
                 self._next_revision_offset = offset
                 return False
@@ -202,7 +202,7 @@ class RangeReader:
         """Iterate over the rows from ``bound``, or in reverse over those before it (None: from the end)."""
         start = self._start if reverse else (bound or b"")
         end = bound if reverse else self._end
-        rows = self._store.rows(start, end, reverse=reverse)
+        rows = self._store.iter_rows(start, end, reverse=reverse)
         if self._is_hidden is not None:
             is_hidden = self._is_hidden
             rows = ((key, _ABSENT if is_hidden(key) else row) for key, row in rows)

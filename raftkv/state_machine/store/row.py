@@ -126,7 +126,7 @@ def unpack_item(row: bytes) -> Item:
     create_revision, mod_revision, version, length_field = unpack_header(row)
     if not length_field:
         return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
-    lease, content_type_start, content_type_field = _unpack_optional_fields(row, length_field)
+    lease, content_type_start, content_type_field = _unpack_lease_and_locate_content_type(row, length_field)
     if not content_type_field:
         return new_tuple(
             Item, (row[content_type_start:], create_revision, mod_revision, version, None, lease)
@@ -169,7 +169,7 @@ def unpack_lease_id(row: bytes) -> int:
     return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_OFFSET] & _HAS_LEASE_IN_BYTE else 0
 
 
-def _unpack_optional_fields(row: bytes, length_field: int) -> tuple[int, int, int]:
+def _unpack_lease_and_locate_content_type(row: bytes, length_field: int) -> tuple[int, int, int]:
     """Return (lease id or 0, offset of the content type, content type field).
 
     The content type field is the length field without its flags: 1 + the content type's length, or 0 if there
@@ -214,7 +214,7 @@ def check_row(row: bytes, store_revision: int) -> None:
     lease_flag = length_field & _HAS_LEASE
     if lease_flag and len(row) < _HEADER_BYTES + _LEASE.size:
         raise ValueError("a row is too short for its lease")
-    lease, content_type_start, content_type_field = _unpack_optional_fields(row, length_field)
+    lease, content_type_start, content_type_field = _unpack_lease_and_locate_content_type(row, length_field)
     if lease_flag and not lease:
         raise ValueError("a row has an invalid lease")
     if len(row) < content_type_start:

@@ -136,7 +136,7 @@ class Store:
         """
         items: list[tuple[bytes, Item]] = []
         size_bytes = 0
-        for key, row in self.rows(start, end, reverse=reverse):
+        for key, row in self.iter_rows(start, end, reverse=reverse):
             # Check the limit before the row's value is copied.
             if len(items) == limit:
                 return ItemPage(items, more=True)
@@ -147,7 +147,7 @@ class Store:
             items.append((key, item))
         return ItemPage(items, more=False)
 
-    def rows(
+    def iter_rows(
         self, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over a range's (key, row) pairs in order. The store must not change meanwhile."""
@@ -232,7 +232,7 @@ class Store:
     def commit(self, new_rows: NewRows) -> None:
         """Apply ``new_rows`` atomically at the next revision, which must already be their mod_revision."""
         self.revision += 1
-        changes = self._apply_changes(new_rows)
+        changes = self._write_rows(new_rows)
         _retain_old_rows_in_snapshots(changes, self._open_snapshots)
         self.on_changes(changes)
 
@@ -248,7 +248,7 @@ class Store:
         draft = self._create_draft()
         changes: list[Change] = []
         for row_batch in batched(new_rows.items(), self.rows_per_slice):
-            changes += draft._apply_changes(dict(row_batch))
+            changes += draft._write_rows(dict(row_batch))
             yield
         # A snapshot may be opened between slices, so repeat until all open snapshots have received the old
         # rows.
@@ -281,7 +281,7 @@ class Store:
         self.lock_order.publish_draft(draft.lock_order)
         self.emptied_leases += draft.emptied_leases
 
-    def _apply_changes(self, new_rows: NewRows) -> list[Change]:
+    def _write_rows(self, new_rows: NewRows) -> list[Change]:
         """Write ``new_rows`` as part of the current revision, and return the resulting changes."""
         revision = self.revision
         rows = self._rows
@@ -363,7 +363,7 @@ class Store:
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
-    def snapshot(self) -> StoreSnapshot:
+    def open_snapshot(self) -> StoreSnapshot:
         """Open a copy-on-write snapshot, which the caller must pass to ``release_snapshot`` after use.
 
         Raises RuntimeError if too many snapshots are open.

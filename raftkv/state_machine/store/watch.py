@@ -33,35 +33,35 @@ from raftkv.state_machine.store.history import Change, CompactedError
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.state_machine.store.store import Store
 
-__all__ = ["Change", "ChangeBatch", "CompactedError", "WatchHub", "Watcher"]
+__all__ = ["Change", "CompactedError", "PullResult", "WatchHub", "Watcher"]
 
 # Maximum number of changes that ``WatchHub.poll_changes`` examines individually (about a millisecond).
-_MAX_EXAMINED = 2_000
+_MAX_CHANGES_PER_POLL = 2_000
 # Maximum number of lookups in ``WatchHub.poll_changes`` (a few milliseconds). Each changed key needs one
 # lookup per distinct length of watched prefix.
-_MAX_LOOKUPS = 20_000
+_MAX_LOOKUPS_PER_POLL = 20_000
 # Approximate number of changes scanned per pull.
-_SCANNED_PER_PULL = 2_000
+_CHANGES_SCANNED_PER_PULL = 2_000
 # Once a pull has collected this many bytes of keys and rows, it stops at the end of the current revision.
 _MAX_PULL_BYTES = 64 << 10
-_WAKE_BATCH_SIZE = 32
+_MAX_WATCHERS_WOKEN_PER_CALL = 32
 
 # An insertion-ordered set. In this module, a *group* is the set of all watchers of one key, prefix or range.
 _WatcherSet = dict["Watcher", None]
 
 
-class ChangeBatch(NamedTuple):
+class PullResult(NamedTuple):
     """The changes of one or more whole revisions, in order, or no changes at all.
 
     ``has_more`` is true if another pull may return further changes right away.
     """
 
     changes: list[Change]
-    more: bool
+    has_more: bool
 
 
 @dataclass(slots=True)
-class _LargeRevision:
+class _LargeRevisionSearcher:
     """Searches a revision that has too many changes for one pull, a chunk at a time.
 
     Each chunk's smallest and largest key are computed once and shared by all watchers. Because the keys of a
@@ -75,19 +75,19 @@ class _LargeRevision:
 
     def search(self, start: bytes, end: bytes | None) -> Iterator[list[Change]]:
         """Yield lists of the changes to keys in [start, end), scanning at most one chunk between yields."""
-        for offset in range(0, len(self.changes), _SCANNED_PER_PULL):
+        for offset in range(0, len(self.changes), _CHANGES_SCANNED_PER_PULL):
             if offset not in self.key_bounds_by_offset:
-                keys = [key for _, key, _, _ in self.changes[offset : offset + _SCANNED_PER_PULL]]
+                keys = [key for _, key, _, _ in self.changes[offset : offset + _CHANGES_SCANNED_PER_PULL]]
                 self.key_bounds_by_offset[offset] = min(keys), max(keys)
                 # Computing the bounds has used up this pull's scan, so pause without any matches.
                 yield []
             min_key, max_key = self.key_bounds_by_offset[offset]
             if max_key >= start and (end is None or min_key < end):
-                chunk = self.changes[offset : offset + _SCANNED_PER_PULL]
+                chunk = self.changes[offset : offset + _CHANGES_SCANNED_PER_PULL]
                 yield [change for change in chunk if change[1] >= start and (end is None or change[1] < end)]
 
 
-class _RevisionScan(NamedTuple):
+class _LargeRevisionScanState(NamedTuple):
     """A watcher's progress through a large revision."""
 
     revision: int
@@ -106,8 +106,8 @@ class Watcher:
         "_scan",
         "end",
         "group",
-        "is_notified",
-        "is_queued",
+        "is_in_wake_queue",
+        "is_woken",
         "start",
         "wake",
     )  # fmt: skip
@@ -130,10 +130,10 @@ class Watcher:
         self._backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
         self._position = position
-        self._scan: _RevisionScan | None = None
-        self.is_queued = False
+        self._scan: _LargeRevisionScanState | None = None
+        self.is_in_wake_queue = False
         # Whether the watcher has been woken but hasn't pulled yet.
-        self.is_notified = False
+        self.is_woken = False
 
     @property
     def position(self) -> int:
@@ -155,23 +155,23 @@ class Watcher:
         """
         if self._position is None:
             self._position = first_revision - 1
-        return last_revision > self._position and not (self.is_queued or self.is_notified)
+        return last_revision > self._position and not (self.is_in_wake_queue or self.is_woken)
 
-    def pull(self, until: int = MAX_REVISION) -> ChangeBatch:
+    def pull(self, until: int = MAX_REVISION) -> PullResult:
         """Return the next changes, up to revision ``until``, and advance the position.
 
         Raises ``CompactedError`` if the changes have been compacted, or if the watcher may have missed
         changes because an import added them to a past revision.
         """
         self._hub.poll_changes()
-        self.is_notified = False
+        self.is_woken = False
         if self._backdated_change_count != self._hub.store.backdated_change_count:
             raise CompactedError(self._hub.revision)
         if self._position is None:
-            return ChangeBatch([], more=False)
+            return PullResult([], has_more=False)
         if self._scan is not None:
-            return ChangeBatch(self._continue_large_revision_scan(self._scan, until), more=True)
-        searcher = self._hub.cached_large_revision
+            return PullResult(self._continue_large_revision_scan(self._scan, until), has_more=True)
+        searcher = self._hub.cached_searcher
         known_large_revision = None if searcher is None else searcher.revision
         changes: list[Change] = []
         size_bytes = 0
@@ -182,17 +182,17 @@ class Watcher:
                 # ``current_revision`` is complete, so the pull may end here.
                 if change_revision > until:
                     self._position = max(current_revision, until)
-                    return ChangeBatch(changes, more=True)
-                if scanned_count >= _SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
+                    return PullResult(changes, has_more=True)
+                if scanned_count >= _CHANGES_SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
                     self._position = current_revision
-                    return ChangeBatch(changes, more=True)
+                    return PullResult(changes, has_more=True)
                 current_revision = change_revision
 
             # A revision counts as large if it still hasn't ended at twice the scan limit.
-            if current_revision == known_large_revision or scanned_count == 2 * _SCANNED_PER_PULL:
+            if current_revision == known_large_revision or scanned_count == 2 * _CHANGES_SCANNED_PER_PULL:
                 self._start_large_revision_scan(current_revision)
                 earlier_changes = [match for match in changes if match[0] < current_revision]
-                return ChangeBatch(earlier_changes, more=True)
+                return PullResult(earlier_changes, has_more=True)
             if key >= self.start and (self.end is None or key < self.end):
                 changes.append(change)
                 size_bytes += len(key) + (len(new_row) if new_row is not None else 0)
@@ -200,15 +200,17 @@ class Watcher:
         # The watcher has caught up. Share the hub's position, unless the watch starts at a future revision.
         if self._position <= self._hub.revision:
             self._position = None
-        return ChangeBatch(changes, more=False)
+        return PullResult(changes, has_more=False)
 
     def _start_large_revision_scan(self, revision: int) -> None:
         """Leave all of ``revision`` to later pulls, which search it in chunks."""
-        chunks = self._hub.load_large_revision(revision).search(self.start, self.end)
+        chunks = self._hub.get_large_revision_searcher(revision).search(self.start, self.end)
         self._position = revision - 1
-        self._scan = _RevisionScan(revision, chunks, matches=[])
+        self._scan = _LargeRevisionScanState(revision, chunks, matches=[])
 
-    def _continue_large_revision_scan(self, scan: _RevisionScan, until_revision: int) -> list[Change]:
+    def _continue_large_revision_scan(
+        self, scan: _LargeRevisionScanState, until_revision: int
+    ) -> list[Change]:
         """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
         if scan.revision > until_revision:
             return []
@@ -220,14 +222,14 @@ class Watcher:
 
     def seek(self, revision: int) -> None:
         """Move the position to ``revision``, after the changes up to it were obtained some other way."""
-        self.is_notified = False
+        self.is_woken = False
         self._position = revision
         self._scan = None
 
     def skip_to_latest(self) -> None:
         """Skip all changes that the watcher hasn't pulled yet."""
         self._hub.poll_changes()
-        self.is_notified = False
+        self.is_woken = False
         self._position = None
         self._scan = None
 
@@ -257,7 +259,7 @@ class WatchHub:
         self._backdated_change_count = store.backdated_change_count
         self._unversioned_change_count = store.unversioned_change_count
         # The searcher of the most recently searched large revision, until that revision is compacted.
-        self.cached_large_revision: _LargeRevision | None = None
+        self.cached_searcher: _LargeRevisionSearcher | None = None
         # The number of ``send_heartbeat`` calls, by which a woken watcher can detect a heartbeat.
         self.heartbeat_count = 0
         # The number of watchers that belong to requests waiting for locks or queue jobs. Callers maintain
@@ -326,9 +328,9 @@ class WatchHub:
         del self._watchers[watcher]
         del watcher.group[watcher]
         if not watcher.group:
-            self._remove_group(watcher)
+            self._remove_empty_group(watcher)
 
-    def _remove_group(self, watcher: Watcher) -> None:
+    def _remove_empty_group(self, watcher: Watcher) -> None:
         """Remove the group whose last member was ``watcher``."""
         start = watcher.start
         group = watcher.group
@@ -359,10 +361,10 @@ class WatchHub:
         history = self.store.history
         return iter(()) if revision >= self.store.revision else history.changes_since(revision)
 
-    def load_large_revision(self, revision: int) -> _LargeRevision:
-        if self.cached_large_revision is None or self.cached_large_revision.revision != revision:
-            self.cached_large_revision = _LargeRevision(revision, self.store.history.changes_at(revision))
-        return self.cached_large_revision
+    def get_large_revision_searcher(self, revision: int) -> _LargeRevisionSearcher:
+        if self.cached_searcher is None or self.cached_searcher.revision != revision:
+            self.cached_searcher = _LargeRevisionSearcher(revision, self.store.history.changes_at(revision))
+        return self.cached_searcher
 
     def poll_changes(self) -> None:
         """Notify the key subscription and the watchers whose keys have changed since the last call."""
@@ -371,11 +373,11 @@ class WatchHub:
         if self._backdated_change_count != self.store.backdated_change_count:
             # An import added changes to a past revision. Wake all watchers, so that their pulls fail.
             self._backdated_change_count = self.store.backdated_change_count
-            self.cached_large_revision = None
+            self.cached_searcher = None
             self.send_heartbeat()
-        searcher = self.cached_large_revision
+        searcher = self.cached_searcher
         if searcher is not None and searcher.revision <= self.store.history.compacted_revision:
-            self.cached_large_revision = None
+            self.cached_searcher = None
         if self._unversioned_change_count != self.store.unversioned_change_count:
             # Users, roles or tokens may have changed without a new revision, and so may the subscribed key.
             self._unversioned_change_count = self.store.unversioned_change_count
@@ -400,7 +402,7 @@ class WatchHub:
             self._notify_group(self._watchers, previous_revision + 1, revision)
             return
         lookups_per_change = 1 + len(self._prefix_groups_by_length)
-        max_examined = min(_MAX_EXAMINED, max(1, _MAX_LOOKUPS // lookups_per_change))
+        max_examined = min(_MAX_CHANGES_PER_POLL, max(1, _MAX_LOOKUPS_PER_POLL // lookups_per_change))
         examined = list(islice(changes, max_examined + 1))
         # If there are too many changes to examine, as after installing a snapshot, notify every watcher.
         if len(examined) > max_examined:
@@ -462,20 +464,20 @@ class WatchHub:
     # -- waking --------------------------------------------------------------------------------------------
 
     def _schedule_wake(self, watcher: Watcher) -> None:
-        if watcher.is_queued or watcher.is_notified:
+        if watcher.is_in_wake_queue or watcher.is_woken:
             return
-        watcher.is_queued = True
+        watcher.is_in_wake_queue = True
         self._wake_queue.append(watcher)
         if not self._is_waking:
             self._is_waking = True
             self._call_soon(self._wake_next_watchers)
 
     def _wake_next_watchers(self) -> None:
-        for _ in range(min(_WAKE_BATCH_SIZE, len(self._wake_queue))):
+        for _ in range(min(_MAX_WATCHERS_WOKEN_PER_CALL, len(self._wake_queue))):
             watcher = self._wake_queue.popleft()
-            watcher.is_queued = False
+            watcher.is_in_wake_queue = False
             if watcher in self._watchers:
-                watcher.is_notified = True
+                watcher.is_woken = True
                 watcher.wake()
         self._is_waking = bool(self._wake_queue)
         if self._is_waking:

@@ -27,7 +27,7 @@ logger = get_logger(__name__)
 MAX_HANDSHAKES = 128
 _HANDSHAKE_TIMEOUT_S = 10.0
 # At ``MAX_HANDSHAKES``, a client that has sent nothing for this long is dropped.
-_MAX_SILENCE_S = 0.25
+_MAX_IDLE_AT_LIMIT_S = 0.25
 # Time budget for handshakes per event loop iteration.
 _HANDSHAKE_BUDGET_S = 0.002
 # How long a shutdown waits for handshakes in progress.
@@ -44,7 +44,7 @@ _PLAINTEXT_ERROR = {
 }
 
 
-class TlsListener:
+class TlsProtocolFactory:
     """Creates TLS connections, and schedules their handshakes. Implements ``HandshakeCallbacks``.
 
     ``protocol_factory`` creates a connection's application protocol once its handshake completes.
@@ -81,7 +81,7 @@ class TlsListener:
         if not self._idle_since_s:
             return False
         oldest, idle_since_s = next(iter(self._idle_since_s.items()))
-        if asyncio.get_running_loop().time() - idle_since_s < _MAX_SILENCE_S:
+        if asyncio.get_running_loop().time() - idle_since_s < _MAX_IDLE_AT_LIMIT_S:
             return False
         self._abort_handshake(oldest)
         return True

@@ -51,7 +51,7 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
         self.current = loaded
         self._expiry_warned_at_s = float("-inf")
         logger.info("Loaded the new certificates", expires=_format_timestamp(loaded.expires_at_s))
-        self._trust_tracker.set_trusted_cas(loaded.peers.ca_bundle)
+        self._trust_tracker.set_trusted_cas(loaded.peer_port.ca_bundle)
 
     async def reload_if_changed(self) -> None:
         """Warn about expiry, close connections with expired certificates, and reload changed files."""

@@ -31,7 +31,7 @@ class CaBundle(NamedTuple):
     """The CAs that a context trusts."""
 
     certificates: frozenset[bytes]
-    expiries_s: tuple[float, ...]  # the Unix time at which each CA expires
+    expiry_times_s: tuple[float, ...]  # the Unix time at which each CA expires
 
 
 class NodeSslContext(ssl.SSLContext):
@@ -41,7 +41,7 @@ class NodeSslContext(ssl.SSLContext):
     trust_tracker: ConnectionTrustTracker
 
 
-class _VerificationResult(NamedTuple):
+class _VerificationRecord(NamedTuple):
     """The CAs that may have verified a connection, and how long that verification is valid."""
 
     ca_bundle: CaBundle
@@ -52,12 +52,12 @@ class ConnectionTrustTracker:
     """Tracks a node's certificate-authenticated connections, and decides whether they are still trusted."""
 
     def __init__(self) -> None:
-        self._connections: dict[asyncio.BaseTransport, _VerificationResult] = {}
+        self._connections: dict[asyncio.BaseTransport, _VerificationRecord] = {}
         # No open connection expires before this time.
-        self._next_expiry_s = inf
+        self._next_expiry_at_s = inf
         # The Unix time of the last call to ``close_expired``. ``check_still_trusted`` runs on every read and
         # write, and uses this instead of the clock.
-        self._last_expiry_check_s = -inf
+        self._expiry_checked_at_s = -inf
         # None until the first certificate reload, before which no CA can have been removed.
         self._trusted_cas: CaBundle | None = None
 
@@ -69,9 +69,9 @@ class ConnectionTrustTracker:
         if certificate := connection.get_extra_info("peercert"):
             verification = self.verify_certificate(certificate, ca_bundle)
             self._connections[connection] = verification
-            self._next_expiry_s = min(self._next_expiry_s, verification.expires_at_s)
+            self._next_expiry_at_s = min(self._next_expiry_at_s, verification.expires_at_s)
 
-    def verify_certificate(self, certificate: Certificate, ca_bundle: CaBundle) -> _VerificationResult:
+    def verify_certificate(self, certificate: Certificate, ca_bundle: CaBundle) -> _VerificationRecord:
         """Recheck a certificate that passed the handshake. Raises ``ssl.SSLError`` if it is invalid."""
         now_s = time.time()
         certificate_expires_at_s = ssl.cert_time_to_seconds(certificate["notAfter"])
@@ -80,14 +80,14 @@ class ConnectionTrustTracker:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "certificate has expired")
         if not self._trusts_all_cas(ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed during the handshake")
-        ca_expiry_times_s = (expiry_s for expiry_s in ca_bundle.expiries_s if expiry_s > now_s)
-        return _VerificationResult(ca_bundle, min([certificate_expires_at_s, *ca_expiry_times_s]))
+        ca_expiry_times_s = (expiry_s for expiry_s in ca_bundle.expiry_times_s if expiry_s > now_s)
+        return _VerificationRecord(ca_bundle, min([certificate_expires_at_s, *ca_expiry_times_s]))
 
-    def check_still_trusted(self, verification: _VerificationResult) -> None:
+    def check_still_trusted(self, verification: _VerificationRecord) -> None:
         """Raise ``ssl.SSLError`` if the connection with this ``verification`` must be verified again."""
         if not self._trusts_all_cas(verification.ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed")
-        if verification.expires_at_s <= self._last_expiry_check_s:
+        if verification.expires_at_s <= self._expiry_checked_at_s:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "its certificate or a CA has expired")
 
     def untrack(self, connection: asyncio.BaseTransport) -> None:
@@ -105,8 +105,8 @@ class ConnectionTrustTracker:
 
     def close_expired(self, now_s: float) -> None:
         """Close the connections whose certificate or CA has expired by ``now_s``. Call this periodically."""
-        self._last_expiry_check_s = now_s
-        if now_s < self._next_expiry_s:
+        self._expiry_checked_at_s = now_s
+        if now_s < self._next_expiry_at_s:
             return
         expired = [
             connection
@@ -114,7 +114,7 @@ class ConnectionTrustTracker:
             if verification.expires_at_s <= now_s
         ]
         self._close_connections(expired, "their certificate or a CA has expired")
-        self._next_expiry_s = min(
+        self._next_expiry_at_s = min(
             (verification.expires_at_s for verification in self._connections.values()), default=inf
         )
 
@@ -136,7 +136,7 @@ class OutgoingSslObject(ssl.SSLObject):
     certificate is no longer trusted.
     """
 
-    _verification: _VerificationResult | None = None
+    _verification: _VerificationRecord | None = None
 
     def do_handshake(self) -> None:
         super().do_handshake()

@@ -57,7 +57,7 @@ async def _create(node: RestNode) -> Accounts:
         await accounts.put_role(name, permissions, deadline=inf)
     for name in (*ROLES, "none", "former"):
         roles = [name] if name in ROLES else []
-        await accounts.put_user(name, roles=roles, password=HASHED, deadline=inf)
+        await accounts.put_user(name, roles=roles, password_hash=HASHED, deadline=inf)
         _, tokens[name] = await accounts.create_token(name, ttl_s=None, description="", deadline=inf)
     token, deleted = await accounts.create_token("admin", ttl_s=None, description="", deadline=inf)
     await accounts.delete_token(token.id, deadline=inf)

@@ -11,7 +11,7 @@ from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ArchiveReport
-from raftkv.archive.watchdog import ThreadExecutor
+from raftkv.archive.watchdog import ThreadExecutorProtocol
 from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
@@ -43,7 +43,7 @@ class Archived(Driven):
         path: Path,
         machine: KvMachine | None = None,
         max_bytes: int = 1 << 30,
-        thread: ThreadExecutor | None = None,
+        thread: ThreadExecutorProtocol | None = None,
     ) -> None:
         """The prefix ``busy/`` gives way."""
         super().__init__()
@@ -51,15 +51,15 @@ class Archived(Driven):
         self.store, self.wall_ms = self.machine.store, START_MS
         self.machine.wall_clock = lambda: self.wall_ms
         self.hub = WatchHub(self.store, lambda call: None)
-        self.file = ArchiveFile(path, "cluster", syncs=False)
+        self.file = ArchiveFile(path, "cluster", uses_fsync=False)
         self.archive = Archive(
             self.machine,
             self.file,
             thread or SameThread(),
             max_bytes=max_bytes,
             max_age_ms=7 * DAY_MS,
-            cluster_ms=lambda: self.time_ms,
-            busy_prefixes=[b"busy/"],
+            get_cluster_ms=lambda: self.time_ms,
+            low_priority_prefixes=[b"busy/"],
         )
 
     def run(self, *commands: Command) -> int:

@@ -22,7 +22,7 @@ from raftkv.backup.continuous.replay import open_backup_at
 from raftkv.backup.parts import iter_backup_parts
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
-from raftkv.server.snapshots.backup import StateMachineBackup, read_log_excerpt
+from raftkv.server.snapshots.backup import BackupStream, read_log_excerpt
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.engine.machine import KvMachine
@@ -69,7 +69,7 @@ class Cluster(KvMachine):
     @contextmanager
     def open_snapshot(self) -> Iterator[io.BytesIO]:
         meta = self.log.snapshot_meta_at(self.log.last_index)
-        yield io.BytesIO(b"".join(StateMachineBackup(FileOwner(self.id, NodeId("n1")), meta, self.export())))
+        yield io.BytesIO(b"".join(BackupStream(FileOwner(self.id, NodeId("n1")), meta, self.export())))
 
 
 class World:
@@ -94,7 +94,7 @@ class World:
             self.bucket,
             self.chain(cluster.id),
             cluster,
-            every_s=every_s,
+            snapshot_interval_s=every_s,
             warn=self.warnings.append,
             clock=lambda: self.now_ms / 1000,
         )
@@ -115,7 +115,7 @@ class World:
         with open_backup_at(self.bucket, moment, None) as (file, _):
             for part in iter_backup_parts(Path("backup"), file):
                 restore = KvMachine().create_restorer()
-                check_backup(part.path, part.open(), restore.feed)
+                check_backup(part.display_path, part.open(), restore.feed)
                 found[part.group] = restore.finish()
         return found
 

@@ -103,7 +103,7 @@ class FakeGroup:
     is_lost: bool = False
     start_error: str | None = None
 
-    def set_deadline(self, until_s: float) -> None:
+    def set_lease_deadline(self, until_s: float) -> None:
         self.until_s = until_s
 
     def has_lost_lease(self) -> bool:

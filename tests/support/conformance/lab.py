@@ -90,7 +90,7 @@ class Lab(Cluster):
         """Let ``ms`` pass, or less if ``until`` holds before; say whether it does."""
         end = self.now_ms + ms
         while not until():
-            due = min((s.node.next_tick_due_ms for s in self.living if s.node), default=end)
+            due = min((s.node.tick_due_at_ms for s in self.living if s.node), default=end)
             arrival = self._on_the_way[0][0] if self._on_the_way else end
             if min(due, arrival) >= end:
                 self.now_ms = end
@@ -99,7 +99,7 @@ class Lab(Cluster):
             while self._on_the_way and self._on_the_way[0][0] <= self.now_ms:
                 self.receive(heapq.heappop(self._on_the_way)[2])
             for server in self.living:
-                if server.node is not None and server.node.next_tick_due_ms <= self.now_ms:
+                if server.node is not None and server.node.tick_due_at_ms <= self.now_ms:
                     self.tick(server.node_id)
         return True
 

@@ -15,8 +15,8 @@ from raftkv.consensus.types import (
     Index,
     SnapshotMeta,
     StorageWrite,
+    StorageWriteId,
     Term,
-    WriteMark,
 )
 
 
@@ -41,7 +41,9 @@ class Disk:
     log: list[Entry] = field(default_factory=list)
     snapshot: list[Entry] = field(default_factory=list)  # the newest
     slow: bool = False
-    queue: deque[tuple[StorageWrite | None, tuple[Envelope, ...], WriteMark]] = field(default_factory=deque)
+    queue: deque[tuple[StorageWrite | None, tuple[Envelope, ...], StorageWriteId]] = field(
+        default_factory=deque
+    )
 
     def complete(self) -> None:
         """Make the oldest write durable."""

@@ -103,7 +103,7 @@ class Cluster:
     def due_ms(self, name: str) -> float:
         """When ``name`` is due, in the cluster's time."""
         rate = self.rates.get(name, 1.0)
-        due_ms = self.node(name).next_tick_due_ms
+        due_ms = self.node(name).tick_due_at_ms
         return due_ms if rate == 1.0 else due_ms / rate + 1e-6  # NB: not a rounding error too early
 
     @property
@@ -137,7 +137,7 @@ class Cluster:
                 self.checks.message_left(envelope, server.disk.hard_state, server.disk.log)
                 self.send(envelope)
             if ready.write is not None or (ready.promises and disk.queue):
-                disk.queue.append((ready.write, ready.promises, ready.mark))
+                disk.queue.append((ready.write, ready.promises, ready.write_mark))
             else:
                 self._release(server, ready.promises)
             if ready.installed_snapshot is not None:
@@ -151,7 +151,7 @@ class Cluster:
                 assert each.index == len(server.applied) + 1, "applied out of order"
                 server.applied.append(each)
                 self.checks.entry_applied(each)
-            for grant in ready.reads:
+            for grant in ready.read_grants:
                 self.checks.read_granted(grant)
                 server.grants.append(grant)
             server.replies += ready.change_replies
@@ -166,7 +166,9 @@ class Cluster:
         nodes = [each.node for each in self.living if each.node]
         self.checks.turn_ended(server.node, nodes, self._durable())
         if isinstance(server.node.role, Leader):
-            leases = {each.node_id: each.lease_until_ms - self.clock_ms(each.node_id) for each in nodes}
+            leases = {
+                each.node_id: each.leader_lease_expires_at_ms - self.clock_ms(each.node_id) for each in nodes
+            }
             self.checks.leases_hold(nodes, leases)
 
     def _durable(self) -> dict[NodeId, list[Entry]]:

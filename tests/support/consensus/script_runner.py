@@ -137,7 +137,9 @@ class Player:
             self._lines.append(f"{server.node_id}'s client hears: {verdict_text(answer.reply)}")
         for rejection in ready.transfer_rejections:
             self._lines.append(f"{server.node_id}'s client hears: {rejection.reason}")
-        self._lines += [f"{server.node_id} may read {each.read_id} at {each.index}" for each in ready.reads]
+        self._lines += [
+            f"{server.node_id} may read {each.read_id} at {each.index}" for each in ready.read_grants
+        ]
 
     def _streams(self, stream: Stream) -> None:
         self._lines.append(f"{envelope_text(stream.envelope)} is on its way")

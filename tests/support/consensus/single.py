@@ -71,7 +71,7 @@ class Single:
         if self.instant_disk:
             sent += ready.promises
             if ready.write is not None:
-                self.node.on_persisted(ready.mark)
+                self.node.on_persisted(ready.write_mark)
                 sent += self.end_turn()
                 self.ready = ready
         elif ready.write is not None or self.unwritten:
@@ -84,7 +84,7 @@ class Single:
         """The oldest write (or promise without one) is durable."""
         ready = self.unwritten.pop(0)
         if ready.write is not None:
-            self.node.on_persisted(ready.mark)
+            self.node.on_persisted(ready.write_mark)
         return [*ready.promises, *self.end_turn()]
 
     def receive(self, sender: str, message: Message, term: int | None = None) -> list[Envelope]:
@@ -99,7 +99,7 @@ class Single:
 
     def time_out(self) -> list[Envelope]:
         """The election timeout passes."""
-        self.now_ms = max(self.now_ms, self.node.next_tick_due_ms)
+        self.now_ms = max(self.now_ms, self.node.tick_due_at_ms)
         return self.wait(0)
 
     def stand(self) -> list[Envelope]:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftkv.database.locks import MAX_INSTANCES
+from raftkv.database.locks import MAX_INSTANCES_PER_SERVICE
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
@@ -19,7 +19,7 @@ from raftkv.state_machine.commands.cost import (
     RANGE_COST,
     ROW_FETCH_COST,
     ROW_VISIT_COST,
-    SHORT_WORK,
+    SHORT_COMMAND_STEPS,
     WRITE_KIB_COST,
     max_deletable_keys,
 )
@@ -47,11 +47,13 @@ LIMITS = replace(
 )
 _PUT = OPERATION_COST + CHANGE_COST
 _PUTS, _LARGE_PUTS = (
-    (SHORT_WORK - OPERATION_COST) // _PUT,
-    (SHORT_WORK - WRITE_KIB_COST * 1_550) // _PUT,
+    (SHORT_COMMAND_STEPS - OPERATION_COST) // _PUT,
+    (SHORT_COMMAND_STEPS - WRITE_KIB_COST * 1_550) // _PUT,
 )  # of a transaction that others hardly notice
-_RANGES = (SHORT_WORK - OPERATION_COST) // (RANGE_COST + 2 * OPERATION_COST + ROW_VISIT_COST + ROW_FETCH_COST)
-_DELETED = max_deletable_keys(SHORT_WORK, with_leases=True)
+_RANGES = (SHORT_COMMAND_STEPS - OPERATION_COST) // (
+    RANGE_COST + 2 * OPERATION_COST + ROW_VISIT_COST + ROW_FETCH_COST
+)
+_DELETED = max_deletable_keys(SHORT_COMMAND_STEPS, with_leases=True)
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 _LEASE_OF_LOCKS = 11
 
@@ -109,7 +111,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for prefix, count, value in (
         (b"ttl/", sizes.leases, b""),
         (LockId(LOCK, b"long").prefix, sizes.waiters, b""),
-        (LockId(SERVICE, b"full").prefix, MAX_INSTANCES, instance),
+        (LockId(SERVICE, b"full").prefix, MAX_INSTANCES_PER_SERVICE, instance),
     ):
         for start in range(0, count, 100):
             keys = [b"%b%d" % (prefix, number) for number in range(start, start + 100)]
@@ -121,7 +123,10 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for number in range(sizes.large_values):
         do(encode_put(b"big/%d" % number, b"\n" * (1 << 20)))  # JSON must escape each byte
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
-    assert len(machine.leases) == sizes.leases + sizes.waiters + MAX_INSTANCES + len(_FULL_LEASES) + 1
+    assert (
+        len(machine.leases)
+        == sizes.leases + sizes.waiters + MAX_INSTANCES_PER_SERVICE + len(_FULL_LEASES) + 1
+    )
 
 
 def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
@@ -250,7 +255,7 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     for name, most, size_bytes in (("puts", _PUTS, 1), ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS)):
         puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(most)]
         yield call(f"txn of {name}", "kv/txn", success=puts)
-    rows = (SHORT_WORK - 2 * RANGE_COST - 4 * OPERATION_COST) // (ROW_VISIT_COST + ROW_FETCH_COST)
+    rows = (SHORT_COMMAND_STEPS - 2 * RANGE_COST - 4 * OPERATION_COST) // (ROW_VISIT_COST + ROW_FETCH_COST)
     ranged = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
     yield call("txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, ranged])
     yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))

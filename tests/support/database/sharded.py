@@ -15,7 +15,7 @@ from raftkv.database.sharding.mover import ShardMover
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME, ShardAdmin
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import NoQuorum, ShardMoved
-from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity, ShardOwnerTable
@@ -155,7 +155,7 @@ class ShardedStore:
     async def get(self, key: bytes) -> Any:
         return await self._where_served(lambda database: database.get(key, deadline=self.deadline))
 
-    async def execute(self, command: UserCommand, *, idempotency_key: str | None = None) -> Any:
+    async def execute(self, command: RequestCommand, *, idempotency_key: str | None = None) -> Any:
         return await self._where_served(
             lambda database: database.execute(
                 command, deadline=self.deadline, idempotency_key=idempotency_key

@@ -17,5 +17,5 @@ def only(monkeypatch: pytest.MonkeyPatch, occasion: str, kind: str) -> None:
     monkeypatch.setattr(faults, "_BALANCER_PROBABILITY", 0)
     monkeypatch.setattr(faults, "_FOREIGN_SERVER_PROBABILITY", 0)
     monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 0)
-    monkeypatch.setattr(faults, "_FAULT_COUNTS", (1,))
-    monkeypatch.setattr(faults, "_MAX_TRIGGER_COUNTS", (1,))
+    monkeypatch.setattr(faults, "_FAULT_COUNT_CHOICES", (1,))
+    monkeypatch.setattr(faults, "_OCCURRENCE_NUMBER_LIMITS", (1,))

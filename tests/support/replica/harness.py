@@ -74,14 +74,14 @@ class Server:
             now_ms=self.cluster.now_ms,
             hard_state=self.hard_state,
             log=Log(self.entries, self.boundary),
-            applied=meta.index,
+            last_applied=meta.index,
             limits=self.cluster.node_limits,
         )
         self.replica = Replica(
             node,
             self.machine,
             incarnation=self.incarnation,
-            applied=meta.index,
+            last_applied=meta.index,
             limits=self.cluster.replica_limits,
         )
 
@@ -104,7 +104,7 @@ class Server:
             for ticket, answer in self.replica.apply(ready):
                 self.answers.setdefault(ticket, []).append(answer)
             if ready.write is not None:
-                self.replica.node.on_persisted(ready.mark)
+                self.replica.node.on_persisted(ready.write_mark)
             elif not self.replica.needs_another_turn or (
                 self.stops_after_a_slice and self.replica.has_partly_applied_entry
             ):

@@ -72,9 +72,9 @@ class Machine:
         self.bootstrap = ClusterBootstrap(
             self.config,
             identity,
-            query_member=self.ask,
+            send_request=self.ask,
             create_log=begin,
-            new_id=lambda: random_id(self.files),
+            generate_id=lambda: random_id(self.files),
         )
         self.task = asyncio.create_task(self.bootstrap.run())
 

@@ -17,7 +17,7 @@ import pytest
 from raftkv.consensus.types import Index, StorageWrite
 from raftkv.server.os_environment import OsEnvironment
 from raftkv.sim.world.loop import resolve_future
-from raftkv.storage.disk import DiskStatistics
+from raftkv.storage.disk import WalWriterStatistics
 from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class MemoryWorker:
-    """Stands in for ``ThreadWorker``. While it is paused, its calls wait as for a disk that hangs."""
+    """Stands in for ``OsIoThread``. While it is paused, its calls wait as for a disk that hangs."""
 
     # Whether the code that is running now would have a thread of its own.
     is_working = False
@@ -91,11 +91,11 @@ class MemoryDisk:
     def discard_through(self, index: Index) -> None:
         raise AssertionError("this disk is never full")
 
-    def limit_size(self, max_bytes: float) -> None:
+    def limit_appended_bytes(self, max_bytes: float) -> None:
         """This disk is never full."""
 
-    def statistics(self) -> DiskStatistics:
-        return DiskStatistics(queued_operations=len(self._queue))
+    def statistics(self) -> WalWriterStatistics:
+        return WalWriterStatistics(queued_operations=len(self._queue))
 
     def close(self) -> None:
         self._is_closed = True

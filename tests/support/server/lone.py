@@ -43,12 +43,12 @@ class Reluctant(OsFileSystem):
         self.is_full = False
         self.begun: list[str] = []
 
-    def create(self, path: Path, *, ahead_bytes: int = 0) -> AppendFile:
+    def create(self, path: Path, *, preallocate_bytes: int = 0) -> AppendFile:
         if path.name.startswith("snapshot-"):
             self.begun.append(path.name)
             if self.is_full:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return super().create(path, ahead_bytes=ahead_bytes)
+        return super().create(path, preallocate_bytes=preallocate_bytes)
 
 
 def config_of(directory: Path, **fields: Any) -> Config:
@@ -79,7 +79,7 @@ class Lone:
         begin = self.begin = startup.load_startup_state(config, files, identity)
         self.sent: list[Message] = []
         self.machine = begin.machine
-        self.files = begin.snapshots
+        self.files = begin.snapshot_store
         node = ConsensusNode(
             config.node_id,
             begin.membership if begin.membership.members else Membership.from_voters(*config.cluster),
@@ -87,14 +87,16 @@ class Lone:
             now_ms=loop.time() * 1000,
             hard_state=begin.hard_state,
             log=begin.log,
-            applied=begin.last_applied.index,
+            last_applied=begin.last_applied.index,
             timing=config.timing,
         )
         self.replica = Replica(
-            node, self.machine, incarnation=begin.incarnation, applied=begin.last_applied.index
+            node, self.machine, incarnation=begin.incarnation_number, last_applied=begin.last_applied.index
         )
         self.disk = MemoryDisk(begin.wal)
-        self.driver = Driver(self.replica, self.disk, self, on_fatal=self.fatal.append, on_turn=self._on_turn)
+        self.driver = Driver(
+            self.replica, self.disk, self, on_fatal=self.fatal.append, on_turn_with_changes=self._on_turn
+        )
         self.worker = MemoryWorker()
         self.core = NodeContext(
             config=config,

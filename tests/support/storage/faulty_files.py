@@ -43,15 +43,15 @@ class FaultyFiles(SimFileSystem):
             other.put_durable_file(path, self.read(path))
         return other
 
-    def next_write_errno(self) -> int:
+    def consume_write_errno(self) -> int:
         self.writes += 1
         if self.writes == self.fail_write_at:
             return self.write_errno
-        return errno.ENOSPC if self.is_full else super().next_write_errno()
+        return errno.ENOSPC if self.is_full else super().consume_write_errno()
 
-    def next_sync_errno(self) -> int:
+    def consume_sync_errno(self) -> int:
         self.syncs += 1
-        return self.sync_errno if self.syncs == self.fail_sync_at else super().next_sync_errno()
+        return self.sync_errno if self.syncs == self.fail_sync_at else super().consume_sync_errno()
 
 
 class Room(FaultyFiles):

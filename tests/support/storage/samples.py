@@ -17,9 +17,14 @@ from raftkv.consensus.types import (
 )
 from raftkv.storage.files import FileSystem
 from raftkv.storage.record import find_commit_records
-from raftkv.storage.recovery import RecoveredLog, WalRecovery
-from raftkv.storage.segment import HEADER_BYTES, FileOwner, checked_segment_paths, decode_segment_header
-from raftkv.storage.startup import recover_complete_log
+from raftkv.storage.recovery import RecoveredLog, WalRecoveryState
+from raftkv.storage.segment import (
+    FILE_HEADER_BYTES,
+    FileOwner,
+    consecutive_segment_paths,
+    decode_segment_header,
+)
+from raftkv.storage.startup import recover_and_check_truncation
 from raftkv.storage.wal import Wal
 
 DIRECTORY = Path("/data")
@@ -53,22 +58,22 @@ def open_wal(
     *,
     cluster_id: str = CLUSTER,
     node_id: NodeId = NODE,
-) -> tuple[Wal, WalRecovery]:
+) -> tuple[Wal, WalRecoveryState]:
     """Open a log as ``open_storage`` does, but don't require snapshots of the entries that it has dropped."""
     owner = FileOwner(cluster_id, node_id)
-    recovery, _ = recover_complete_log(files, directory, owner)
-    return Wal.resume(files, directory, owner, recovery, segment_bytes), recovery
+    recovery, _ = recover_and_check_truncation(files, directory, owner)
+    return Wal.open_for_append(files, directory, owner, recovery, segment_bytes), recovery
 
 
 def segments_in(files: FileSystem, directory: Path = DIRECTORY) -> list[Path]:
     """The oldest first."""
-    return checked_segment_paths(directory, files.list_directory(directory))
+    return consecutive_segment_paths(directory, files.list_directory(directory))
 
 
 def written(files: FileSystem, path: Path) -> bytes:
     """The content of an intact segment, without the unused space at its end."""
     data = files.read(path)
-    *_, (last, _) = find_commit_records(data, HEADER_BYTES, decode_segment_header(data, path).salt)
+    *_, (last, _) = find_commit_records(data, FILE_HEADER_BYTES, decode_segment_header(data, path).salt)
     return data[: last.end]
 
 
@@ -86,5 +91,5 @@ def apply(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
     return RecoveredLog(hard_state, boundary, entries)
 
 
-def indexes(recovered: WalRecovery) -> list[int]:
+def indexes(recovered: WalRecoveryState) -> list[int]:
     return [e.index for e in recovered.log.entries]

@@ -60,7 +60,7 @@ async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tup
     receiver = PeerNetwork(
         identity("n1"),
         PeerCallbacks(lambda _: None, lambda _: None, receiving.offered),
-        listen=("127.0.0.1", 0),
+        listen_address=("127.0.0.1", 0),
     )
     receiver.set_peers({N2: "127.0.0.1:1"})
     await receiver.start()
@@ -69,7 +69,7 @@ async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tup
     sender = PeerNetwork(
         identity("n2", cluster=cluster),
         PeerCallbacks(lambda _: None, lambda _: None),
-        listen=("127.0.0.1", 0),
+        listen_address=("127.0.0.1", 0),
     )
     sender.set_peers({N1: address})
     try:

@@ -47,4 +47,4 @@ def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _one_node_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients would also ask the next node if one were silent for seconds, as on a busy machine."""
-    monkeypatch.setattr("raftkv.client.http.attempts._FIRST_HEDGE_AFTER_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.client.http.attempts._INITIAL_HEDGE_DELAY_S", DEADLINE_S)

@@ -57,9 +57,9 @@ def test_an_object_is_never_replaced(bucket: BackupBucket) -> None:
 def test_one_of_several_clusters_gets_a_path(bucket: BackupBucket) -> None:
     ids = [f"{number:016}" for number in range(8)]
     with ThreadPoolExecutor(len(ids)) as pool:
-        first = list(pool.map(bucket.claim_ownership, ids))
+        first = list(pool.map(bucket.try_claim_ownership, ids))
     assert sum(first) == 1
-    assert list(map(bucket.claim_ownership, ids)) == first
+    assert list(map(bucket.try_claim_ownership, ids)) == first
 
 
 def test_a_listing_has_neither_folders_nor_neighbors(bucket: BackupBucket) -> None:

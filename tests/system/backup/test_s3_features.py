@@ -252,7 +252,7 @@ def test_a_continuous_backup_does_not_begin_without_what_it_needs(
 ) -> None:
     server.lacks = lacks
     with pytest.raises(BackupError, match=message):
-        BackupBucket.from_url(f"{BUCKET}/prod").claim_ownership("a" * 16)
+        BackupBucket.from_url(f"{BUCKET}/prod").try_claim_ownership("a" * 16)
 
 
 def test_a_continuous_backup_needs_neither_ranges_nor_bulk_deletions(
@@ -263,7 +263,7 @@ def test_a_continuous_backup_needs_neither_ranges_nor_bulk_deletions(
     # This variable may be meant for another program.
     monkeypatch.setenv("AWS_CONDITIONAL_PUT", "disabled")
     bucket = BackupBucket.from_url(f"{BUCKET}/prod")
-    assert bucket.claim_ownership("a" * 16)
+    assert bucket.try_claim_ownership("a" * 16)
     bucket.create("one", CONTENT)
     assert bucket.read("one") == CONTENT
     bucket.delete(["one"])

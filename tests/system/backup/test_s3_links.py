@@ -80,7 +80,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 @pytest.mark.usefixtures("server")
 def test_only_silence_ends_a_download() -> None:
-    options = s3.connect("s3://a/b").client_options
+    options = s3.create_s3_store("s3://a/b").client_options
     assert options is not None
     assert (options["timeout"], options["read_timeout"]) == ("1day", "30s")
 

@@ -88,7 +88,7 @@ import os, signal, sys, time
 from raftkv.cli.coordination.child import supervise_command
 with supervise_command(tuple(sys.argv[1:]), {}, grace_s=10, lease=(0.5, float("inf"))) as running:
     input()
-    running.set_deadline(time.monotonic() + 0.5)
+    running.set_lease_deadline(time.monotonic() + 0.5)
     os.killpg(0, signal.SIGSTOP)
     print(running.wait(60) is not None, running.has_lost_lease)
 """
@@ -178,7 +178,7 @@ def test_a_renewal_counts_that_comes_while_the_command_starts(
     slow_start = ("sh", "-c", f'until [ -e {tmp_path}/renewed ]; do sleep 0.02; done; exec "$@"', "sh")
     monkeypatch.setattr(child, "_WATCHDOG_COMMAND", (*slow_start, *child._WATCHDOG_COMMAND))
     with child.supervise_command(("sleep", "0.5"), {}, grace_s=10, lease=(3600, time.monotonic())) as running:
-        running.set_deadline(time.monotonic() + 3600)
+        running.set_lease_deadline(time.monotonic() + 3600)
         (tmp_path / "renewed").touch()
         assert running.wait(DEADLINE_S) == 0
 

@@ -129,7 +129,7 @@ def test_closing_its_client_stops_a_leader_and_resigns(node: RestNode, client: C
 
 
 async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.client.http.attempts._FIRST_HEDGE_AFTER_S", 0.01)
+    monkeypatch.setattr("raftkv.client.http.attempts._INITIAL_HEDGE_DELAY_S", 0.01)
     not_kept = Answer({"succeeded": True, "revision": 7, "results": None, "detail": "done at revision 7"})
     async with Stub([not_kept]) as second:
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.http import aiohttp_transport, pending_connections, urllib3_transport
-from raftkv.client.http.pending_connections import MAX_ATTEMPTS
+from raftkv.client.http.pending_connections import MAX_CONCURRENT_CONNECTS
 from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.client.requests import Request
 from tests.support.certificates import node_files
@@ -93,24 +93,25 @@ async def test_handshakes_are_limited_and_none_is_wasted(
 ) -> None:
     request = GET._replace(repeatable=repeatable)
     rounds = 0
-    while rounds < 3 or len(slow.accepted) < MAX_ATTEMPTS:
-        await asyncio.gather(*(gives_up(send, request, slow.url) for _ in range(3 * MAX_ATTEMPTS)))
+    while rounds < 3 or len(slow.accepted) < MAX_CONCURRENT_CONNECTS:
+        await asyncio.gather(*(gives_up(send, request, slow.url) for _ in range(3 * MAX_CONCURRENT_CONNECTS)))
         rounds += 1
     slow.may_shake_hands.set()
-    await until(lambda: len(slow.secured) + len(slow.ended) >= MAX_ATTEMPTS)
-    for _ in range(MAX_ATTEMPTS):
+    await until(lambda: len(slow.secured) + len(slow.ended) >= MAX_CONCURRENT_CONNECTS)
+    for _ in range(MAX_CONCURRENT_CONNECTS):
         assert (await send(request, slow.url, DEADLINE_S))[0] == 200
-    assert (len(slow.accepted), len(slow.secured)) == (MAX_ATTEMPTS, MAX_ATTEMPTS)
+    assert (len(slow.accepted), len(slow.secured)) == (MAX_CONCURRENT_CONNECTS, MAX_CONCURRENT_CONNECTS)
 
 
 async def test_a_renewal_does_not_wait_for_the_handshakes_of_others(send: Exchange, slow: SlowNode) -> None:
     polls = [
-        send(GET._replace(query=(("wait", "5s"),)), slow.url, DEADLINE_S) for _ in range(MAX_ATTEMPTS + 1)
+        send(GET._replace(query=(("wait", "5s"),)), slow.url, DEADLINE_S)
+        for _ in range(MAX_CONCURRENT_CONNECTS + 1)
     ]
     waiting = asyncio.gather(*polls)
-    await until(lambda: len(slow.accepted) == MAX_ATTEMPTS)
+    await until(lambda: len(slow.accepted) == MAX_CONCURRENT_CONNECTS)
     renewal = asyncio.ensure_future(send(GET._replace(is_lease_renewal=True), slow.url, DEADLINE_S))
-    await until(lambda: len(slow.accepted) == MAX_ATTEMPTS + 1)
+    await until(lambda: len(slow.accepted) == MAX_CONCURRENT_CONNECTS + 1)
     slow.may_shake_hands.set()
     await asyncio.gather(waiting, renewal)
 

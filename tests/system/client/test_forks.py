@@ -662,7 +662,7 @@ def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
         url,
         """
         from raftkv.client.recipes import spare_leases
-        spare_leases.REUSE_WINDOW_S = spare_leases.SNAPSHOT_PAUSE_S = spare_leases.MAX_TTL_S = 3600
+        spare_leases.REUSE_WINDOW_S = spare_leases.SNAPSHOT_PAUSE_S = spare_leases.MAX_SPARE_TTL_S = 3600
         client = raftkv.Client(URL, timeout=600)
 
         def lease():
@@ -717,7 +717,7 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
         from raftkv.client.http import attempts, limits
         from raftkv.client.runtime import threads
 
-        attempts._FIRST_HEDGE_AFTER_S, limits.MAX_HEDGED_CALLS, limits.MAX_REQUESTS["ordinary"] = 0.5, 2, 4
+        attempts._INITIAL_HEDGE_DELAY_S, limits.MAX_HEDGED_CALLS, limits.MAX_REQUESTS_PER_ENDPOINT["ordinary"] = 0.5, 2, 4
         CALLS, start, tasks, done = 60, threads.ThreadRuntime.ensure_task_started, [], []
 
         def count_tasks(runtime, task):
@@ -778,7 +778,7 @@ def test_a_child_does_not_wait_for_the_calls_of_its_parent(url: str) -> None:
         """
         from raftkv.client.http import admission, executor
 
-        admission.INITIAL_CALLS = 1
+        admission.INITIAL_CALL_LIMIT = 1
         admitted, forked, send_with_retries = threading.Event(), threading.Event(), executor.send_with_retries
 
         def held(*arguments):
@@ -810,7 +810,7 @@ def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: s
         from concurrent.futures import ThreadPoolExecutor
         from raftkv.client.http import admission
 
-        admission.INITIAL_CALLS = admission.MAX_CALLS = 2
+        admission.INITIAL_CALL_LIMIT = admission.MAX_HTTP_CALLS = 2
         with raftkv.Client(URL, timeout=600, learn=False) as client, ThreadPoolExecutor(20) as pool:
             heard = []
             client.on_state_change(lambda state: heard.append(client.get("absent")))

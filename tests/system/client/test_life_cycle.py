@@ -124,7 +124,7 @@ def test_a_blocking_run_is_told_of_its_time_limit_and_keeps_the_schedule(client:
 def test_a_leader_that_outlasts_its_grace_period_resigns_only_when_it_returns(
     node: RestNode, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.recipes.lifecycle._EXIT_TIMEOUT_S", 0)
+    monkeypatch.setattr("raftkv.client.recipes.lifecycle._EXTRA_WAIT_AFTER_GRACE_S", 0)
     may_return = threading.Event()
     with ThreadPoolExecutor() as pool:
         with client.with_endpoints(node.url) as other:

@@ -12,7 +12,7 @@ from pydantic import BaseModel, field_validator
 from pydantic_settings import BaseSettings
 
 from raftkv import Client, Put, RaftkvError
-from raftkv.base.setting_types import LITERAL_TYPE
+from raftkv.base.setting_types import LITERAL_CONTENT_TYPE
 from raftkv.settings import LiveSettings
 from tests.support.api.groups import KEY, Groups
 from tests.support.api.node import RestNode
@@ -167,13 +167,18 @@ def test_a_change_of_only_the_type_is_followed_and_cached(client: Client, tmp_pa
         version: str
 
     client.put("shop/proxy", "false")
-    client.put("shop/version", "3.10", content_type=LITERAL_TYPE)
+    client.put("shop/version", "3.10", content_type=LITERAL_CONTENT_TYPE)
     settings = LiveSettings(Typed, client, "shop", cache=tmp_path / "cache")
     assert settings.current.proxy == "false"
-    settings.view.wait_for(client.put("shop/proxy", "false", content_type=LITERAL_TYPE).revision, DEADLINE_S)
+    settings.view.wait_for(
+        client.put("shop/proxy", "false", content_type=LITERAL_CONTENT_TYPE).revision, DEADLINE_S
+    )
     assert settings.current == Typed(proxy=False, version="3.10")
     block_until(
-        lambda: (tmp_path / "cache").exists() and (tmp_path / "cache").read_text().count(LITERAL_TYPE) == 2
+        lambda: (
+            (tmp_path / "cache").exists()
+            and (tmp_path / "cache").read_text().count(LITERAL_CONTENT_TYPE) == 2
+        )
     )
     with closing(Client(NOWHERE, timeout=0.1)) as offline:
         assert LiveSettings(Typed, offline, "shop", cache=tmp_path / "cache").current == settings.current
@@ -188,7 +193,7 @@ def test_a_validator_gets_the_type_from_the_file(client: Client) -> None:
         def name(cls, value: object) -> str:
             return "on" if value else "off"
 
-    client.put("shop/mode", "false", content_type=LITERAL_TYPE)
+    client.put("shop/mode", "false", content_type=LITERAL_CONTENT_TYPE)
     assert LiveSettings(Switch, client, "shop").current.mode == "off"
 
 

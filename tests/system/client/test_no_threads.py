@@ -16,7 +16,7 @@ from raftkv.testing import LocalCluster
 
 def plan_overdue(*arguments: Any, **options: Any) -> attempts.RequestAttempt:
     attempt = attempts.plan_attempt(*arguments, **options)
-    attempt.overdue_at = attempt.clock()
+    attempt.overdue_at_s = attempt.clock()
     return attempt
 
 

@@ -148,7 +148,7 @@ async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestN
 def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:
     """It requires a certificate."""
     demanding = certificates()
-    demanding.current = replace(demanding.current, clients=demanding.current.peers)
+    demanding.current = replace(demanding.current, client_port=demanding.current.peer_port)
     monkeypatch.setattr(RestNode, "certificates", demanding)
     with (
         closing(RestNode(loop_thread)) as node,

@@ -23,7 +23,7 @@ from raftkv.base.certificate_names import get_common_name
 from raftkv.client.http import attempts
 from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES
-from raftkv.client.http.websocket.protocol import WebSocketProtocol
+from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.errors import Outcome
 from tests.support.api.node import RestNode
 from tests.support.certificates import certificates, user_files
@@ -210,7 +210,7 @@ def test_each_event_loop_gets_a_socket_and_closes_it(secured: RestNode, new_loop
 
 def test_event_loops_for_one_call_each_do_not_keep_opening_sockets(node: RestNode) -> None:
     client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
-    with mock.patch.object(loop_websockets, "WebSocketProtocol", wraps=WebSocketProtocol) as opened_sockets:
+    with mock.patch.object(loop_websockets, "SansIoWebSocket", wraps=SansIoWebSocket) as opened_sockets:
         for _ in range(5):
             asyncio.run(client.get("k"))
     assert opened_sockets.call_count <= 1
@@ -294,7 +294,7 @@ def test_many_threads_need_few_files_and_each_write_is_applied_once(node: RestNo
         from raftkv.client.http import limits
         from raftkv.client.http.websocket import blocking_websockets
 
-        blocking_websockets.MAX_SOCKETS = limits.MAX_REQUESTS["ordinary"] = 3
+        blocking_websockets.MAX_SOCKETS = limits.MAX_REQUESTS_PER_ENDPOINT["ordinary"] = 3
         time.sleep(0.001)
         values, before = [], files()
 
@@ -382,19 +382,19 @@ def test_a_signal_handler_may_make_calls_and_ctrl_c_ends_a_wait(node: RestNode) 
 
 def test_each_call_of_a_full_lane_gets_a_socket(node: RestNode) -> None:
     program = """
-        from raftkv.client.http.admission import MAX_CALLS
+        from raftkv.client.http.admission import MAX_HTTP_CALLS
         from raftkv.client.requests import Request
 
         warm_up()
         (known,) = client._executor.sockets._pools.values()
         busy = []
-        for _ in range(20 * MAX_CALLS):
+        for _ in range(20 * MAX_HTTP_CALLS):
             if call := known.pool.send(Request("GET", "/v1/kv/k"), "/v1/kv/k", {}):
                 busy.append(call)
-            if len(busy) == MAX_CALLS:
+            if len(busy) == MAX_HTTP_CALLS:
                 break
             client.get("k")
-        assert len(busy) == MAX_CALLS, len(busy)
+        assert len(busy) == MAX_HTTP_CALLS, len(busy)
         client.close()
         """
     run(node, program)

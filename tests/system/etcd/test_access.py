@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
+from raftkv.database.auth.etcd_logins import MAX_TOKEN_IDLE_MS
 from raftkv.etcd.api.calls import JSON_METHODS
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
@@ -120,9 +120,9 @@ def test_tokens_end(node: RestNode, rpc: Grpc) -> None:
     rpc("AuthEnable")
     log_in(rpc, "root")
     for idle_ms, error in (
-        (MAX_IDLE_MS, ""),
-        (MAX_IDLE_MS, ""),
-        (MAX_IDLE_MS + 1, "etcdserver: invalid auth token"),
+        (MAX_TOKEN_IDLE_MS, ""),
+        (MAX_TOKEN_IDLE_MS, ""),
+        (MAX_TOKEN_IDLE_MS + 1, "etcdserver: invalid auth token"),
     ):
         node.service.time_ms += idle_ms
         assert error_of(rpc, "Range", KEY) == error

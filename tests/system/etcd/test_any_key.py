@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.etcd.formats.snapshot_file import EtcdSnapshot
+from raftkv.etcd.formats.snapshot_file import EtcdSnapshotReader
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.imports import ALL, content, revision_of, run_import
@@ -41,7 +41,7 @@ def test_responses_checksums_and_snapshots_equal_those_of_etcd(tmp_path: Path) -
         old.etcdctl("snapshot", "save", str(from_etcd))
         new.etcdctl("snapshot", "save", str(from_raftkv))
     own, expected = (
-        list(EtcdSnapshot(each.read_bytes()).iter_versions()) for each in (from_raftkv, from_etcd)
+        list(EtcdSnapshotReader(each.read_bytes()).iter_key_versions()) for each in (from_raftkv, from_etcd)
     )
     assert own == expected
 

@@ -135,8 +135,8 @@ def test_a_response_outlasts_writes_and_a_compaction(node: RestNode, gateway: Se
 def test_deleted_values_that_the_history_has_cost_no_memory(
     node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(row_memory, "_RECOUNT_S", 0)
-    monkeypatch.setattr(row_memory, "_RECOUNT_S_PER_PAGE", 0)
+    monkeypatch.setattr(row_memory, "_MIN_RECOUNT_INTERVAL_S", 0)
+    monkeypatch.setattr(row_memory, "_RECOUNT_INTERVAL_PER_PAGE_S", 0)
     puts = fill(node, [bytes(150_000)] * 200)
     revision = rpc("DeleteRange", **ALL).header.revision - 1
     assert [(each.key, each.value) for each in rpc("Range", **ALL, revision=revision).kvs] == puts
@@ -156,8 +156,8 @@ def test_the_keys_of_a_large_lease_are_listed(gateway: Server, rpc: Grpc) -> Non
 def test_a_slow_client_cannot_keep_replaced_values_in_memory(
     node: RestNode, gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(row_memory, "_RECOUNT_S", 0.01)
-    monkeypatch.setattr(row_memory, "_RECOUNT_S_PER_PAGE", 0)
+    monkeypatch.setattr(row_memory, "_MIN_RECOUNT_INTERVAL_S", 0.01)
+    monkeypatch.setattr(row_memory, "_RECOUNT_INTERVAL_PER_PAGE_S", 0)
     fill(node, [bytes(150_000)] * 200)
     with gateway.open("kv/range", ALL) as response:
         fill(node, [b""] * 200)

@@ -63,7 +63,7 @@ def test_frames_that_cannot_be_read(drawn: list[bytes]) -> None:
                         await link.send_bytes(encode_envelopes([SAYS_NOTHING]))
                         await link.send_bytes(frame)
                         code, _ = await close_of(link)
-                        assert code in (CloseCode.MALFORMED, CloseCode.FOREIGN_ENVELOPE)
+                        assert code in (CloseCode.MALFORMED, CloseCode.MISADDRESSED_ENVELOPE)
                     quiet(lines[before:], "n3", at_most=2)  # the link is up, the link is down
                 await pair.serves()
 
@@ -86,7 +86,10 @@ def test_hellos(drawn: list[bytes]) -> None:
                         async with asyncio.timeout(DEADLINE_S):
                             answer = await link.receive()
                         if answer.type is aiohttp.WSMsgType.CLOSE:
-                            assert answer.data in set(CloseCode) - {CloseCode.FAULT, CloseCode.STOPPING}
+                            assert answer.data in set(CloseCode) - {
+                                CloseCode.INTERNAL_ERROR,
+                                CloseCode.STOPPING,
+                            }
                     quiet(lines[before:], "n2", at_most=3)
 
     asyncio.run(scenario())

@@ -72,7 +72,7 @@ def spin() -> None:
 def test_real_things_fail_the_test_even_if_the_error_is_caught(
     monkeypatch: pytest.MonkeyPatch, act: Any, told: str
 ) -> None:
-    monkeypatch.setattr("raftkv.sim.programs.run.MAX_CLOCK_READS", 1000)
+    monkeypatch.setattr("raftkv.sim.programs.run.MAX_CLOCK_READS_PER_EVENT", 1000)
 
     async def worker(client: raftkv.AsyncClient) -> None:
         with suppress(Exception):

@@ -165,7 +165,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
             await client.put("k", "v")
             certificates = secrets_of(node).certificates
             assert certificates is not None
-            newest = list(certificates.current.clients.trust_tracker._connections)[-1:]
+            newest = list(certificates.current.client_port.trust_tracker._connections)[-1:]
             return [get_common_name(each.get_extra_info("peercert")) for each in newest]
 
         assert await names() == ["old"]
@@ -197,6 +197,6 @@ async def test_a_node_waits_for_its_certificate_to_become_valid(
     (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca, (2, DAY_S))], [ca]))
     assert (await NodeSecrets.load(config)).certificates is not None
     install(tmp_path / "node", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
-    monkeypatch.setattr("raftkv.server.secrets._RETRY_S", 0)
+    monkeypatch.setattr("raftkv.server.secrets._CERTIFICATE_RETRY_DELAY_S", 0)
     with pytest.raises(FatalNodeError, match=r"not yet valid.*\. Check this machine's clock"):
         await NodeSecrets.load(config)

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from raftkv import Node
 from raftkv.cli import main
 from raftkv.client.http.tls import TlsSettings
-from raftkv.etcd.importing.source import EtcdSource
+from raftkv.etcd.importing.source import EtcdSourceClient
 from raftkv.server.bootstrap.discovery import open_http_discovery
 from tests.support.certificates import Minimal, install
 from tests.support.server.embedded import configs
@@ -37,7 +37,7 @@ async def test_a_ca_without_key_usage(tmp_path: Path, is_intermediate: bool) -> 
         put = ["put", "k", "v", f"--endpoints={second.url}", f"--timeout={DEADLINE_S}s", *options]
         result = await asyncio.to_thread(CliRunner().invoke, main, put)
         assert result.exit_code == 0, result.output
-        assert await asyncio.to_thread(EtcdSource([first.url], settings, "", "").fetch_revision) >= 1
+        assert await asyncio.to_thread(EtcdSourceClient([first.url], settings, "", "").fetch_revision) >= 1
 
 
 async def test_a_node_without_certificates_joins_by_the_same_rules(

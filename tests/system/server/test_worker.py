@@ -8,13 +8,13 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.server.worker import ThreadWorker
+from raftkv.server.worker import OsIoThread
 from tests.support.waiting import DEADLINE_S, until
 
 
 async def test_calls_are_made_in_order_even_if_their_caller_is_cancelled() -> None:
     made, goes_on = list[str](), threading.Event()
-    with closing(ThreadWorker("test")) as worker:
+    with closing(OsIoThread("test")) as worker:
         worker.submit(lambda: goes_on.wait(DEADLINE_S))
         cancelled = asyncio.create_task(worker.run(lambda: made.append("cancelled")))
         await asyncio.sleep(0)
@@ -27,7 +27,7 @@ async def test_calls_are_made_in_order_even_if_their_caller_is_cancelled() -> No
 
 
 async def test_the_caller_gets_the_error_of_its_call() -> None:
-    with closing(ThreadWorker("test")) as worker:
+    with closing(OsIoThread("test")) as worker:
         with pytest.raises(ZeroDivisionError):
             await worker.run(lambda: 1 / 0)
         with pytest.raises(RuntimeError, match="StopIteration"):

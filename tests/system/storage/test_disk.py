@@ -17,7 +17,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.replica import interfaces
 from raftkv.storage.disk import OsFileSystem, WalWriterThread
 from raftkv.storage.recovery import RecoveredLog
-from raftkv.storage.segment import HEADER_BYTES
+from raftkv.storage.segment import FILE_HEADER_BYTES
 from tests.support.storage.faulty_files import FaultyFiles, Room, TornWriteMode
 from tests.support.storage.samples import DIRECTORY, apply, entry, indexes, open_wal, write
 from tests.support.waiting import DEADLINE_S, block_until
@@ -32,11 +32,11 @@ class Gate(FaultyFiles):
         self.reached: SimpleQueue[None] = SimpleQueue()
         self.go: SimpleQueue[None] = SimpleQueue()
 
-    def next_sync_errno(self) -> int:
+    def consume_sync_errno(self) -> int:
         if self.shut:
             self.reached.put(None)
             self.go.get(timeout=DEADLINE_S)
-        return super().next_sync_errno()
+        return super().consume_sync_errno()
 
 
 class Owner:
@@ -98,7 +98,7 @@ def test_slow_fsyncs_are_counted_until_a_fast_one() -> None:
         counts.append(owner.disk.statistics().consecutive_slow_fsyncs)
     owner.disk.close()
     assert counts == [1, 2, 0, 1]
-    assert 0 < owner.disk.statistics().since_fsync_s < owner.disk.statistics().since_fsync_s
+    assert 0 < owner.disk.statistics().time_since_fsync_s < owner.disk.statistics().time_since_fsync_s
 
 
 def test_what_waits_is_one_batch_one_sync_and_one_call() -> None:
@@ -111,7 +111,7 @@ def test_what_waits_is_one_batch_one_sync_and_one_call() -> None:
     for index in range(2, 101):
         owner.write(index)
     assert owner.disk.statistics().queued_operations == 99
-    assert owner.disk.statistics().running_fsync_s > 0
+    assert owner.disk.statistics().current_fsync_elapsed_s > 0
     files.shut = False
     files.go.put(None)
     owner.run_one()
@@ -127,15 +127,20 @@ def test_what_waits_is_one_batch_one_sync_and_one_call() -> None:
         statistics.queued_operations,
         statistics.failed,
     ) == (100, 2, 0, False)
-    assert statistics.running_fsync_s == 0
-    assert owner.fsyncs[-1] == statistics.last_fsync_s <= statistics.slowest_fsync_s == max(owner.fsyncs)
+    assert statistics.current_fsync_elapsed_s == 0
+    assert (
+        owner.fsyncs[-1]
+        == statistics.last_fsync_duration_s
+        <= statistics.slowest_fsync_s
+        == max(owner.fsyncs)
+    )
     assert statistics.total_fsync_s == pytest.approx(sum(owner.fsyncs))
     assert statistics.appended_bytes > 100 * 64
 
 
 def test_a_group_is_bounded() -> None:
     files = Gate()
-    owner = Owner(files, max_group_bytes=1000)
+    owner = Owner(files, max_batch_bytes=1000)
     before = files.syncs
     files.shut = True
     owner.write(1)
@@ -261,7 +266,7 @@ def test_a_removal_that_fails_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_failure_is_posted_once_whatever_waits_behind_it() -> None:
     files = Gate()
-    owner = Owner(files, max_group_bytes=1)
+    owner = Owner(files, max_batch_bytes=1)
     files.shut = True
     owner.write(1)
     files.reached.get(timeout=DEADLINE_S)
@@ -333,7 +338,7 @@ async def test_with_asyncio_and_the_real_file_system(tmp_path: Path) -> None:
 def test_a_waiting_log_makes_room_by_what_may_go() -> None:
     """Though the removal stands behind the write that waits."""
     files = Room()
-    owner = Owner(files, segment_bytes=HEADER_BYTES)
+    owner = Owner(files, segment_bytes=FILE_HEADER_BYTES)
     for index in range(1, 6):
         owner.write(index)
         owner.run_one()
@@ -367,13 +372,13 @@ def test_a_node_that_stops_does_not_wait_for_room() -> None:
 
 def test_a_log_at_its_limit_takes_a_vote_but_no_entry_until_the_limit_rises() -> None:
     owner = Owner(FaultyFiles())
-    owner.disk.limit_size(100)
+    owner.disk.limit_appended_bytes(100)
     owner.disk.write(write(term=2, vote="n2"), lambda: owner.done.append(0))
     owner.run_one()
     owner.write(1, bytes(200))
     block_until(lambda: owner.disk.statistics().is_full)
     assert owner.posted.empty()
-    owner.disk.limit_size(1_000)
+    owner.disk.limit_appended_bytes(1_000)
     owner.run_one()
     assert (owner.done, owner.disk.statistics().is_full) == ([0, 1], False)
     owner.disk.close()
@@ -392,7 +397,7 @@ def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> Non
 
     assert segments() > 1
     if is_waiting:
-        owner.disk.limit_size(0)
+        owner.disk.limit_appended_bytes(0)
         owner.write(6)
     owner.disk.discard_through(Index(5))
     block_until(lambda: segments() == 1)
@@ -405,7 +410,7 @@ def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> Non
 def test_a_log_at_its_limit_stops_without_the_waiting_writes() -> None:
     files = FaultyFiles()
     owner = Owner(files)
-    owner.disk.limit_size(0)
+    owner.disk.limit_appended_bytes(0)
     owner.write(1)
     owner.disk.close()
     owner.run_rest()

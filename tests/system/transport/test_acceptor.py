@@ -85,7 +85,7 @@ async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.Monkey
     monkeypatch.setattr("raftkv.transport.acceptor._RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(socket.socket, "accept", failing)
     shortages: list[int] = []
-    acceptor = TcpAcceptor(Echo, on_exhaustion=lambda: shortages.append(len(failed)))
+    acceptor = TcpAcceptor(Echo, on_resource_exhaustion=lambda: shortages.append(len(failed)))
     await acceptor.open("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", acceptor.port)
     writer.write(b"still there?")
@@ -106,7 +106,7 @@ async def test_closing_waits_for_handshakes(monkeypatch: pytest.MonkeyPatch) -> 
         return made[0]
 
     current = certificates().current
-    acceptor = TcpAcceptor(protocol, tls=lambda: current.clients)
+    acceptor = TcpAcceptor(protocol, tls=lambda: current.client_port)
     await acceptor.open(HOST, 0)
     reader, writer = await asyncio.open_connection(HOST, acceptor.port)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()

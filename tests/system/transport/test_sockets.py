@@ -84,7 +84,7 @@ async def test_sockets_send_at_once_and_give_up_on_a_peer_that_acknowledges_noth
     one, two = pair(limits=replace(QUICK, ping_interval_ms=1_234_000))
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
-        session = one.network._outgoing_links[N2]._session
+        session = one.network._outgoing_links[N2]._main_client
         assert session is not None
         response = session._upgrade_response
         assert response is not None

@@ -23,9 +23,9 @@ from raftkv.transport.hello import BULK_PATH, LINK_PATH
 from raftkv.transport.peers import PeerRoute
 from raftkv.transport.port import BOOTSTRAP_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
-from raftkv.transport.socket import build_request_kwargs, new_session
+from raftkv.transport.socket import build_request_kwargs, create_http_session
 from raftkv.transport.tls.connection import TlsConnection
-from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
+from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsProtocolFactory
 from raftkv.transport.tls.reloading import CertificateReloader
 from raftkv.transport.tls.trust import CaBundle
 from tests.support.certificates import DAY_S, HOST, Minimal, ca, certificates, install, user_files
@@ -99,7 +99,7 @@ def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader | N
     if case == "another CA":
         return certificates(ca("another").issue_node_cert([HOST]))
     if case == "another host":
-        monkeypatch.setattr("raftkv.cli.admin.certificates.LOOPBACK", ())
+        monkeypatch.setattr("raftkv.cli.admin.certificates.LOOPBACK_HOSTS", ())
         return unchecked(ca().issue_node_cert(["10.1.2.3"]), monkeypatch)
     if case == "not a node's":
         monkeypatch.setattr("raftkv.cli.admin.certificates.NODE_URI", "urn:another")
@@ -134,7 +134,7 @@ async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyP
         def continue_handshake(self) -> None:
             done.append("handshake")
 
-    listener = TlsListener(asyncio.Protocol, lambda: certificates().current.clients)
+    listener = TlsProtocolFactory(asyncio.Protocol, lambda: certificates().current.client_port)
     for _ in range(3):
         listener.on_handshake_data(Handshake())  # type: ignore[arg-type]
     while done.count("handshake") < 3:
@@ -148,7 +148,7 @@ async def test_clients_that_give_up_in_the_queue_cost_no_handshake(monkeypatch: 
     answered: list[None] = []
     monkeypatch.setattr(TlsConnection, "flush", lambda _: answered.append(None))
     contexts = certificates().current
-    listener = TlsListener(asyncio.Protocol, lambda: contexts.clients)
+    listener = TlsProtocolFactory(asyncio.Protocol, lambda: contexts.client_port)
     ends = []
     for _ in range(20):
         near, far = socket.socketpair()
@@ -191,7 +191,7 @@ async def test_an_attempt_that_is_cancelled_at_any_step_logs_no_error() -> None:
     errors: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
     own = certificates()
-    async with silent_server() as address, new_session() as session:
+    async with silent_server() as address, create_http_session() as session:
         for passes in range(12):
             attempt = asyncio.ensure_future(session.get(**build_request_kwargs(PeerRoute(address), "/", own)))
             for _ in range(passes):

@@ -55,8 +55,8 @@ def report(node: RestNode) -> Any:
 
 def end(kept: RequestStats, key: bytes, address: str = "", *, record: AuditRecord | None = None) -> bool:
     """End a request, and return whether it was looked at."""
-    record = record or AuditRecord("", "PUT", "/", started_s=perf_counter() + 3600)
-    if (weight := kept.sample_request(record.started_s)) is not None:
+    record = record or AuditRecord("", "PUT", "/", started_at_s=perf_counter() + 3600)
+    if (weight := kept.sample_request(record.started_at_s)) is not None:
         facts: Any = {
             "request": "PUT",
             "status": 200,
@@ -119,9 +119,9 @@ async def test_the_zone_of_a_forwarded_address_is_dropped() -> None:
     kept = RequestStats("n1", NodeMetrics(), ["10.9.0.1"])
     facts: Any = {"request": "PUT", "status": 200, "is_read": False, "is_long_running": False, "key": None}
     record = AuditRecord("", "PUT", "/")
-    assert kept.sample_request(record.started_s) == 1
+    assert kept.sample_request(record.started_at_s) == 1
     kept.record_request(record, 1, address="10.9.0.1", forwarded_for="fe80::1%any text", **facts)
-    assert kept.most_common("clients") == {"fe80::1": 1}
+    assert kept.get_top_counts("clients") == {"fe80::1": 1}
 
 
 def test_a_client_cannot_hide(loop: MemoryLoop) -> None:
@@ -187,19 +187,19 @@ async def test_a_flood_stays_visible_in_noise_and_memory_is_bounded(monkeypatch:
     assert looked_at < 2_000
     assert kept.count_recent_requests() == pytest.approx(120_000, rel=0.01)
     for kind, name in (("prefixes", "flood/"), ("clients", "10.0.0.7")):
-        assert next(iter(kept.most_common(kind).items())) == (name, pytest.approx(20_000, rel=0.25))
+        assert next(iter(kept.get_top_counts(kind).items())) == (name, pytest.approx(20_000, rel=0.25))
     for kind in DIMENSIONS:
         assert all(len(slot.counts_by_dimension[kind]) <= 200 for slot in kept._buckets)
-        assert max(map(len, kept.most_common(kind))) <= 128
+        assert max(map(len, kept.get_top_counts(kind))) <= 128
     await asyncio.sleep(50)
     assert kept.count_recent_requests()
     await asyncio.sleep(11)
-    assert (kept.count_recent_requests(), kept.most_common("prefixes")) == (0, {})
+    assert (kept.count_recent_requests(), kept.get_top_counts("prefixes")) == (0, {})
 
     # After the flood, each request counts again, and only for itself.
     for _ in range(3):
         end(kept, b"quiet/k")
-    assert kept.most_common("prefixes") == {"quiet/": 3}
+    assert kept.get_top_counts("prefixes") == {"quiet/": 3}
 
 
 async def test_slow_requests_are_kept_outside_of_the_sample_but_only_a_few() -> None:
@@ -207,11 +207,11 @@ async def test_slow_requests_are_kept_outside_of_the_sample_but_only_a_few() -> 
     for _ in range(10_000):
         end(kept, b"fast")
     for age_s in [1000] * 50 + [9000]:
-        end(kept, b"%d" % age_s, record=AuditRecord("", "", "", started_s=perf_counter() - age_s))
+        end(kept, b"%d" % age_s, record=AuditRecord("", "", "", started_at_s=perf_counter() - age_s))
     assert [each.key for each in kept.slow_requests] == ["1000"] * 5 + ["9000"]
     for _ in range(2 * MAX_SLOW_REQUESTS):
         await asyncio.sleep(1)
-        end(kept, b"k", record=AuditRecord("", "", "", started_s=perf_counter() - 1))
+        end(kept, b"k", record=AuditRecord("", "", "", started_at_s=perf_counter() - 1))
     assert len(kept.slow_requests) == MAX_SLOW_REQUESTS
 
 
@@ -220,5 +220,5 @@ async def test_the_time_is_split_into_phases(monkeypatch: pytest.MonkeyPatch) ->
     histograms = NodeMetrics()
     histograms.loop_stalls += [(1.0, 2.0), (10.2, 10.4)]
     kept = RequestStats("n1", histograms, ())
-    end(kept, b"k", record=AuditRecord("", "", "", started_s=10.0, phase_end_times=(("login", 10.25),)))
+    end(kept, b"k", record=AuditRecord("", "", "", started_at_s=10.0, phase_end_times=(("login", 10.25),)))
     assert kept.slow_requests[0].phases_ms == {"commit": 600, "busy": 200, "login": 200}

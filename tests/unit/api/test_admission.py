@@ -39,7 +39,7 @@ def accounts(node: RestNode) -> Accounts:
 
 def limit(node: RestNode, user: str, **limits: int) -> None:
     accounts = node.service.database.accounts
-    node.run(accounts.put_user(user, roles=None, password=None, limits=limits, deadline=inf))
+    node.run(accounts.put_user(user, roles=None, password_hash=None, limits=limits, deadline=inf))
 
 
 @in_each_api

@@ -7,7 +7,11 @@ import asyncio
 import pytest
 
 from raftkv.api.http.budget import ByteBudget
-from raftkv.api.http.memory_reservation import MAX_UNRESERVED_BYTES, MemoryReservation, MemoryUnavailable
+from raftkv.api.http.memory_reservation import (
+    MAX_UNRESERVED_BYTES,
+    MemoryUnavailableError,
+    RequestMemoryTracker,
+)
 from tests.support.virtual_time import settle
 
 MIB = 1 << 20
@@ -16,13 +20,13 @@ MIB = 1 << 20
 async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() -> None:
     budget = ByteBudget(8 * MIB)
     pool = budget.client_pool
-    first, huge, second, third = (MemoryReservation(budget) for _ in range(4))
+    first, huge, second, third = (RequestMemoryTracker(budget) for _ in range(4))
     first.reserve(2 * MIB)
     waits = [
         asyncio.create_task(each.wait_and_reserve(size)) for each, size in ((huge, 9 * MIB), (second, MIB))
     ]
     await settle()
-    with pytest.raises(MemoryUnavailable):
+    with pytest.raises(MemoryUnavailableError):
         third.reserve(MIB)
     third.reserve(MAX_UNRESERVED_BYTES)
     assert pool.reserved_bytes == 2 * MIB
@@ -34,11 +38,11 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
 async def test_a_request_that_has_memory_never_waits_and_a_huge_one_runs_alone() -> None:
     budget = ByteBudget(8 * MIB)
     pool = budget.client_pool
-    first, huge = MemoryReservation(budget), MemoryReservation(budget)
+    first, huge = RequestMemoryTracker(budget), RequestMemoryTracker(budget)
     first.reserve(MIB)
     waiting = asyncio.create_task(huge.wait_and_reserve(9 * MIB))
     await settle()
     first.reserve(5 * MIB)
-    first.release()
+    first.release_all()
     await waiting
     assert pool.reserved_bytes == 9 * MIB

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.state_machine.commands.cost import DELETE_PAGE_KEYS, SHORT_WORK
+from raftkv.state_machine.commands.cost import DELETE_PAGE_KEYS, SHORT_COMMAND_STEPS
 from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import LIMITS, RestNode
@@ -27,7 +27,7 @@ KEYS = 15_000
 def node(loop: MemoryLoop) -> Iterator[RestNode]:
     node = RestNode(
         loop,
-        replace(LIMITS, max_request_bytes=2 << 20, max_value_bytes=1 << 20, work_budget=SHORT_WORK),
+        replace(LIMITS, max_request_bytes=2 << 20, max_value_bytes=1 << 20, work_budget=SHORT_COMMAND_STEPS),
     )
     yield node
     node.close()
@@ -134,7 +134,7 @@ def test_the_parts_of_a_clients_batch_are_forgotten_with_its_next_one(
             assert post(client, "/v1/batch", {"ops": operations}, key=key).status == 200
     assert client.request("GET", "/v1/kv/n").body == b"3000"
     assert len(node.service.machine.idempotency_keys) == 0
-    assert all(len(row.results) == 1 for row in node.service.machine.numbered_keys.export_rows())
+    assert all(len(row.results) == 1 for row in node.service.machine.numbered_keys.export_sessions())
 
 
 def test_a_batch_that_fails_in_the_middle_says_how_far_it_came(
@@ -210,7 +210,7 @@ def test_accounts_are_deleted_although_that_exceeds_the_work_budget(node: RestNo
     async def check() -> None:
         await known.put_role("reader", [], deadline=inf)
         for number in range(350):
-            await known.put_user(f"u{number}", roles=["reader"], password=None, deadline=inf)
+            await known.put_user(f"u{number}", roles=["reader"], password_hash=None, deadline=inf)
         for _ in range(2_700):
             await known.create_token("u0", ttl_s=None, description="", deadline=inf)
         assert await known.delete_role("reader", deadline=inf)

@@ -119,7 +119,7 @@ def test_watches(start: Start, path: str) -> None:
 
 
 def test_requests_that_wait_for_locks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "MAX_WAITING", 4)
+    monkeypatch.setattr(locks, "MAX_WAITERS_PER_NODE", 4)
     secured = start(max_watches=4)
     assert secured.ask("root", "POST", "/v1/locks/k", TTL).status == 200
     for _ in range(2):

@@ -16,7 +16,7 @@ from raftkv.api.http.cursors import PageCursor
 from raftkv.api.rest import rollback
 from raftkv.archive import range_gaps
 from raftkv.database.history.point_in_time import PointInTime
-from raftkv.database.history.reading import KeyQuery, PageQuery
+from raftkv.database.history.reading import HistoryPageQuery, KeyChangesQuery
 from tests.support.api.accounts import create_accounts
 from tests.support.api.client import Reply
 from tests.support.api.history import Store
@@ -90,7 +90,7 @@ def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
         archive._file.evict_low_priority([JOBS.encode()], float("inf"))
         return [False] * len(transactions)
 
-    monkeypatch.setattr(rollback._RangeRollback, "_apply_transactions", fail_conditions)
+    monkeypatch.setattr(rollback._RollbackExecutor, "_apply_transactions", fail_conditions)
     assert skipped_by_rollback(store, prefix="", to=good) == dict.fromkeys(keys, "gone")
 
 
@@ -115,10 +115,10 @@ def test_a_user_learns_no_name_of_a_foreign_key(
     ask = partial(store.ask, headers=user)
     replies: list[Reply] = []
     for question in (
-        *(PageQuery(b"other/", b"other0", each, 1) for each in (moments, ())),
-        PageQuery(b"other/", b"other0", moments, 9, reverse=True),
-        PageQuery(b"other/", b"other0", moments, 9, changed_only=True),
-        KeyQuery(b"other/{k}", None, 2),
+        *(HistoryPageQuery(b"other/", b"other0", each, 1) for each in (moments, ())),
+        HistoryPageQuery(b"other/", b"other0", moments, 9, reverse=True),
+        HistoryPageQuery(b"other/", b"other0", moments, 9, changed_only=True),
+        KeyChangesQuery(b"other/{k}", None, 2),
     ):
         replies.append(ask("POST /v1/history/part", msgspec.msgpack.encode(question)))
     assert {each.status for each in replies} == {200}

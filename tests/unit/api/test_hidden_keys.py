@@ -96,7 +96,7 @@ async def fill(node: RestNode) -> None:
         )
     own = Permission(frozenset({Action.READ, Action.WRITE, Action.WATCH}), b"own/", b"own0")
     await database.accounts.put_role("own", [own], deadline=inf)
-    await database.accounts.put_user("ada", roles=["own"], password=None, deadline=inf)
+    await database.accounts.put_user("ada", roles=["own"], password_hash=None, deadline=inf)
 
 
 @pytest.fixture

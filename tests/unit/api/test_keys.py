@@ -224,7 +224,9 @@ def test_a_key_is_any_bytes(node: RestNode, client: Connection) -> None:
         key = bytes([byte])
         assert client.request("PUT", f"/v1/kv/{quote(key)}", body=key).status == 201
         assert client.request("GET", f"/v1/kv/%{byte:02x}").body == key
-    assert [to_client_key(key) for key, _ in node.store.rows(b"", None)] == [bytes([b]) for b in range(256)]
+    assert [to_client_key(key) for key, _ in node.store.iter_rows(b"", None)] == [
+        bytes([b]) for b in range(256)
+    ]
     assert client.request("PUT", "/v1/kv/a%00", body=b"").status == 201
 
 

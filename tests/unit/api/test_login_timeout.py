@@ -20,7 +20,7 @@ def test_a_node_that_has_started_alone_answers_in_time(
     """Otherwise its client gives up before it learns the reason."""
     node = RestNode(loop, root_token=root_token)
     reader, accounts = create_accounts(node).headers["reader"], node.service.database.accounts
-    node.service.staleness, accounts._is_caught_up, accounts.allows_anonymous = None, False, False
+    node.service.staleness, accounts._is_initial_catch_up_done, accounts.allows_anonymous = None, False, False
     allowed_s = []
 
     async def barrier(deadline: float, *, by_lease: bool = False) -> None:

@@ -82,7 +82,7 @@ def test_a_new_role_is_not_given_to_users_of_a_deleted_one(
     secured.run(stored(secured).put_role("reader", permissions, deadline=inf))
     assert get(client, accounts.headers["reader"]) == 403
     assert get(client, basic("reader", PASSWORD)) == 403, "the rest of the user stays as it was"
-    secured.run(stored(secured).put_user("reader", roles=["reader"], password=None, deadline=inf))
+    secured.run(stored(secured).put_user("reader", roles=["reader"], password_hash=None, deadline=inf))
     assert get(client, accounts.headers["reader"]) == 200
 
 
@@ -144,10 +144,10 @@ def test_passwords(
     ):
         assert get(client, basic(user, password)) == 401
     hashed = passwords.hash_password("new one")
-    secured.run(stored(secured).put_user("reader", roles=None, password=hashed, deadline=inf))
+    secured.run(stored(secured).put_user("reader", roles=None, password_hash=hashed, deadline=inf))
     assert get(client, basic("reader", PASSWORD)) == 401
     assert get(client, basic("reader", "new one")) == 200
-    secured.run(stored(secured).put_user("reader", roles=None, password="", deadline=inf))
+    secured.run(stored(secured).put_user("reader", roles=None, password_hash="", deadline=inf))
     assert get(client, basic("reader", "new one")) == 401
 
 
@@ -246,7 +246,7 @@ def test_a_node_that_was_away_learns_of_tokens_first(
         assert status(user) == 200
     barrier, secured.service.staleness = secured.service.read_barrier, staleness
     monkeypatch.setattr(
-        stored(secured), "_is_caught_up", staleness is not None
+        stored(secured), "_is_initial_catch_up_done", staleness is not None
     )  # it was restarted, or cut off
 
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
@@ -344,7 +344,7 @@ def test_nothing_gets_in_by_chance(
 def guarded(secured: RestNode, monkeypatch: pytest.MonkeyPatch) -> RestNode:
     """A node that rejects each password at once, however many are tried."""
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
-    monkeypatch.setattr(passwords, "_MAX_FAILURES", 1_000_000)
+    monkeypatch.setattr(passwords, "_MAX_FAILURES_PER_SOURCE", 1_000_000)
     return secured
 
 

@@ -25,7 +25,7 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
         node.run(accounts.put_role(name, _permissions(count), deadline=inf))
 
     def give(*roles: str) -> None:
-        node.run(accounts.put_user("ann", roles=roles, password=None, deadline=inf))
+        node.run(accounts.put_user("ann", roles=roles, password_hash=None, deadline=inf))
 
     with pytest.raises(WorkBudgetExceeded, match="role large would have 1001 permissions"):
         put_role("large", MAX_ROLE_PERMISSIONS + 1)
@@ -51,7 +51,7 @@ def test_roles_that_grow_at_the_same_time(node: RestNode, monkeypatch: pytest.Mo
     roles = [f"role{number}" for number in range(5)]
     for name in roles:
         node.run(accounts.put_role(name, [], deadline=inf))
-    node.run(accounts.put_user("ann", roles=roles, password=None, deadline=inf))
+    node.run(accounts.put_user("ann", roles=roles, password_hash=None, deadline=inf))
 
     async def later(*arguments: Any, **options: Any) -> Any:
         await asyncio.sleep(0)

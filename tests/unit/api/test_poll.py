@@ -85,7 +85,7 @@ def test_a_wait_that_ends_has_looked_at_all_changes_up_to_its_revision(
     client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client continues from that revision."""
-    monkeypatch.setattr("raftkv.state_machine.store.watch._SCANNED_PER_PULL", 1)
+    monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 1)
     client.request("GET", "/v1/kv/none?wait=1ms")
     since = put(client, "a")
     for _ in range(300):

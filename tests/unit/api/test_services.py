@@ -108,7 +108,7 @@ def test_a_wrong_method(client: Connection, method: str, path: str, allow: str) 
     assert (reply.status, reply.headers["allow"]) == (405, allow)
 
 
-@pytest.mark.parametrize(("limit", "value"), [("MAX_INSTANCES", 2), ("MAX_SERVICE_BYTES", 250)])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_INSTANCES_PER_SERVICE", 2), ("MAX_SERVICE_BYTES", 250)])
 def test_a_full_service(client: Connection, monkeypatch: pytest.MonkeyPatch, limit: str, value: int) -> None:
     def register(service: str, instance: bytes) -> Reply:
         return client.request("POST", f"/v1/services/{service}", body=BODY.replace(b"i1", instance))

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv.errors import NoQuorum, TooManyRequests
-from raftkv.server.snapshots.backup import StateMachineBackup
+from raftkv.server.snapshots.backup import BackupStream
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.storage.backup import BackupSummary, CorruptBackupError, check_backup
@@ -220,7 +220,7 @@ def test_a_reader_too_slow_for_what_is_written_is_cut_off(
     assert not node.store._open_snapshots
 
 
-class Watched(StateMachineBackup):
+class Watched(BackupStream):
     """Calls ``on_piece`` before each piece."""
 
     def __init__(self, machine: KvMachine, on_piece: Callable[[], object]) -> None:

@@ -12,7 +12,7 @@ from raftkv.archive import backfill
 from raftkv.consensus.types import NodeId
 from raftkv.database.history.merging import merge_key_states, pin_points_in_time
 from raftkv.database.history.point_in_time import PointInTime
-from raftkv.database.history.reading import HistoryPage, HistoryReader, PageQuery
+from raftkv.database.history.reading import HistoryPage, HistoryPageQuery, HistoryReader
 from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import Compact, Purge
@@ -58,7 +58,7 @@ def install(snapshot_of: Archived, member: Archived) -> None:
 async def page_at(member: Archived, moment: PointInTime) -> HistoryPage:
     database = FakeService(machine=member.machine).database
     reader = HistoryReader(member.machine, database.sharding, member.archive)
-    return await reader.read_page(PageQuery(b"a", None, (moment,), 10), NEVER)
+    return await reader.read_page(HistoryPageQuery(b"a", None, (moment,), 10), NEVER)
 
 
 def values_in(page: HistoryPage) -> dict[bytes, bytes | None]:

@@ -132,7 +132,7 @@ async def test_changes_expire_by_cluster_time_and_not_by_the_clock(node: Archive
     await node.archive.prune()
     assert await node.values(2) == {b"k": b"2"}
     with pytest.raises(RevisionCompacted, match=r"the oldest is 2\..* after 7d.* 1\.0 GiB.* --archive-bytes"):
-        await node.archive.wait_for_changes_after(1, NEVER)
+        await node.archive.wait_until_backfilled_to(1, NEVER)
     with pytest.raises(RevisionCompacted):
         await node.values(1)
     with pytest.raises(RevisionCompacted, match="it begins at 2027-01-15T08:00:02"):
@@ -299,7 +299,7 @@ async def test_a_large_deletion_is_not_taken_for_a_slow_disk(
 ) -> None:
     """Else all members would drop it at once, and with it all earlier history."""
     monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 20_000)
-    monkeypatch.setattr(file, "_INSERT_BATCH_BYTES", 12_000)
+    monkeypatch.setattr(file, "_MAX_INSERT_BYTES", 12_000)
     values = {b"k%d" % number: bytes(5000) for number in range(10)}
     before = node.run(*(Put(*each) for each in values.items()))
     if not are_keys_new:
@@ -409,7 +409,7 @@ async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> N
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_rows_in_bulk_are_those_of_their_revision(node: Archived, reverse: bool) -> None:
     revision = node.run(*(Put(b"k%03d" % number, b"old") for number in range(0, 200, 2)))
-    expected = list(node.store.rows(b"k", None, reverse=reverse))
+    expected = list(node.store.iter_rows(b"k", None, reverse=reverse))
     node.run(DeleteRange(b"k020", b"k120"), *(Put(b"k%03d" % number, b"new") for number in range(90, 260, 3)))
     for _ in ("from memory", "from the archive"):
         for limit in (1, 7, 50, 200):
@@ -447,7 +447,7 @@ async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archi
         late = Archived(tmp_path / name, restored(node.machine))
         await late.archive.flush()
         task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], ask))
-        await late.archive.wait_for_changes_after(0, NEVER)
+        await late.archive.wait_until_backfilled_to(0, NEVER)
         task.cancel()
         assert await late.watched(0) == await node.watched(0)
         donors.append(late)

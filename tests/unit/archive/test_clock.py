@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftkv.archive.clock import CLOCK_STATUS_KEY, WallClock
+from raftkv.archive.clock import CLOCK_STATUS_KEY, MedianWallClock
 from raftkv.base.timestamps import format_rfc3339, parse_time_or_age
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
@@ -23,13 +23,13 @@ def stamp(own_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
         )
         for at, each in enumerate(others_ms)
     ]
-    return WallClock(
+    return MedianWallClock(
         NodeId("me"),
         local_clock=lambda: own_ms / 1000,
         monotonic=lambda: 5.0,
-        voters=lambda: [NodeId("me"), *(each.node for each in peers)],
-        peers=lambda: peers,
-        last_ms=lambda: last_ms,
+        get_voters=lambda: [NodeId("me"), *(each.node for each in peers)],
+        get_peers=lambda: peers,
+        get_log_time_ms=lambda: last_ms,
     ).now_ms()
 
 

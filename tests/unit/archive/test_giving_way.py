@@ -151,7 +151,9 @@ async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> 
     good = node.run(Put(b"s/5", b"good"), Put(b"s/6", b"same"))
     node.run(Put(b"s/5", b"bad"))
     await node.archive.flush()
-    node.file.state = node.file.state.with_added_gaps([RangeGap(b"s/", b"s0", good + 1, 0, is_leased=True)])
+    node.file.state = node.file.state.with_added_range_gaps(
+        [RangeGap(b"s/", b"s0", good + 1, 0, is_leased=True)]
+    )
     node.trim()
     assert await node.values(good, b"s/5", b"s/5\0") == {b"s/5": b"good"}
     assert await node.values(good, b"s/6", b"s/6\0") == {b"s/6": b"same"}

@@ -18,7 +18,7 @@ from tests.support.archive.archived import NEVER, START_MS, Archived
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Iterator[ArchiveFile]:
-    (archive := ArchiveFile(tmp_path / "archive", "cluster", syncs=False)).write([], 0)
+    (archive := ArchiveFile(tmp_path / "archive", "cluster", uses_fsync=False)).write([], 0)
     yield archive
     archive.close()
 

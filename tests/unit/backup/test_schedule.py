@@ -9,7 +9,12 @@ from pathlib import Path
 import pytest
 
 from raftkv.backup import BackupError, schedule
-from raftkv.backup.schedule import next_backup_path, rotate_backups, run_backup_schedule, time_until_due_s
+from raftkv.backup.schedule import (
+    next_backup_path,
+    rotate_backups,
+    run_backup_schedule,
+    seconds_until_next_backup,
+)
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
@@ -68,10 +73,10 @@ def test_names_sort_by_time_even_if_the_clock_is_set_back(tmp_path: Path) -> Non
 
 
 def test_the_next_one_is_due_an_interval_after_the_newest(tmp_path: Path) -> None:
-    assert time_until_due_s(tmp_path, NOON, HOUR_S) == 0
+    assert seconds_until_next_backup(tmp_path, NOON, HOUR_S) == 0
     next_backup_path(tmp_path, NOON).touch()
     for passed_s, due_s in ((0, 3600), (600, 3000), (3600, 0), (10_000, 0), (-86_400, 3600)):
-        assert time_until_due_s(tmp_path, NOON + timedelta(seconds=passed_s), HOUR_S) == due_s
+        assert seconds_until_next_backup(tmp_path, NOON + timedelta(seconds=passed_s), HOUR_S) == due_s
 
 
 def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 from raftkv.backup import verify
 from raftkv.backup.parts import find_part_for_shard
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
-from raftkv.state_machine.engine.shards import LocalShard, ShardStage
+from raftkv.state_machine.engine.shards import LocalShardState, ShardStage
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.groups import KEY, SHARD, Groups
@@ -67,7 +67,7 @@ class Moment(NamedTuple):
 
     begin: int
     end: int
-    held: LocalShard
+    held: LocalShardState
     table_epoch: int
     value: int | None
 

@@ -16,7 +16,13 @@ def test_no_context_has_the_defaults_of_this_python() -> None:
     """They differ between versions, so a test with real connections would only fail on some."""
     contexts = load_tls_contexts(files_of(node_files()))
     of_clients = [TlsContextLoader(TlsSettings(ca)).get_context() for ca in ("", str(node_files().ca))]
-    for context in (contexts.clients, contexts.grpc, contexts.peers, contexts.outgoing, *of_clients):
+    for context in (
+        contexts.client_port,
+        contexts.grpc_port,
+        contexts.peer_port,
+        contexts.outgoing,
+        *of_clients,
+    ):
         assert context.verify_flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
         assert context.minimum_version == ssl.TLSVersion.TLSv1_2
     creating = re.compile(r"create_default_context\(|SSLContext\(|ssl\.PROTOCOL_TLS")

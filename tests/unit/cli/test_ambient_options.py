@@ -81,7 +81,7 @@ def test_safeguards_have_variables_and_retired_options_have_none() -> None:
     for (command, name), option in OPTIONS.items():
         if name in ("dry_run", "check", "replicated", "consistency"):
             assert option.envvar, (command, name)
-        if name in ("yes", "force", *ambient_options.RETIRED_OPTIONS):
+        if name in ("yes", "force", *ambient_options.FORMERLY_AMBIENT_OPTIONS):
             assert not option.envvar, (command, name)
 
 
@@ -103,7 +103,7 @@ def test_only_retired_variable_causes_warning() -> None:
 
 def test_node_starts_with_retired_top_level_keys(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
-    retired = "".join(f"{name} = 1\n" for name in ambient_options.RETIRED_OPTIONS)
+    retired = "".join(f"{name} = 1\n" for name in ambient_options.FORMERLY_AMBIENT_OPTIONS)
     file.write_text(f'id = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\n{retired}')
     with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure"):
         result = CliRunner().invoke(main, ["--config", str(file), "serve"])
@@ -115,7 +115,7 @@ def test_node_starts_with_retired_top_level_keys(tmp_path: Path) -> None:
 
 def test_single_backup_ignores_metrics_address_of_node(tmp_path: Path) -> None:
     arguments = ["backup", str(tmp_path / "backup")]
-    with patch("raftkv.cli.backup.backup._save_backup") as save:
+    with patch("raftkv.cli.backup.backup._save_backup_and_report") as save:
         result = CliRunner().invoke(main, arguments, env={"RAFTKV_METRICS_LISTEN": "0.0.0.0:9180"})
     assert (result.exit_code, save.call_count) == (0, 1)
 

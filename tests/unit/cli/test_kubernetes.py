@@ -15,7 +15,7 @@ from raftkv import Client
 from raftkv.base.certificate_names import NODE_URI
 from raftkv.cli import main
 from raftkv.cli.kubernetes import hooks
-from raftkv.cli.kubernetes.release import HelmRelease, ReleaseChange
+from raftkv.cli.kubernetes.release import HelmReleasePreparer, ReleaseChange
 from raftkv.cli.output import CliError
 from raftkv.client.calls.cluster import Member, Members
 from raftkv.errors import NoQuorum
@@ -40,7 +40,7 @@ class World:
         self.listed = {name: Member(name, "", "voter", 1, 0, healthy=True) for name in names}
 
     def prepare(self, change: ReleaseChange) -> None:
-        HelmRelease("kv", self, lambda: nullcontext(cast("Client", self))).prepare_change(change)
+        HelmReleasePreparer("kv", self, lambda: nullcontext(cast("Client", self))).prepare_change(change)
 
     def request(self, method: str, path: str, body: Any = None) -> dict[str, Any] | None:
         match method, *path.partition("?")[0].split("/"):

@@ -149,7 +149,9 @@ def test_a_service_leaves_the_list_when_its_stop_begins(node: RestNode, children
 def test_a_sidecar_stops_without_an_error(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.cli.coordination.service.HealthCheck", lambda *_: AsyncMock(is_healthy=True))
+    monkeypatch.setattr(
+        "raftkv.cli.coordination.service.BackgroundHealthChecker", lambda *_: AsyncMock(is_healthy=True)
+    )
     news = Mock(get=Mock(side_effect=lambda timeout: loop.run_until(lambda: news.put.called)))
     monkeypatch.setattr("raftkv.cli.coordination.service.SimpleQueue", lambda: news)
     monkeypatch.setattr("raftkv.cli.coordination.service.run_in_daemon_thread", Mock())
@@ -309,7 +311,7 @@ def test_a_failing_run_is_retried_with_growing_delays_up_to_a_limit(
     assert [dues.count(each) for each in sorted(set(dues))] == [4, 1]
     first, second, third = (later.began_s - each.began_s for each, later in pairwise(children[:4]))
     assert 0.5 < first < second < third
-    assert node.service.machine.numbered_keys.export_rows()  # so its writes can be retried
+    assert node.service.machine.numbered_keys.export_sessions()  # so its writes can be retried
 
 
 # -- an outage, or a token that has expired ------------------------------------------------------------------

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.cli.node.local import configure_node_processes
+from raftkv.cli.node.local import plan_node_processes
 from raftkv.cli.node.local_groups import resolve_group_directories
 from raftkv.cli.output import CliError
 
@@ -37,7 +37,7 @@ def test_other_groups_than_those_of_the_data_are_refused(tmp_path: Path) -> None
 
 
 def test_the_nodes_stand_for_election_as_they_are_told(tmp_path: Path) -> None:
-    for node in configure_node_processes(3, 8001, tmp_path, None, "paxos"):
+    for node in plan_node_processes(3, 8001, tmp_path, None, "paxos"):
         assert "--consensus=paxos" in node.command
-    for node in configure_node_processes(3, 8001, tmp_path, None, None):
+    for node in plan_node_processes(3, 8001, tmp_path, None, None):
         assert "--consensus" not in " ".join(node.command), "so the file or the environment decides"

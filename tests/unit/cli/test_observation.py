@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from raftkv.cli.admin.cluster_observer import ClusterObserver, ObservedNode, compute_apply_lag, find_leader
-from raftkv.cli.admin.status_table import format_plain_table, render_live_view, render_summary
+from raftkv.cli.admin.status_table import format_plain_table, render_live_view, render_quorum_summary
 from tests.support.cli.reports import NODES, report
 
 
@@ -174,7 +174,7 @@ def test_the_live_view_fits_80_columns_and_shows_the_newest_events(steady: Scene
 def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expected: str) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3")}
     view = ObservedNode("http://a", "n1", report("n1", "leader", 3, "n1", links=links), None, 0.0)
-    assert render_summary([view]).plain == expected
+    assert render_quorum_summary([view]).plain == expected
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expec
 def test_only_voters_count_for_the_quorum(voters: str, outgoing: str, down: str, expected: str) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3", "n4", "n5")}
     status = report("n1", "leader", 3, "n1", links=links, voters=voters.split(), outgoing=outgoing.split())
-    assert render_summary([ObservedNode("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
+    assert render_quorum_summary([ObservedNode("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
 
 
 def test_strange_reports_are_shown_not_believed() -> None:

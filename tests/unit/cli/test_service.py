@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.cli import output
-from raftkv.cli.coordination.health_check import HealthCheck
+from raftkv.cli.coordination.health_check import BackgroundHealthChecker
 from raftkv.errors import NoQuorum
 from tests.support.api.node import RestNode
 from tests.support.cli.holders import WEB, leases_in
@@ -144,7 +144,7 @@ def test_a_check_is_repeated_and_says_when_its_result_changes(
             raise error
 
     began_s = time.monotonic()
-    assert HealthCheck(probe, 5).is_healthy
+    assert BackgroundHealthChecker(probe, 5).is_healthy
     assert probes == [(at_s, 5) for at_s in range(0, 30, 5)]
     assert capsys.readouterr().err.splitlines() == [
         "the health check passes",
@@ -157,7 +157,7 @@ def test_a_check_is_repeated_and_says_when_its_result_changes(
 def check(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """The result of any health check."""
     check = SimpleNamespace(is_healthy=False)
-    monkeypatch.setattr("raftkv.cli.coordination.service.HealthCheck", lambda *_: check)
+    monkeypatch.setattr("raftkv.cli.coordination.service.BackgroundHealthChecker", lambda *_: check)
     return check
 
 

@@ -12,8 +12,8 @@ from pydantic import BaseModel
 from pydantic_settings import BaseSettings
 
 from raftkv import Item
-from raftkv.base.setting_types import LITERAL_TYPE, StoredSetting
-from raftkv.cli.data.sync_sources import read_sync_source, to_yaml
+from raftkv.base.setting_types import LITERAL_CONTENT_TYPE, StoredSetting
+from raftkv.cli.data.sync_sources import read_sync_source, settings_to_yaml
 from raftkv.cli.output import CliError
 from raftkv.settings import RaftkvSettingsSource
 
@@ -194,17 +194,24 @@ def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
     values = {each.encode(): each.encode() for each in texts}
     values |= {b"empty": b"", b"bytes": bytes(range(256)), b"bytes/below": b"\xff", b"again": b"\xff"}
     assert (
-        read(tmp_path, "s.yaml", to_yaml({name: StoredSetting(each) for name, each in values.items()}))
+        read(
+            tmp_path, "s.yaml", settings_to_yaml({name: StoredSetting(each) for name, each in values.items()})
+        )
         == values
     )
 
     # An edit in the dashboard keeps the type, whatever the new value is.
     edits = [*texts, "", " 1", "1\n", "[1, 2]", '{"a":1}', '"a"', "Infinity", "[NaN]"]
-    edited = {b"%d" % number: StoredSetting(each.encode(), LITERAL_TYPE) for number, each in enumerate(edits)}
-    assert read_sync_source(create(tmp_path, {"s.yaml": to_yaml(edited).encode()}) / "s.yaml") == edited
+    edited = {
+        b"%d" % number: StoredSetting(each.encode(), LITERAL_CONTENT_TYPE)
+        for number, each in enumerate(edits)
+    }
+    assert (
+        read_sync_source(create(tmp_path, {"s.yaml": settings_to_yaml(edited).encode()}) / "s.yaml") == edited
+    )
 
 
 @pytest.mark.parametrize("name", [b".a", b"a/.b", b"a//b", b"/a", b"a/", b"\xff"])
 def test_a_name_that_could_not_be_read_is_not_written(name: bytes) -> None:
     with pytest.raises(CliError, match="can't read the name"):
-        to_yaml({b"fine": StoredSetting(b"1"), name: StoredSetting(b"1")})
+        settings_to_yaml({b"fine": StoredSetting(b"1"), name: StoredSetting(b"1")})

@@ -79,7 +79,7 @@ def before_writing(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]
 
 
 def on_question(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
-    monkeypatch.setattr("raftkv.cli.confirmation._has_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.confirmation._is_stdin_terminal", lambda: True)
     monkeypatch.setattr(click, "confirm", lambda *_, **__: action())
 
 
@@ -128,7 +128,7 @@ def test_a_dry_run_and_a_check_only_show_the_differences(shell: Shell) -> None:
 def test_nothing_is_written_without_consent(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "add --yes" in sync(shell, NEW, "", 2).stderr
     shell.run(f"sync {P} s.json", "y\n", code=2)
-    monkeypatch.setattr("raftkv.cli.confirmation._has_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.confirmation._is_stdin_terminal", lambda: True)
     shell.run(f"sync {P} s.json", "n\n", code=1)
     assert values(shell) == {}
     shell.run(f"sync {P} s.json", "y\n")
@@ -310,7 +310,7 @@ def test_a_lost_response_is_an_unknown_outcome(
 
 def test_a_message_is_no_environment_variable(shell: Shell) -> None:
     sync(shell, {"host": "a"}, "--yes --message why", prefix="c/db/")
-    assert environment._keys_to_variables(items(shell, ""), "c/") == {"DB_HOST": b"a"}
+    assert environment._keys_to_env_vars(items(shell, ""), "c/") == {"DB_HOST": b"a"}
 
 
 @both
@@ -403,7 +403,7 @@ def test_a_type_is_compared_exported_and_undone(shell: Shell) -> None:
     sync(shell, {"a": "false"})
     assert "content type: none -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
     sync(shell, {"a": False, "b": None})
-    assert environment._keys_to_variables(items(shell, ""), P) == {"A": b"false", "B": b"null"}
+    assert environment._keys_to_env_vars(items(shell, ""), P) == {"A": b"false", "B": b"null"}
     undo = suggested(sync(shell, {"a": "false"}))
     assert items(shell)["a"].content_type is None
     shell.run(f"{undo} --yes")

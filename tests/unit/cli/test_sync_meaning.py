@@ -19,7 +19,7 @@ from ruamel.yaml import YAML
 from raftkv import Item
 from raftkv.base.setting_types import StoredSetting
 from raftkv.cli.data.sync import _plan_writes
-from raftkv.cli.data.sync_sources import read_sync_source, to_yaml
+from raftkv.cli.data.sync_sources import read_sync_source, settings_to_yaml
 from raftkv.cli.output import CliError
 from raftkv.settings import RaftkvSettingsSource
 
@@ -61,7 +61,9 @@ def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") 
 
 
 def exported(keys: Keys) -> str:
-    return to_yaml({key[2:]: StoredSetting(each.value, each.content_type) for key, each in keys.items()})
+    return settings_to_yaml(
+        {key[2:]: StoredSetting(each.value, each.content_type) for key, each in keys.items()}
+    )
 
 
 def load(model: Any, keys: Keys) -> Any:

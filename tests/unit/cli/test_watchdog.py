@@ -90,4 +90,4 @@ def test_deadlines_are_in_the_time_that_includes_suspends(monkeypatch: pytest.Mo
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
     monkeypatch.setattr(time, "clock_gettime", {time.CLOCK_BOOTTIME: 700.0}.get)
     assert watchdog.time_since_boot_s() == 700
-    assert child._encode_deadline(130.0) == b"until 730.0\n"
+    assert child._encode_deadline_message(130.0) == b"until 730.0\n"

@@ -113,7 +113,7 @@ async def test_cluster_switch_immediately_loses_locks_and_leases() -> None:
         request_count = len(server.requests)
         await asyncio.sleep(10)
         assert len(server.requests) == request_count, "a lost lease was renewed"
-        assert not client._known_cluster.switch_listeners
+        assert not client._cluster_tracker.switch_listeners
 
 
 async def test_cluster_switch_cancels_lock_block() -> None:

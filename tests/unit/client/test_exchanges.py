@@ -11,7 +11,7 @@ from raftkv.client.http.session import HttpSession
 from raftkv.client.http.transport import NoResponse
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.sim.world.transport import SimulatedTransport
+from raftkv.sim.world.transport import SimHttpTransport
 from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub
 
 
@@ -19,7 +19,7 @@ from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub
     "step", [HANGS, Slow(Answer({"key": "long enough"}), head_s=5, body_s=20)], ids=["head", "body"]
 )
 async def test_the_timeout_is_for_the_whole_response(step: Step) -> None:
-    exchanges = HttpSession(EventLoopRuntime(), SimulatedTransport(), ssl.create_default_context)
+    exchanges = HttpSession(EventLoopRuntime(), SimHttpTransport(), ssl.create_default_context)
     loop = asyncio.get_running_loop()
     async with Stub([step]) as node:
         began_s = loop.time()

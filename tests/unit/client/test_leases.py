@@ -136,7 +136,7 @@ class SlowCalls:
 
     def __init__(self, slow_s: float) -> None:
         self.slow_s = slow_s
-        self._known_cluster = ClusterIdTracker()
+        self._cluster_tracker = ClusterIdTracker()
 
     async def come_late(self) -> None:
         await advance(self.slow_s * 1000)
@@ -159,7 +159,7 @@ class SlowCalls:
     def _get_lease_group(self, lease: int) -> str:
         return "g1"
 
-    def _limit_release_time(self) -> nullcontext[None]:
+    def _timeout_on_shutdown(self) -> nullcontext[None]:
         return nullcontext()
 
     async def revoke(self, lease: int, *, timeout: float | None = None) -> DeleteResult:  # noqa: ASYNC109

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftkv import AsyncClient, Outcome, Unreachable
-from raftkv.client.http.limits import MAX_LONG_POLLS, MAX_REQUESTS
+from raftkv.client.http.limits import MAX_LONG_POLLS, MAX_REQUESTS_PER_ENDPOINT
 from tests.support.client.stub import HANGS, Answer, Stub
 
 ANYTHING = Answer({"key": "k", "revision": 7, "version": 1, "created": True, "lease": 1, "ttl_ms": 1000})
@@ -40,13 +40,13 @@ async def test_a_node_that_hangs_gets_few_requests_and_holds_up_no_other_node() 
         AsyncClient([hanging.url, healthy.url], learn=False) as client,
         running(client.put("k", LARGE) for _ in range(MANY)) as puts,
     ):
-        assert len(hanging.requests) == MAX_REQUESTS["ordinary"]
+        assert len(hanging.requests) == MAX_REQUESTS_PER_ENDPOINT["ordinary"]
         await asyncio.gather(*puts)
         assert len(healthy.requests) == MANY
 
 
 async def test_a_write_that_never_gets_its_turn_is_not_applied_and_leaves_no_trace() -> None:
-    limit = MAX_REQUESTS["ordinary"]
+    limit = MAX_REQUESTS_PER_ENDPOINT["ordinary"]
     async with Stub([*[HANGS] * limit, ANYTHING]) as node, AsyncClient(node.url, learn=False) as client:
         async with running(client.put("k", LARGE, timeout=100) for _ in range(limit)):
             for _ in range(limit):
@@ -57,7 +57,7 @@ async def test_a_write_that_never_gets_its_turn_is_not_applied_and_leaves_no_tra
 
 
 async def test_a_renewal_does_not_wait_behind_ordinary_calls() -> None:
-    script = [*[HANGS] * MAX_REQUESTS["ordinary"], ANYTHING]
+    script = [*[HANGS] * MAX_REQUESTS_PER_ENDPOINT["ordinary"], ANYTHING]
     async with (
         Stub(script) as node,
         AsyncClient(node.url, learn=False) as client,
@@ -69,10 +69,18 @@ async def test_a_renewal_does_not_wait_behind_ordinary_calls() -> None:
 @pytest.mark.parametrize(
     ("call", "limit"),
     [
-        pytest.param(lambda client: client.locks.acquire("l", 1), MAX_REQUESTS["poll"], id="lock"),
-        pytest.param(lambda client: client.poll("k", since=1), MAX_REQUESTS["poll"], id="change"),
-        pytest.param(lambda client: client.get("k", min_revision=9), MAX_REQUESTS["slow"], id="revision"),
-        pytest.param(lambda client: client.put("k", "", replicated="all"), MAX_REQUESTS["slow"], id="all"),
+        pytest.param(
+            lambda client: client.locks.acquire("l", 1), MAX_REQUESTS_PER_ENDPOINT["poll"], id="lock"
+        ),
+        pytest.param(
+            lambda client: client.poll("k", since=1), MAX_REQUESTS_PER_ENDPOINT["poll"], id="change"
+        ),
+        pytest.param(
+            lambda client: client.get("k", min_revision=9), MAX_REQUESTS_PER_ENDPOINT["slow"], id="revision"
+        ),
+        pytest.param(
+            lambda client: client.put("k", "", replicated="all"), MAX_REQUESTS_PER_ENDPOINT["slow"], id="all"
+        ),
     ],
 )
 async def test_no_call_waits_behind_calls_that_wait(
@@ -93,7 +101,7 @@ async def test_watches_keep_no_call_waiting(client: AsyncClient) -> None:
         async with client.watch(prefix="k") as changes:
             return await anext(aiter(changes))
 
-    async with running(first_change() for _ in range(MAX_REQUESTS["ordinary"] + 1)) as watches:
+    async with running(first_change() for _ in range(MAX_REQUESTS_PER_ENDPOINT["ordinary"] + 1)) as watches:
         await client.put("k", "v")
         await asyncio.gather(*watches)
 

@@ -30,10 +30,10 @@ from raftkv import (
 from raftkv.client import requests
 from raftkv.client.encoding import (
     build_key_path,
-    decode_field,
+    decode_bytes_field,
     decode_key,
+    encode_bytes_field,
     encode_duration,
-    encode_field,
     encode_key,
     encode_value,
 )
@@ -45,7 +45,7 @@ ONE = {"key": "k"}
 @given(st.binary())
 def test_keys_come_back_as_they_went(key: bytes) -> None:
     assert encode_key(decode_key(key)) == key
-    assert decode_field(encode_field("key", key), "key") == key
+    assert decode_bytes_field(encode_bytes_field("key", key), "key") == key
 
 
 @pytest.mark.parametrize("key", [{"a": 1}, [1, 2]])

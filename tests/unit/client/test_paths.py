@@ -12,11 +12,11 @@ from urllib.parse import quote, unquote_to_bytes
 import pytest
 
 from raftkv import AsyncClient
-from raftkv.client.encoding import decode_field, decode_key
+from raftkv.client.encoding import decode_bytes_field, decode_key
 from raftkv.client.http.transport import SendProgress, StreamingResponse, build_request_target
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NotFound, Outcome
-from raftkv.sim.world.transport import SimulatedTransport
+from raftkv.sim.world.transport import SimHttpTransport
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.groups import SHARD, Groups
 from tests.support.api.node import RestNode
@@ -48,10 +48,10 @@ class Proxy:
 
 @pytest.fixture(autouse=True)
 def proxy(monkeypatch: pytest.MonkeyPatch) -> Proxy:
-    proxy, send = Proxy(), SimulatedTransport.send
+    proxy, send = Proxy(), SimHttpTransport.send
 
     async def send_through_proxy(
-        self: SimulatedTransport,
+        self: SimHttpTransport,
         request: Request,
         endpoint: str,
         tls: ssl.SSLContext | None,
@@ -59,7 +59,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Proxy:
     ) -> StreamingResponse:
         return await send(self, proxy.pass_on(request), endpoint, tls, progress)
 
-    monkeypatch.setattr(SimulatedTransport, "send", send_through_proxy)
+    monkeypatch.setattr(SimHttpTransport, "send", send_through_proxy)
     return proxy
 
 
@@ -69,7 +69,7 @@ async def keys_of(client: AsyncClient) -> list[str]:
 
 async def locks_of(client: AsyncClient) -> list[str]:
     listed = (await client._executor.get_json("/v1/locks"))["locks"]
-    return [decode_key(decode_field(each, "name")) for each in listed]
+    return [decode_key(decode_bytes_field(each, "name")) for each in listed]
 
 
 async def check_key(client: AsyncClient, key: str) -> None:

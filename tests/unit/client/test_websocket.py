@@ -15,7 +15,7 @@ from raftkv import AsyncClient, Get, Increment, RaftkvError, Txn, Unauthenticate
 from raftkv.api.http import call_socket
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
-from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES, OPEN_BACKOFF_S
+from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES, OPEN_FAILURE_BACKOFF_S
 from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, STALL_TIMEOUT_S
 from raftkv.errors import NoQuorum, Outcome
 from tests.support.api.node import RestNode
@@ -216,7 +216,7 @@ async def test_only_the_first_message_of_a_node_opens_a_socket(relay: Relay, nam
             await advance(1000)
         assert (relay.handshakes, relay.sockets) == (1, [])
         relay.impostor = None
-        await advance(1000 * OPEN_BACKOFF_S)
+        await advance(1000 * OPEN_FAILURE_BACKOFF_S)
         await relay.warm_up(lambda: client.get("n"))
 
 

@@ -77,7 +77,7 @@ def test_a_pre_vote_changes_no_role(role: str, last: int, last_term: int, grante
     """Whatever is answered: neither term, vote, role nor timer move, and nothing goes to the disk."""
     single = in_role(role)
     single.end_turn()
-    due_ms = single.node.next_tick_due_ms
+    due_ms = single.node.tick_due_at_ms
     before = (single.node.current_term, single.node.voted_for, single.node.role, single.terms)
     if role == "candidate":  # it waits for its own election first
         single.now_ms = due_ms
@@ -86,7 +86,7 @@ def test_a_pre_vote_changes_no_role(role: str, last: int, last_term: int, grante
     sent = single.receive("n2", PreVote(Term(9), Index(last), Term(last_term)), term=term)
     assert messages(sent, PreVoteReply, "n2") == [PreVoteReply(Term(9), granted)]
     assert (single.node.current_term, single.node.voted_for, single.node.role, single.terms) == before
-    assert single.node.next_tick_due_ms == due_ms
+    assert single.node.tick_due_at_ms == due_ms
     assert single.ready.write is None
 
 
@@ -140,7 +140,7 @@ def test_what_a_role_did_not_ask_for_changes_nothing(role: str, message: Message
 def test_only_a_leader_beats(role: str) -> None:
     """Until its own timer is due, time alone makes nobody else say anything; and then it is no heartbeat."""
     single = in_role(role)
-    assert single.wait(single.node.next_tick_due_ms - single.now_ms - 1) == []
+    assert single.wait(single.node.tick_due_at_ms - single.now_ms - 1) == []
     assert {type(each.message) for each in single.time_out()} == {PreVote}
 
 
@@ -164,14 +164,14 @@ def hear(node: ConsensusNode, message: Message, term: int) -> list[Message]:
     node.step(Envelope(NodeId("n1"), node.node_id, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
-        node.on_persisted(ready.mark)
+        node.on_persisted(ready.write_mark)
     return [each.message for each in (*ready.messages, *ready.promises)]
 
 
 def test_who_is_no_voter_never_stands() -> None:
     node = outsider()
     for _ in range(5):
-        node.tick(node.next_tick_due_ms)
+        node.tick(node.tick_due_at_ms)
         ready = node.take_ready()
         assert (ready.messages, ready.write, ready.promises) == ((), None, ())
     assert isinstance(node.role, Follower)
@@ -197,12 +197,12 @@ def test_a_bundle_is_taken_once() -> None:
     first = node.take_ready()
     assert first.messages
     assert first.write is not None
-    node.on_persisted(first.mark)
+    node.on_persisted(first.write_mark)
     node.step(Envelope(NodeId("n2"), NodeId("n1"), Term(1), AppendEntriesReply(Index(1))))
     second = node.take_ready()
     assert [each.index for each in second.committed] == [1]
     third = node.take_ready()
-    assert (third.messages, third.promises, third.committed, third.reads, third.write) == (
+    assert (third.messages, third.promises, third.committed, third.read_grants, third.write) == (
         (),
         (),
         (),

@@ -70,7 +70,7 @@ def candidates(size: int) -> Iterator[list[float]]:
         cluster.settle()
         standing = [server.node for server in cluster.living if server.node]
         assert all(isinstance(node.role, Candidate) for node in standing)
-        yield [node.next_tick_due_ms - cluster.now_ms for node in standing]
+        yield [node.tick_due_at_ms - cluster.now_ms for node in standing]
 
 
 def drop_votes(cluster: Cluster) -> None:

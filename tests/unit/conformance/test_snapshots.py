@@ -47,7 +47,7 @@ def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
     node.step(Envelope(N2, ME, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
-        node.on_persisted(ready.mark)
+        node.on_persisted(ready.write_mark)
     return [each.message for each in (*ready.messages, *ready.promises)]
 
 
@@ -103,7 +103,7 @@ def test_an_installed_snapshot_says_who_the_members_are(
     assert (node.commit_index, node.current_term, node.leader) == (11, 3, N2)
     assert node.membership == after
     assert isinstance(node.role, Follower)
-    node.tick(node.next_tick_due_ms)
+    node.tick(node.tick_due_at_ms)
     asked = {(each.receiver, type(each.message)) for each in node.take_ready().messages}
     others = set(after.all_voters) - {ME}
     assert asked == ({(name, PreVote) for name in others} if stands else set())

@@ -119,16 +119,16 @@ def test_request_does_not_confirm_other_reads() -> None:
     leader.receive(N4, ReadIndex(2))
     sent = leader.receive(N2, ReadIndex(3))
     assert messages(sent, ReadIndexReply) == [ReadIndexReply(3, leader.node.commit_index)]
-    assert not leader.ready.reads
+    assert not leader.ready.read_grants
 
 
 def test_request_does_not_extend_lease_or_freshness() -> None:
     leader = established_leader(timing=RaftTiming(lease_ms=100))
     node = leader.node
-    before = (node.lease_until_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms)
+    before = (node.leader_lease_expires_at_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms)
     leader.wait(node.timing.heartbeat_ms)
     assert is_granted_immediately(leader, N2)
-    assert (node.lease_until_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms) == before
+    assert (node.leader_lease_expires_at_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms) == before
 
 
 def test_reconnected_follower_must_answer_new_round_first() -> None:

@@ -22,7 +22,7 @@ def test_after_a_split_vote_the_wait_for_a_dead_voter_is_short(behind: str) -> N
     cluster.crash("n1")
     cluster.servers["n3"].disk.slow = True
     for name in ("n2", "n3"):
-        cluster.node(name)._election.campaign_now()
+        cluster.node(name)._election.campaign_for_transfer()
         cluster.turn(cluster.servers[name])
     cluster.run(HANG_MS)
     assert isinstance(cluster.node("n3").role, Candidate)
@@ -37,7 +37,7 @@ def test_a_candidate_whose_disk_hung_asks_for_votes_again() -> None:
     cluster.elect("n1")
     cluster.crash("n1")
     cluster.servers["n3"].disk.slow = True
-    cluster.node("n3")._election.campaign_now()
+    cluster.node("n3")._election.campaign_for_transfer()
     cluster.turn(cluster.servers["n3"])
     cluster.isolate("n3")
     cluster.run(HANG_MS)

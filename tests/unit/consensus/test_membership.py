@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftkv.consensus.membership import (
     MAX_MEMBERS,
-    ChangeRejected,
+    ChangeRejectedError,
     MembershipHistory,
     apply_change,
     decode_membership,
@@ -202,18 +202,18 @@ def test_a_move_changes_one_address() -> None:
     ],
 )
 def test_changes_that_cannot_be(change: MembershipChange, why: str) -> None:
-    with pytest.raises(ChangeRejected, match=why):
+    with pytest.raises(ChangeRejectedError, match=why):
         apply_change(THREE, change)
 
 
 def test_the_last_voter_stays() -> None:
-    with pytest.raises(ChangeRejected, match="the last voter"):
+    with pytest.raises(ChangeRejectedError, match="the last voter"):
         apply_change(Membership.from_voters("n1"), RemoveMember(N1))
 
 
 def test_a_cluster_has_a_largest_size() -> None:
     full = Membership.from_voters(*(f"m{i}" for i in range(MAX_MEMBERS)))
-    with pytest.raises(ChangeRejected, match="at most 64"):
+    with pytest.raises(ChangeRejectedError, match="at most 64"):
         apply_change(full, AddLearner(N1, "a:1"))
 
 
@@ -237,7 +237,7 @@ def test_any_change_is_two_sound_steps(current: Membership, name: str, data: st.
         return
     try:
         target = apply_change(current, change)
-    except ChangeRejected:
+    except ChangeRejectedError:
         return
     first = enter_joint(current, target)
     check_step(current, first)

@@ -233,7 +233,7 @@ def test_election_timeouts_are_spread_over_the_whole_interval() -> None:
     """Raft uses randomized election timeouts to ensure that split votes are rare."""
     timing = RaftTiming()
     low, high = timing.election_timeout_min_ms, timing.election_timeout_max_ms
-    draws = [Cluster(["n1", "n2", "n3"], seed=seed).node("n1").next_tick_due_ms for seed in range(600)]
+    draws = [Cluster(["n1", "n2", "n3"], seed=seed).node("n1").tick_due_at_ms for seed in range(600)]
     assert all(low <= each <= high for each in draws)
     tenth = (high - low) / 10
     assert {int((each - low) // tenth) for each in draws} >= set(range(10))
@@ -245,7 +245,7 @@ def test_split_votes_are_rare() -> None:
     close = 0
     for seed in range(1000):
         cluster = Cluster(["n1", "n2", "n3", "n4", "n5"], seed=chance.randrange(1 << 30) + seed)
-        first, second, *_ = sorted(server.node.next_tick_due_ms for server in cluster.living if server.node)
+        first, second, *_ = sorted(server.node.tick_due_at_ms for server in cluster.living if server.node)
         close += second - first < 1
     assert close < 100
 

@@ -15,7 +15,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.progress import ReplicationMode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term, WriteMark
+from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, StorageWriteId, Term
 from tests.support.consensus.harness import Cluster, entries, entry
 from tests.support.consensus.single import Single, append, messages
 
@@ -94,7 +94,7 @@ def test_a_late_completion_of_an_older_term_is_not_counted() -> None:
     single = Single(3)
     single.lead()
     assert single.leader_role.durable_index == 1
-    single.node.on_persisted(WriteMark(Term(0), Index(99), 0))
+    single.node.on_persisted(StorageWriteId(Term(0), Index(99), 0))
     assert single.leader_role.durable_index == 1
 
 

@@ -25,13 +25,13 @@ def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
         now_ms=0.0,
         hard_state=HardState(Term(1), None),
         log=Log([entry]),
-        directory=directory,
+        directory_id=directory,
     )
     for now_ms in (1_000.0, 2_000.0):
         node.tick(now_ms)
         ready = node.take_ready()
         if ready.write is not None:
-            node.on_persisted(ready.mark)
+            node.on_persisted(ready.write_mark)
     return node
 
 

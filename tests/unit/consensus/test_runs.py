@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus.incarnations import MAX_INCARNATIONS, find_incarnation_conflict, prune_incarnations
 from raftkv.consensus.membership import (
-    ChangeRejected,
+    ChangeRejectedError,
     apply_change,
     decode_membership,
     encode_membership,
@@ -102,7 +102,7 @@ def test_a_start_is_registered_with_its_address() -> None:
     "run", [Incarnation("other", 8, "h"), Incarnation("disk", 6, "f"), Incarnation("disk", 7, "x")]
 )
 def test_a_start_that_is_not_the_member_s_is_not_registered(run: Incarnation) -> None:
-    with pytest.raises(ChangeRejected, match="n2 can't be registered"):
+    with pytest.raises(ChangeRejectedError, match="n2 can't be registered"):
         apply_change(MEMBERS, RegisterIncarnation(N2, "b:1", run))
 
 

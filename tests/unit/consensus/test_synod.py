@@ -69,7 +69,7 @@ def outcomes() -> set[frozenset[str]]:
             for name, accepted in state.accepts:
                 if accepted == proposal:
                     learner.record_acceptance(name, accepted)
-            values.add(learner.chosen_value([ACCEPTORS]))
+            values.add(learner.find_chosen_value([ACCEPTORS]))
         found.add(frozenset(value for value in values if value is not None))
         for after in following(state):
             if after not in seen:
@@ -113,9 +113,9 @@ def test_a_value_needs_a_majority_of_each_group() -> None:
     learner, accepted = PaxosLearner[str](), AcceptedProposal(3, "x")
     for name in ("a", "b"):
         learner.record_acceptance(name, accepted)
-    assert learner.chosen_value([("a", "b", "c")]) == "x"
-    assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
+    assert learner.find_chosen_value([("a", "b", "c")]) == "x"
+    assert learner.find_chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
     learner.record_acceptance("d", AcceptedProposal(4, "x"))  # in another ballot, it doesn't count
-    assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
+    assert learner.find_chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
     learner.record_acceptance("c", accepted)
-    assert learner.chosen_value([("a", "b", "c"), ("b", "c", "d")]) == "x"
+    assert learner.find_chosen_value([("a", "b", "c"), ("b", "c", "d")]) == "x"

@@ -100,10 +100,10 @@ def test_after_an_election_timeout_the_leader_goes_on() -> None:
     for _ in range(5):
         single.wait(50)
         single.hear_all()
-    assert single.node.next_tick_due_ms <= single.now_ms + 50
+    assert single.node.tick_due_at_ms <= single.now_ms + 50
     single.wait(49)
     assert single.node.transfer_target == N2
-    assert single.node.next_tick_due_ms == single.now_ms + 1
+    assert single.node.tick_due_at_ms == single.now_ms + 1
     single.wait(1)
     assert single.node.transfer_target is None
     assert single.node.propose([b"a"])

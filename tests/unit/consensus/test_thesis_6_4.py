@@ -22,7 +22,7 @@ def leading(size: int = 3) -> Single:
 
 def reads(single: Single) -> list[ReadGrant]:
     """What the last turn granted."""
-    return list(single.ready.reads)
+    return list(single.ready.read_grants)
 
 
 def ask(single: Single, read_id: int) -> int:

@@ -45,7 +45,9 @@ async def in_one_group(database: Database) -> bool:
 
 async def in_shards(database: Database) -> bool:
     key = BatchIdempotencyKey("key", bytes(16), {})
-    results, _ = await apply_sharded_batch(database, {0: PARTS}, deadline=inf, adds_bytes=0, key=key)
+    results, _ = await apply_sharded_batch(
+        database, {0: PARTS}, deadline=inf, adds_bytes=0, idempotency_key=key
+    )
     return None not in results[0]
 
 

@@ -118,7 +118,7 @@ async def test_many_leases_without_keys() -> None:
     store = await begun()
     leases = [(await store.execute(Grant(0, 3_600_000, key=KEY))).lease for _ in range(1_500)]
     await move_in_pieces(store)
-    assert store.services["g2"].machine.leases.list_by_shard(SHARD) == leases
+    assert store.services["g2"].machine.leases.list_ids_in_shard(SHARD) == leases
 
 
 @pytest.mark.usefixtures("small_pieces")
@@ -292,11 +292,11 @@ async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> Non
 
 async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "raftkv.state_machine.store.watch._MAX_EXAMINED", 0
+        "raftkv.state_machine.store.watch._MAX_CHANGES_PER_POLL", 0
     )  # as if each turn had thousands of changes
     store = await begun()
     home = store.services[HOME_GROUP_NAME]
-    polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))
+    polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, deadline=store.deadline))
     await settle()
     await home.propose(encode_step(home.cluster_id, steps.Freeze, SHARD, 2))
     await settle()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.database.database import find_unconditional_range_deletes
-from raftkv.state_machine.commands.commands import Batch, UserCommand
+from raftkv.state_machine.commands.commands import Batch, RequestCommand
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, DeleteRange, Txn
 
 ALL = DeleteRange(b"a", b"b")
@@ -24,5 +24,5 @@ EXISTS = Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
     ],
     ids=["range", "limited", "nested", "never run", "conditional", "its operations fail one by one"],
 )
-def test_only_ranges_that_are_deleted_in_any_case_count(command: UserCommand, is_counted: bool) -> None:
+def test_only_ranges_that_are_deleted_in_any_case_count(command: RequestCommand, is_counted: bool) -> None:
     assert find_unconditional_range_deletes(command) == ([(b"a", b"b")] if is_counted else [])

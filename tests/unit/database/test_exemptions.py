@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.database.quota_exemptions import ExemptionKind
+from raftkv.database.quota_exemptions import QuotaExemptionKind
 from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES
 from raftkv.errors import QuotaExceeded
-from raftkv.state_machine.commands.commands import Batch, Etcd, Grant, UserCommand
+from raftkv.state_machine.commands.commands import Batch, Etcd, Grant, RequestCommand
 from raftkv.state_machine.commands.etcd import EtcdGrant
 from raftkv.state_machine.commands.operations import Claim, Delete, Operation, Put, Txn
 from tests.support.api.node import FakeService
@@ -47,7 +47,7 @@ class FullService(FakeService):
     def growth_bytes(self) -> int:
         return self.database.statistics().size_bytes - self.full_bytes
 
-    async def accepts(self, command: UserCommand, key: str | None = None) -> bool:
+    async def accepts(self, command: RequestCommand, key: str | None = None) -> bool:
         puts = [each for each in getattr(command, "then", ()) if isinstance(each, Put)]
         adds_bytes = sum(len(each.key) + len(each.value) for each in puts)
         try:
@@ -65,7 +65,7 @@ def txn(*operations: Operation) -> Txn:
     return Txn([], operations, [])
 
 
-GROWING: dict[str, Callable[[int], UserCommand]] = {
+GROWING: dict[str, Callable[[int], RequestCommand]] = {
     "waiter": waiting,
     "in a batch": lambda number: Batch([waiting(number)]),
     "nested": lambda number: txn(txn(waiting(number))),
@@ -124,7 +124,7 @@ async def test_credits_end_if_other_nodes_have_taken_them_too() -> None:
     service = await FullService().fill()
     assert await service.accepts(txn(Put(b"a", b"w" * 500_000)))
     service.machine.store.put(
-        b"moved by others", b"v" * (ExemptionKind.CREDITED_TRANSACTIONS * PERCENT + 100), None
+        b"moved by others", b"v" * (QuotaExemptionKind.CREDITED_TRANSACTIONS * PERCENT + 100), None
     )
     assert not await service.accepts(txn(Delete(b"a"), Put(b"c", b"v" * 500_000)))
 

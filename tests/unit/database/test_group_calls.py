@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.sharding.groups import _RPC_METHODS, GroupClient, GroupState
+from raftkv.database.sharding.groups import _RPC_METHODS, GroupClient, GroupStateResponse
 from raftkv.errors import BadRequest
-from raftkv.state_machine.engine.sharding.copying import ShardChunk, ShardMetadataPage
+from raftkv.state_machine.engine.sharding.copying import ShardMetadataPage, ShardRowChunk
 from raftkv.state_machine.engine.shards import GroupStatus
 from tests.support.database.sharded import ShardedStore
 
@@ -58,8 +58,11 @@ def test_a_method_takes_the_released_arguments(name: str) -> None:
 
 def test_results_have_the_released_fields() -> None:
     """Results are sent as arrays, so the order of their fields is part of the protocol."""
-    assert " ".join(GroupState._fields) == "cluster_id urls held restored_revision version accounts_version"
-    assert " ".join(ShardChunk._fields) == "rows leases revision time_ms next_cursor is_last"
+    assert (
+        " ".join(GroupStateResponse._fields)
+        == "cluster_id urls held restored_revision version accounts_version"
+    )
+    assert " ".join(ShardRowChunk._fields) == "rows leases revision time_ms next_cursor is_last"
     assert " ".join(ShardMetadataPage._fields) == "chunks next_cursor frozen next_lease"
 
 

@@ -161,7 +161,7 @@ async def test_accounts_are_only_read_when_they_have_changed() -> None:
     store = ShardedStore()
     await store.begin()
     accounts = store.services[HOME_GROUP_NAME].database.accounts
-    await accounts.put_user("ann", roles=None, password="", deadline=store.deadline)
+    await accounts.put_user("ann", roles=None, password_hash="", deadline=store.deadline)
 
     async def fail(*_: Any) -> None:
         raise NoQuorum("no disk space")
@@ -182,7 +182,7 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     service = store.services["g2"]
     for number in range(2_000):
         await service.database.execute(Put(b"{job}%d" % number, b""), deadline=store.deadline)
-    layout = service.database.sharding.layout
+    layout = service.database.sharding.visibility
     row = pack_row(b"", 1, 1, 1, None)
     await service.propose(encode_step(store.table.home_incarnation, steps.Prepare, OTHER, 9))
     await service.propose(
@@ -190,8 +190,8 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
             store.table.home_incarnation, steps.Import, OTHER, 9, 1, 1, [(b"{%d}" % TAG, row)], [], [], []
         )
     )
-    assert service.database.sharding.layout != layout, "a list that has begun is read again"
-    assert await service.database.open_range(FIRST_KEY, None, partial=True).count() == 2_000
+    assert service.database.sharding.visibility != layout, "a list that has begun is read again"
+    assert await service.database.open_range(FIRST_KEY, None, allow_partial=True).count() == 2_000
 
 
 async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothing() -> None:

@@ -37,7 +37,7 @@ async def test_who_has_waited_long_enough_leaves_the_queue() -> None:
 
 
 async def test_so_many_wait_on_a_node_and_whoever_is_done_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "MAX_WAITING", 1)
+    monkeypatch.setattr(locks, "MAX_WAITERS_PER_NODE", 1)
     table = Table()
     held = await table.acquire(ttl_ms=10**6)  # and waits no more
     given_up = table.acquire(ttl_ms=1000, wait_ms=700)
@@ -162,7 +162,7 @@ async def test_a_lease_made_for_a_waiter_is_kept_alive_while_it_waits_and_whole_
     entry = await waiter
     lease = table.machine.leases.get(entry.lease)
     assert lease is not None
-    assert lease.expires_ms == round(asyncio.get_running_loop().time() * 1000) + 900
+    assert lease.expires_at_ms == round(asyncio.get_running_loop().time() * 1000) + 900
     await advance(900)
     table.apply(encode_tick())
     assert table.queued() == [], "from then on its holder keeps it alive"

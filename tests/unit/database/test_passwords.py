@@ -37,7 +37,7 @@ async def test_correct_logins_at_the_same_time_succeed(
 
 async def test_logins_that_wait_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: True)
-    monkeypatch.setattr(passwords, "_MAX_SHARING_PER_ADDRESS", 5)
+    monkeypatch.setattr(passwords, "_MAX_SHARED_LOGINS_PER_ADDRESS", 5)
     checks = passwords.PasswordVerifier()
     for sources, accepted in (
         ([("1.2.3.4", "ada")] * 10, 6),
@@ -54,7 +54,7 @@ async def test_memory_for_failed_logins_is_bounded(monkeypatch: pytest.MonkeyPat
     checks = passwords.PasswordVerifier()
     for number in range(20):
         assert not await checks.verify(("1.2.3.4", str(number)), "", "")
-    assert len(checks._failures) == 5
+    assert len(checks._failure_windows) == 5
 
 
 async def test_cancelled_logins_count_as_failures(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -58,7 +58,7 @@ def status(store: ShardedStore, address: str) -> GroupStatus:
 
 def keys(store: ShardedStore, address: str) -> list[bytes]:
     """Also those that it doesn't serve."""
-    return [key for key, _ in store.services[address].machine.store.rows(FIRST_KEY, None)]
+    return [key for key, _ in store.services[address].machine.store.iter_rows(FIRST_KEY, None)]
 
 
 def revisions(store: ShardedStore) -> list[int]:
@@ -482,7 +482,7 @@ def users(store: ShardedStore, address: str) -> list[str]:
 
 async def put_user(store: ShardedStore, name: str) -> None:
     accounts = store.services[HOME_GROUP_NAME].database.accounts
-    await accounts.put_user(name, roles=[], password="", deadline=store.deadline)
+    await accounts.put_user(name, roles=[], password_hash="", deadline=store.deadline)
 
 
 async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> None:

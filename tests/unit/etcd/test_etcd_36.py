@@ -9,7 +9,7 @@ import pytest
 from raftkv.etcd.formats import bolt
 from raftkv.etcd.formats.json_format import JsonCodec
 from raftkv.etcd.formats.messages import find_message_class
-from raftkv.etcd.formats.snapshot_file import KEY_BUCKET, EtcdSnapshot, encode_key_bucket
+from raftkv.etcd.formats.snapshot_file import KEY_BUCKET, EtcdSnapshotReader, encode_key_bucket
 from raftkv.state_machine.store.row import pack_row
 
 
@@ -48,5 +48,5 @@ def test_the_record_of_a_bumped_revision_is_no_key() -> None:
     pairs = [*encode_key_bucket([version]), (at(500), b"")]
     writer = bolt.BoltWriter({KEY_BUCKET: pairs.copy, b"meta": [(b"scheduledCompactRev", at(500))].copy})
     assert list(writer.lay_out_pages())
-    snapshot = EtcdSnapshot(b"".join(writer.iter_pages()))
-    assert (list(snapshot.iter_versions()), snapshot.compact_revision) == ([version], 500)
+    snapshot = EtcdSnapshotReader(b"".join(writer.iter_pages()))
+    assert (list(snapshot.iter_key_versions()), snapshot.compact_revision) == ([version], 500)

@@ -13,10 +13,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftkv.api.http.memory_reservation import MemoryReservation
+from raftkv.api.http.memory_reservation import RequestMemoryTracker
 from raftkv.consensus.types import NodeId
 from raftkv.database.auth import passwords
-from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
+from raftkv.database.auth.etcd_logins import MAX_TOKEN_IDLE_MS
 from raftkv.database.database import NodeDatabase
 from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, TooManyRequests
@@ -187,11 +187,11 @@ def test_a_paused_watcher_neither_delays_others_nor_ends_for_them(
     with watching(node, gateway, over_grpc) as revisions:
         revision = put(node, MIB)
         node.wait(lambda: pool.reserved_bytes)
-        node.run((large_read := MemoryReservation(node.budget)).wait_and_reserve(pool.limit_bytes))
+        node.run((large_read := RequestMemoryTracker(node.budget)).wait_and_reserve(pool.limit_bytes))
         loop.call(node.budget.adjust_used_bytes, 1 << 30)
         loop.skip(5)
         loop.call(node.budget.adjust_used_bytes, -1 << 30)
-        loop.call(large_read.release)
+        loop.call(large_read.release_all)
         assert revisions() == [revision]
 
 
@@ -284,7 +284,7 @@ def test_a_watch_of_rest_names_history_that_is_being_fetched(
 ) -> None:
     """After ``compacted``, its client wouldn't try another node."""
     if has_begun:
-        monkeypatch.setattr(NodeDatabase, "require_history", AsyncMock())
+        monkeypatch.setattr(NodeDatabase, "require_history_after", AsyncMock())
     with streamed(newcomer, "/v1/watch?key=k&from=1") as reply:
         body = reply.read()
     assert reply.status == (200 if has_begun else 504)
@@ -361,7 +361,7 @@ def test_a_watch_of_rest_names_a_blocked_archive(
     blocked: RestNode, monkeypatch: pytest.MonkeyPatch, has_begun: bool
 ) -> None:
     if has_begun:
-        monkeypatch.setattr(NodeDatabase, "require_history", AsyncMock())
+        monkeypatch.setattr(NodeDatabase, "require_history_after", AsyncMock())
     with streamed(blocked, "/v1/watch?key=k&from=1") as reply:
         body = reply.read()
     assert reply.status == (200 if has_begun else 504)
@@ -441,7 +441,7 @@ def log_in(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Callable[..., An
 def test_a_watch_outlasts_its_login(node: RestNode, gateway: Server, log_in: Callable[..., Any]) -> None:
     gateway.token = log_in(password="right")["token"]
     with watching(node, gateway, over_grpc=False) as revisions:
-        node.service.time_ms += MAX_IDLE_MS + 1
+        node.service.time_ms += MAX_TOKEN_IDLE_MS + 1
         assert "invalid auth token" in gateway.call("kv/range", key=b"k")["message"]
         revision = put(node)
         assert revisions() == [revision]

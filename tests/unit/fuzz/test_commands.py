@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from raftkv.cli import main
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
 from raftkv.state_machine.commands.commands import BATCH_VERSION
-from raftkv.state_machine.commands.cost import MAX_WORK
+from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import OsFileSystem
 from tests.support.fuzz.mutations import mutated
@@ -34,14 +34,14 @@ batches = st.builds(
     NUMBERS,
     NUMBERS,
     NUMBERS,
-    st.sampled_from([MAX_WORK, 3]) | NUMBERS,
+    st.sampled_from([DEFAULT_WORK_LIMIT, 3]) | NUMBERS,
     st.lists(COMMANDS.map(msgpack.packb), max_size=3),
 )
 datas = batches | mutated(batches) | VALUES.map(msgpack.packb) | st.binary(max_size=20)
 
 
 def batch(*commands: bytes) -> bytes:
-    return bytes(msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, commands]))
+    return bytes(msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, DEFAULT_WORK_LIMIT, commands]))
 
 
 DEEP = b"\x91" * 900 + b"\xc0"
@@ -67,7 +67,7 @@ def test_two_machines_stay_equal(entries: list[bytes]) -> None:
 def test_names_of_batches(name: Any) -> None:
     """Whatever stands where a batch's name does, the machine is as it was, or has one row more."""
     machine = KvMachine()
-    machine.apply(0, msgpack.packb([BATCH_VERSION, name, 1, 1, 1, MAX_WORK, []]))
+    machine.apply(0, msgpack.packb([BATCH_VERSION, name, 1, 1, 1, DEFAULT_WORK_LIMIT, []]))
     assert len(machine.applied_batches._sessions) == int(isinstance(name, str))
 
 

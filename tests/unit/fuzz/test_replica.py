@@ -23,12 +23,12 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     MAX_NUMBER,
     AddLearner,
-    ChangeStatus,
     Entry,
     EntryKind,
     Index,
     InvariantViolation,
     MembershipChange,
+    MembershipChangeStatus,
     NodeId,
     PromoteLearner,
     RemoveMember,
@@ -168,7 +168,7 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     m.ChangeMembersReply: st.builds(
         m.ChangeMembersReply,
         READ_IDS,
-        st.sampled_from(ChangeStatus),
+        st.sampled_from(MembershipChangeStatus),
         near | numbers,
         st.sampled_from(["", "no"]),
     ),

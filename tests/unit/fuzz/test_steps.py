@@ -12,7 +12,7 @@ from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding.owners import GroupEntry, ShardOwner, ShardOwnerTable
-from raftkv.state_machine.idempotency.numbered_keys import ClientRow, pack_client_row
+from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, pack_client_session
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
 from raftkv.state_machine.store.row import pack_row
 from tests.support.scale import scaled
@@ -28,7 +28,7 @@ KEY = b"k"
 SHARD = shard_of_key(KEY)
 LEASE = 300 * SHARDS + SHARD
 ROW = pack_row(b"v", 1, 1, 1, None, LEASE)
-CLIENT = pack_client_row(ClientRow("0" * 32, 5, 1, ()))
+CLIENT = pack_client_session(ClientSessionRecord("0" * 32, 5, 1, ()))
 TABLE = ShardOwnerTable(
     "g1", {"g1": GroupEntry("group", "former", ())}, [ShardOwner("g1")] * SHARDS, "store", SHARDS
 )

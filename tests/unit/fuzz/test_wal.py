@@ -23,11 +23,16 @@ from raftkv.storage.record import (
     CommitPayload,
     RecordType,
     encode_boot_record,
-    encode_commit,
+    encode_commit_record,
     encode_record,
 )
 from raftkv.storage.recovery import recover
-from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, decode_segment_header, encode_segment_header
+from raftkv.storage.segment import (
+    FILE_HEADER_BYTES,
+    SegmentHeader,
+    decode_segment_header,
+    encode_segment_header,
+)
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
 from tests.support.storage.faulty_files import FaultyFiles
@@ -126,14 +131,14 @@ records = follows() | st.builds(
 @st.composite
 def batches(draw: st.DrawFn) -> bytes:
     """Some batches in order, the first one a BOOT; now and then a commit that tells another story."""
-    content = encode_boot_record(SALT, draw(st.just(1) | numbers)) + encode_commit(
+    content = encode_boot_record(SALT, draw(st.just(1) | numbers)) + encode_commit_record(
         SALT, CommitPayload(1, 1, 0)
     )
     for batch in range(2, 2 + draw(st.integers(0, 4))):
         made = draw(st.lists(records, max_size=4))
         number = draw(st.sampled_from([batch] * 9 + [0, batch + 1, 2**48 - 1]))
         count = draw(st.sampled_from([len(made)] * 9 + [0, 2**24 - 1]))
-        content += b"".join(made) + encode_commit(
+        content += b"".join(made) + encode_commit_record(
             SALT, CommitPayload(number, count, draw(st.sampled_from([0, 0, 9])))
         )
     return content
@@ -166,7 +171,7 @@ def test_arbitrary_files(content: bytes) -> None:
 
 def encoded(head: bytes) -> bytes:
     """``head`` as a segment's header with a sound checksum."""
-    head = head.ljust(HEADER_BYTES - 4, b"\0")[: HEADER_BYTES - 4]
+    head = head.ljust(FILE_HEADER_BYTES - 4, b"\0")[: FILE_HEADER_BYTES - 4]
     return head + struct.pack("<I", google_crc32c.value(head))
 
 
@@ -177,7 +182,11 @@ def encoded(head: bytes) -> bytes:
 @example(encode_segment_header(HEADER)[:48] + b"\xff" + b"x" * 64)
 @examples(150)
 def test_headers_of_any_content(head: bytes) -> None:
-    check(segment(encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0)), encoded(head)))
+    check(
+        segment(
+            encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitPayload(1, 1, 0)), encoded(head)
+        )
+    )
 
 
 NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) | st.builds(
@@ -188,7 +197,7 @@ NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) |
 @given(st.dictionaries(NAMES, mutated(st.just(encode_segment_header(HEADER))) | st.just(b""), max_size=3))
 @examples(60)
 def test_names_of_any_number(contents: dict[str, bytes]) -> None:
-    files = segment(encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0)))
+    files = segment(encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitPayload(1, 1, 0)))
     for name, content in contents.items():
         if name != HEADER.file_name:
             files.put_durable_file(DIRECTORY / name, content)
@@ -223,7 +232,7 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
 def test_records_that_no_node_wrote(record: Any, words: str) -> None:
     files, data, salt = small_log()
     (path,) = segments_in(files)
-    files.put_durable_file(path, data + record(salt) + encode_commit(salt, CommitPayload(3, 1, 0)))
+    files.put_durable_file(path, data + record(salt) + encode_commit_record(salt, CommitPayload(3, 1, 0)))
     with pytest.raises(FatalNodeError, match=words) as refused:
         open_wal(files)
     assert refused.value.exit_code == 65
@@ -242,7 +251,7 @@ def test_a_header_whose_owner_has_no_name(length: int, name: bytes) -> None:
 
 def test_a_length_beyond_the_file_takes_no_memory() -> None:
     """The header's checksum is sound: nothing but the file's own size bounds what is set aside."""
-    sound = encode_boot_record(SALT, 1) + encode_commit(SALT, CommitPayload(1, 1, 0))
+    sound = encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitPayload(1, 1, 0))
     for length in (MAX_PAYLOAD_BYTES, 2**32 - 1, 2**31):
         head = struct.pack("<IIIBBH", length, 0, 0, RecordType.ENTRY, 1, 0)
         huge = head + struct.pack("<I", google_crc32c.extend(SALT, head)) + b"x" * 1000

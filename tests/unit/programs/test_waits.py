@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import AsyncClient, LockHeld, NoQuorum, Unreachable
 from raftkv.sim.programs import faults
-from raftkv.sim.world.sockets import IdleTimeoutProxy, ProxyIdleAction
+from raftkv.sim.world.sockets import ProxyConfig, ProxyIdleAction
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tests.support.programs.faults import only
 from tests.support.scale import scaled, spread_rows
@@ -29,7 +29,7 @@ behind_proxies = pytest.mark.parametrize(
 
 
 def use_proxy(sim: Sim, idle_s: float, manner: ProxyIdleAction) -> None:
-    sim._run.sockets.proxy = IdleTimeoutProxy(sim._run.processes, idle_s * 1000, manner)
+    sim._run.sockets.proxy = ProxyConfig(sim._run.processes, idle_s * 1000, manner)
 
 
 async def restart_one_by_one(sim: Sim) -> None:

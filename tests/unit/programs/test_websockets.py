@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, RaftkvError
-from raftkv.sim.world.sockets import IdleTimeoutProxy
+from raftkv.sim.world.sockets import ProxyConfig
 from raftkv.sim.world.world import SimWorld
 from raftkv.testing import Sim, simulate
 from tests.support.programs.faults import without_faults
@@ -56,7 +56,7 @@ def test_an_open_socket_does_not_keep_its_run_in_memory() -> None:
 def test_calls_use_a_socket_if_the_proxy_lets_them(passes_upgrade: bool) -> None:
     @without_faults
     async def run(sim: Sim) -> None:
-        sim._run.sockets.proxy = IdleTimeoutProxy({"test"}, 60_000.0, "answers", passes_upgrade)
+        sim._run.sockets.proxy = ProxyConfig({"test"}, 60_000.0, "answers", passes_upgrade)
         async with AsyncClient(learn=False) as client:
             over_rest: list[Any] = []
             send_attempt = client._executor.sender.send_attempt

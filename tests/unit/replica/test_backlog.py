@@ -7,7 +7,7 @@ import pytest
 from raftkv.config import MAX_BODY_BYTES
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose, TimeoutNow
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import RaftLimits, WriteMark
+from raftkv.consensus.types import RaftLimits, StorageWriteId
 from raftkv.errors import Outcome, TimedOut
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.transport.limits import LinkLimits
@@ -107,7 +107,7 @@ def test_batches_that_were_given_up_make_room_for_a_new_one() -> None:
 def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
-    persisted, marks = leader.replica.node.on_persisted, list[WriteMark]()
+    persisted, marks = leader.replica.node.on_persisted, list[StorageWriteId]()
     monkeypatch.setattr(leader.replica.node, "on_persisted", marks.append)
     leader.put(b"first", b"x" * 200)
     cluster.settle()

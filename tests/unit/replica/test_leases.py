@@ -47,7 +47,7 @@ def test_no_leader_shortens_a_lease_and_none_keeps_it_for_ever(seed: int) -> Non
     assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), EmptyResult)
     granted_ms = cluster.now_ms
     assert ask(cluster, cluster.followers[0], encode_grant(TTL_MS, 7), "grant") == LeaseResult(
-        7, TTL_MS, dict(leader.machine.leases.iter_snapshot())[7].expires_ms
+        7, TTL_MS, dict(leader.machine.leases.iter_snapshot())[7].expires_at_ms
     )
     assert isinstance(ask(cluster, leader, encode_put(KEY, b"v", lease=7), "put"), PutResult)
     changes = 0

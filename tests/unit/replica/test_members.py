@@ -119,7 +119,7 @@ def test_a_removal_that_a_peer_reports_outlasts_the_memberships_before_it() -> N
     request(cluster, cluster.leader, RemoveMember(cluster.followers[1].name))
     cluster.advance(100)
     assert behind.last_applied == cluster.leader.replica.node.membership_index
-    assert (behind.up_to_date_at_ms, behind.read_confirmed_ms) == (-inf, -inf)
+    assert (behind.up_to_date_at_ms, behind.proven_up_to_date_at_ms) == (-inf, -inf)
 
 
 def test_a_reported_removal_is_ignored_if_that_entry_is_already_applied() -> None:

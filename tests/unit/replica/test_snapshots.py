@@ -120,7 +120,7 @@ def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
             uniform=lambda a, b: a,
             now_ms=0,
             log=Log(),
-            applied=Index(3),
+            last_applied=Index(3),
         )
 
 

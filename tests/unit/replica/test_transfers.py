@@ -220,7 +220,7 @@ def test_no_leader_in_time() -> None:
     request(cluster, asked, other.name, timeout_ms=100)
     due_ms = cluster.now_ms + 100
     cluster.advance(98)
-    assert asked.replica.due_ms <= due_ms, "it wakes in time to say so"
+    assert asked.replica.due_at_ms <= due_ms, "it wakes in time to say so"
     assert "request" not in asked.answers
     cluster.advance(4)
     failure(asked, NoQuorum, Outcome.NOT_APPLIED)

@@ -40,7 +40,7 @@ def test_an_answer_slower_than_resending_is_still_taken(monkeypatch: pytest.Monk
             send(slow.pop(0)[1])
         cluster.settle()
     assert follower.answer("r") is None
-    assert follower.replica.read_confirmed_ms == asked_ms
+    assert follower.replica.proven_up_to_date_at_ms == asked_ms
 
 
 def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:

@@ -108,7 +108,7 @@ def test_a_restored_initial_member_is_told_to_stop_the_old_cluster() -> None:
     restored = InitialMember(NodeId("n2"), "d9", "b:2", (NodeId("n1"), NodeId("n2")), "sha", 2)
     rejected = asked(restored)
     assert isinstance(rejected, BootstrapRejected)
-    text = format_rejection_advice(rejected, restored, former_ids=("c",))
+    text = format_rejection_advice(rejected, restored, ancestor_cluster_ids=("c",))
     assert "a backup of cluster c, which is still running at http://n1" in text
     assert "Stop all nodes of that cluster" in text
     assert "member replace" not in text

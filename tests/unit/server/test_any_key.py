@@ -30,7 +30,7 @@ from raftkv.api.http.cursors import PageCursor
 from raftkv.backup.parts import verify_and_visit_keys
 from raftkv.client.encoding import encode_key
 from raftkv.client.requests import Request, encode_json
-from raftkv.database.history.reading import KeyQuery, PageQuery
+from raftkv.database.history.reading import HistoryPageQuery, KeyChangesQuery
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportChanges
 from raftkv.state_machine.engine.shards import shard_of_range
@@ -64,7 +64,7 @@ def keys_of(found: Iterable[Any]) -> list[bytes]:
 
 async def reserved_rows(nodes: list[Node]) -> list[Any]:
     pages = [
-        await node._started_runtime.database.open_range(b"", FIRST_KEY, partial=True).read_page(None)
+        await node._started_runtime.database.open_range(b"", FIRST_KEY, allow_partial=True).read_page(None)
         for node in nodes
     ]
     return [row for page in pages for row in page.items]
@@ -241,7 +241,7 @@ async def test_watches_and_exports_show_only_clients_keys(
 async def test_requests_with_stored_keys_reject_reserved_ones(tmp_path: Path) -> None:
     key = b"\0auth/user/ada"
     async with Node(with_token(tmp_path)[0]) as node, node.client(timeout=DEADLINE_S) as client:
-        for question in (KeyQuery(key, None, 2), PageQuery(key, None, (), 2)):
+        for question in (KeyChangesQuery(key, None, 2), HistoryPageQuery(key, None, (), 2)):
             with pytest.raises(BadRequest, match="reserved"):
                 await client._executor.call(
                     Request("POST", "/v1/history/part", body=msgpack.encode(question))

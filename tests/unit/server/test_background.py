@@ -12,7 +12,7 @@ import pytest
 from raftkv import Node
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import FatalNodeError
-from raftkv.server.background import BackgroundTasks
+from raftkv.server.background import BackgroundTaskSupervisor
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
@@ -29,7 +29,7 @@ class Work:
         self.failures: dict[str, int] = {}
         self.fatal: list[InvariantViolation] = []
         self._errors, self._after_ms = list(errors), after_ms
-        self.tasks = BackgroundTasks(self.failures, self.fatal.append)
+        self.tasks = BackgroundTaskSupervisor(self.failures, self.fatal.append)
         self.tasks.start("work", self._run)
 
     async def _run(self) -> None:

@@ -13,7 +13,7 @@ import pytest
 from raftkv.consensus.types import EntryKind, Index, NodeId
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, TooManyRequests
 from raftkv.server.snapshots import backup as backup_module
-from raftkv.server.snapshots.backup import StateMachineBackup, create_backup_stream, read_log_excerpt
+from raftkv.server.snapshots.backup import BackupStream, create_backup_stream, read_log_excerpt
 from raftkv.server.snapshots.retention import BACKUP_PEER_ID, STALL_TIMEOUT_S, LogRetention
 from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.state_machine.engine.machine import KvMachine
@@ -25,11 +25,11 @@ from tests.support.server.lone import Lone, lone
 OWNER = FileOwner("0123456789abcdef", NodeId("n1"))
 
 
-def backup(node: Lone) -> StateMachineBackup:
+def backup(node: Lone) -> BackupStream:
     return create_backup_stream(OWNER, node.replica, node.machine)
 
 
-def read_back(pieces: StateMachineBackup) -> tuple[BackupSummary, KvMachine]:
+def read_back(pieces: BackupStream) -> tuple[BackupSummary, KvMachine]:
     restore = KvMachine().create_restorer()
     summary = check_backup(Path("backup"), io.BytesIO(b"".join(pieces)), restore.feed)
     return summary, restore.finish()
@@ -128,7 +128,7 @@ def test_no_log_is_kept_for_a_backup_that_stands_still() -> None:
     now_s, follower = 0.0, cast(Any, None)
     retention = LogRetention(lambda: now_s)
     retention.record_backup_progress(Index(5))
-    assert retention.retention_indexes(follower, Index(0)) == {BACKUP_PEER_ID: 5}
+    assert retention.refresh_retention_indexes(follower, Index(0)) == {BACKUP_PEER_ID: 5}
     now_s = STALL_TIMEOUT_S
     retention.record_backup_progress(Index(5))
-    assert retention.retention_indexes(follower, Index(0)) == {}
+    assert retention.refresh_retention_indexes(follower, Index(0)) == {}

@@ -15,7 +15,7 @@ from raftkv.consensus.messages import (
     HeartbeatReply,
     PreVote,
 )
-from raftkv.consensus.types import ChangeStatus, Index, NodeId, RemoveMember
+from raftkv.consensus.types import Index, MembershipChangeStatus, NodeId, RemoveMember
 from tests.support.server.rig import Rig, append
 from tests.support.virtual_time import advance, after, settle, stand_still
 
@@ -97,7 +97,7 @@ async def test_what_is_due_at_once_stops_no_timer() -> None:
     await advance(1)
     (asked,) = rig.sent(ChangeMembers)
     assert isinstance(asked, ChangeMembers)
-    await rig.hear("n2", ChangeMembersReply(asked.context, ChangeStatus.ACCEPTED, Index(1), ""))
+    await rig.hear("n2", ChangeMembersReply(asked.context, MembershipChangeStatus.ACCEPTED, Index(1), ""))
     await advance(1)
     assert len(rig.sent(ChangeMembers)) == 2
     await advance(TEN_S)

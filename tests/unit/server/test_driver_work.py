@@ -88,11 +88,11 @@ async def test_a_write_is_appended_when_the_disk_of_the_leader_makes_room() -> N
 
 async def test_a_write_is_sent_when_a_pause_ends() -> None:
     rig = await following()
-    rig.driver.pause_replication(True)
+    rig.driver.set_replication_paused(True)
     rig.put()
     await settle()
     assert rig.sent(Propose) == []
-    rig.driver.pause_replication(False)
+    rig.driver.set_replication_paused(False)
     await settle()
     assert len(rig.sent(Propose)) == 1
 
@@ -147,13 +147,13 @@ async def test_a_message_joins_the_turn_that_requests_have_scheduled() -> None:
 async def test_a_turn_visits_only_the_parts_that_have_requests() -> None:
     rig = await following()
     read = rig.driver.read_barrier(after(5000))
-    with mock.patch.object(PendingWrites, "end_turn") as writes_visited:
+    with mock.patch.object(PendingWrites, "before_ready") as writes_visited:
         await settle()
         (asked,) = rig.sent(ReadIndex)
         assert isinstance(asked, ReadIndex)
         await rig.hear("n2", ReadIndexReply(asked.context, Index(1)))
         assert read.done()
-        with mock.patch.object(PendingReads, "end_turn") as reads_visited:
+        with mock.patch.object(PendingReads, "before_ready") as reads_visited:
             await rig.hear("n2", Heartbeat(Index(1), Index(1), 1))
     writes_visited.assert_not_called()
     reads_visited.assert_not_called()

@@ -65,7 +65,7 @@ async def test_a_restored_history_is_dated_before_the_first_write(monkeypatch: p
     running = asyncio.create_task(housekeeping(table).run(TaskIntervals().housekeeping_s))
     await advance(TaskIntervals().housekeeping_s * 1000 + 1)
     running.cancel()
-    assert (table.machine.timeline.start_ms, housekeeping(table)._next_command()) == (1_000_000, None)
+    assert (table.machine.timeline.start_history_ms, housekeeping(table)._next_command()) == (1_000_000, None)
 
 
 async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
@@ -137,16 +137,16 @@ async def test_old_revisions_go_where_disks_are_full_but_not_for_a_restart(
     table = Table()
     table.apply(encode_put(b"key", b"value"))
     looks = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
-    looks.on_disk_space_measured(is_low=True)
+    looks.on_disk_space_measured(is_cluster_low=True)
     if forgotten_after_ms:
         assert looks._next_command() is None
         await advance(forgotten_after_ms - 1)
-        looks.on_disk_space_measured(is_low=True)
+        looks.on_disk_space_measured(is_cluster_low=True)
         assert looks._next_command() is None
         await advance(1)
-        looks.on_disk_space_measured(is_low=True)
+        looks.on_disk_space_measured(is_cluster_low=True)
     assert looks._next_command() == Trim(1)
-    looks.on_disk_space_measured(is_low=False)
+    looks.on_disk_space_measured(is_cluster_low=False)
     assert looks._next_command() is None
-    looks.on_disk_space_measured(is_low=True)
+    looks.on_disk_space_measured(is_cluster_low=True)
     assert (looks._next_command() is None) == bool(forgotten_after_ms)

@@ -89,7 +89,7 @@ async def test_no_node_is_ready_while_the_log_is_stuck(
         nodes = [await stack.enter_async_context(Node(config, Words())) for config in members]
         session = await stack.enter_async_context(aiohttp.ClientSession())
         await nodes[0].propose(b"one")
-        services = [node._started_runtime.database.service for node in nodes]
+        services = [node._started_runtime.database.node_interface for node in nodes]
         lost.append(AppendEntries)
         writing = asyncio.create_task(nodes[0].propose(b"two", timeout=600))
         await until(lambda: all(service.is_log_stuck for service in services))

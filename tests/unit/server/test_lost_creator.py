@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.bootstrap.rules import build_new_cluster, describe_local_member, encode_bootstrap_message
+from raftkv.server.bootstrap.rules import build_local_description, build_new_cluster, encode_bootstrap_message
 from tests.support.server.bootstrap import machines
 from tests.support.virtual_time import advance
 
@@ -20,7 +20,7 @@ async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more()
         assert n2.bootstrap is not None
         answers.append(
             n2.bootstrap.handle_bootstrap_request(
-                encode_bootstrap_message(describe_local_member(n1.config, n1.identity))
+                encode_bootstrap_message(build_local_description(n1.config, n1.identity))
             )
         )
 
@@ -35,12 +35,12 @@ async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late(
 ) -> None:
     n1, n2, n3 = machines()
     n2.start()
-    initial_members = [describe_local_member(each.config, each.identity) for each in (n1, n2, n3)]
+    initial_members = [build_local_description(each.config, each.identity) for each in (n1, n2, n3)]
     late = encode_bootstrap_message(build_new_cluster(initial_members, "1" * 16, ()))
     n1.lose_disk()
     assert n2.bootstrap is not None
     n2.bootstrap.handle_bootstrap_request(
-        encode_bootstrap_message(describe_local_member(n1.config, n1.identity))
+        encode_bootstrap_message(build_local_description(n1.config, n1.identity))
     )
     n2.bootstrap.handle_bootstrap_request(late)
     monkeypatch.setattr(n1, "answer", lambda question: late)

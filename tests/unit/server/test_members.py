@@ -30,7 +30,7 @@ from raftkv.consensus.types import (
 from raftkv.errors import ChangeRefused
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.members import MemberTracker
-from raftkv.server.monitors.rejection import build_members_report
+from raftkv.server.monitors.rejection import build_membership_report
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
 from tests.support.logs import capture_logs
@@ -166,7 +166,7 @@ def test_learners_are_not_reported_as_replaced() -> None:
     runs = ((N1, RUN), (N2, Incarnation("disk2", 4, START)))
     membership = Membership((N1,), learners=(Learner(N2, True),), incarnations=runs)
     node: Any = SimpleNamespace(committed_membership=(Index(7), membership))
-    assert build_members_report(node)["directories"] == {N1: DISK}
+    assert build_membership_report(node)["directories"] == {N1: DISK}
 
 
 async def test_one_that_joins_looks_where_it_was_told() -> None:
@@ -265,8 +265,8 @@ async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> N
 async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
     process = Process(THREE)
     process.node.role = Leader.__new__(Leader)
-    process.node.role.progress = {node: Progress(Index(10), last_contact_ms=0.0) for node in (N2, N3)}
-    view = process.members.describe_members(
+    process.node.role.progress = {node: Progress(Index(10), last_contact_at_ms=0.0) for node in (N2, N3)}
+    view = process.members.build_member_list(
         {"last_index": 9}, [PeerView(N2, "b:2", False, None, {"last_index": 8}, 9e3)]
     )
     assert [each["match_index"] for each in view["members"]] == [9, 8, None]
@@ -281,7 +281,7 @@ async def test_what_there_is_to_tell() -> None:
         PeerView(N3, "c:3", True, None, {"last_index": "many"}, 3000.0),
         PeerView(NodeId("n4"), "d:4", False, None, None, None),
     ]
-    view = process.members.describe_members({"last_index": 9}, peers)
+    view = process.members.build_member_list({"last_index": 9}, peers)
     rows = [
         (each["id"], each["address"], each["role"], each["match_index"], each["lag"], each["healthy"])
         for each in view["members"]

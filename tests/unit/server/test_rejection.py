@@ -119,7 +119,7 @@ async def test_a_removal_is_noticed_whatever_the_log_ends_with(
     ]
     state = HardState(Term(1), None)
     node = ConsensusNode(
-        N1, WITHOUT, uniform=min, now_ms=0, hard_state=state, log=Log(entries), directory="own"
+        N1, WITHOUT, uniform=min, now_ms=0, hard_state=state, log=Log(entries), directory_id="own"
     )
     process = Process("n1", node=node)
     process.statuses[N2] = {"members_index": 2, "members": ["n2", "n3"]}
@@ -129,7 +129,10 @@ async def test_a_removal_is_noticed_whatever_the_log_ends_with(
 
 async def test_what_followers_acknowledged_is_remembered_by_their_directories() -> None:
     process = Process("n1", "n2", "n3")
-    progress = {N2: Progress(Index(1), last_contact_ms=0.0), N3: Progress(Index(1), last_contact_ms=0.0)}
+    progress = {
+        N2: Progress(Index(1), last_contact_at_ms=0.0),
+        N3: Progress(Index(1), last_contact_at_ms=0.0),
+    }
     progress[N2].match_index, progress[N3].match_index = Index(30), Index(10)
     process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))
     process.node.commit_index = Index(20)

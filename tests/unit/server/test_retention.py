@@ -24,9 +24,9 @@ def behind(node: Lone, **members: int) -> None:
         NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
         for name, index in members.items()
     }
-    role, needed_after = leader(**progress), node.snapshots.retention.retention_indexes
+    role, needed_after = leader(**progress), node.snapshots.retention.refresh_retention_indexes
     pytest.MonkeyPatch().setattr(
-        node.snapshots.retention, "retention_indexes", lambda _, begin: needed_after(role, begin)
+        node.snapshots.retention, "refresh_retention_indexes", lambda _, begin: needed_after(role, begin)
     )
 
 
@@ -89,12 +89,12 @@ def test_only_members_that_make_progress_count() -> None:
     retention = LogRetention(lambda: now_s)
     moves, stands = (Progress(Index(6), 0.0, has_responded=True, match_index=Index(5)) for _ in range(2))
     role = leader(n2=moves, n3=stands, n4=Progress(Index(6), 0.0, match_index=Index(5)))
-    assert retention.retention_indexes(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
+    assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
     now_s = STALL_TIMEOUT_S
     moves.record_ack(Index(7))
-    assert retention.retention_indexes(role, Index(0)) == {N2: 7}
-    assert retention.retention_indexes(role, Index(8)) == {}, "only a snapshot can help"
-    assert retention.retention_indexes(Follower(None, 0.0), Index(0)) == {}
+    assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 7}
+    assert retention.refresh_retention_indexes(role, Index(8)) == {}, "only a snapshot can help"
+    assert retention.refresh_retention_indexes(Follower(None, 0.0), Index(0)) == {}
 
 
 def test_a_snapshot_that_arrived_counts_until_it_must_be_installed() -> None:
@@ -103,13 +103,15 @@ def test_a_snapshot_that_arrived_counts_until_it_must_be_installed() -> None:
     role = leader()
     with retention.retain_while_sending(N2, Index(9)):
         now_s = 10 * STALL_TIMEOUT_S
-        assert retention.retention_indexes(role, Index(0)) == {N2: 9}
+        assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 9}
     now_s += STALL_TIMEOUT_S / 2
-    assert retention.retention_indexes(role, Index(0)) == {N2: 9}
+    assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 9}
     installed = Progress(Index(10), 0.0, match_index=Index(9))
-    assert retention.retention_indexes(leader(n2=installed), Index(0)) == {}, "n2 is disconnected since"
+    assert retention.refresh_retention_indexes(leader(n2=installed), Index(0)) == {}, (
+        "n2 is disconnected since"
+    )
     now_s += STALL_TIMEOUT_S
-    assert retention.retention_indexes(role, Index(0)) == {}
+    assert retention.refresh_retention_indexes(role, Index(0)) == {}
     with pytest.raises(ConnectionError), retention.retain_while_sending(N2, Index(9)):
         raise ConnectionError
-    assert retention.retention_indexes(role, Index(0)) == {}
+    assert retention.refresh_retention_indexes(role, Index(0)) == {}

@@ -28,5 +28,5 @@ def test_it_remembers_its_own_starts(tmp_path: Path) -> None:
         begin = startup.load_startup_state(config, files, identity)
         begin.wal.close()
         identity = begin.identity
-        numbers.append(begin.incarnation)
+        numbers.append(begin.incarnation_number)
         assert list(identity.runs) == numbers

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Index, NodeId, Term, WriteMark
+from raftkv.consensus.types import Index, NodeId, StorageWriteId, Term
 from raftkv.server.snapshots.sending import SnapshotSender
 from raftkv.transport.snapshot_transfer import SnapshotTransferError
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
@@ -27,7 +27,7 @@ ENOUGH = 1 << 30
 
 def asks(*peers: NodeId) -> Ready:
     """The core asks a snapshot for them."""
-    return Ready((), None, (), WriteMark(Term(1), Index(0), 0), (), (), None, peers)
+    return Ready((), None, (), StorageWriteId(Term(1), Index(0), 0), (), (), None, peers)
 
 
 class Wire:
@@ -101,7 +101,7 @@ async def test_a_file_that_is_opened_too_late_is_closed(
         return SimpleNamespace(close=lambda: steps.append("close"))
 
     async with leader(tmp_path) as (node, sender, _, _):
-        monkeypatch.setattr(node.snapshots.files, "open", open_file)
+        monkeypatch.setattr(node.snapshots.snapshot_store, "open", open_file)
         reader = cast(MemoryWorker, sender._io_thread)
         reader.pause()
         sender.after_turn(asks(N2))

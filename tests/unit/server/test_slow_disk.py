@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import Node
-from raftkv.storage.disk import DiskStatistics
+from raftkv.storage.disk import WalWriterStatistics
 from tests.support.server.embedded import configs
 from tests.support.server.in_memory import MemoryDisk
 
@@ -15,15 +15,18 @@ from tests.support.server.in_memory import MemoryDisk
 @pytest.mark.parametrize(
     ("disk", "warns"),
     [
-        (DiskStatistics(last_fsync_s=0.2, consecutive_slow_fsyncs=1), False),
-        (DiskStatistics(last_fsync_s=0.2, consecutive_slow_fsyncs=3), True),
-        (DiskStatistics(last_fsync_s=0.2, consecutive_slow_fsyncs=3, since_fsync_s=61), False),
-        (DiskStatistics(running_fsync_s=0.2), False),
-        (DiskStatistics(running_fsync_s=2, since_fsync_s=61), True),
+        (WalWriterStatistics(last_fsync_duration_s=0.2, consecutive_slow_fsyncs=1), False),
+        (WalWriterStatistics(last_fsync_duration_s=0.2, consecutive_slow_fsyncs=3), True),
+        (
+            WalWriterStatistics(last_fsync_duration_s=0.2, consecutive_slow_fsyncs=3, time_since_fsync_s=61),
+            False,
+        ),
+        (WalWriterStatistics(current_fsync_elapsed_s=0.2), False),
+        (WalWriterStatistics(current_fsync_elapsed_s=2, time_since_fsync_s=61), True),
     ],
 )
 async def test_only_lasting_slowness_is_a_warning(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disk: DiskStatistics, warns: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disk: WalWriterStatistics, warns: bool
 ) -> None:
     [config] = configs(tmp_path, 1)
     async with Node(config) as node:

@@ -120,22 +120,20 @@ def joint_views(**states: str) -> list[PeerView]:
 def test_a_joint_membership_needs_space_in_each_half(first: str, second: str) -> None:
     me, own = NodeId("n1"), LocalDiskSpace(100)
     both = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "waits"}))
-    assert (both.free_bytes, both.shortage_message) == (0, "")
-    assert f"full disk of {first} and {second}" in both.disk_full_message
+    assert (both.free_bytes, both.shortage_reason) == (0, "")
+    assert f"full disk of {first} and {second}" in both.disk_full_reason
 
     one = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "away"}))
     assert one.free_bytes == 0
-    assert (
-        f"on {first}, which the majority needs while this node can't reach {second}" in one.shortage_message
-    )
-    assert f"full disk of {first}:" in one.disk_full_message
+    assert f"on {first}, which the majority needs while this node can't reach {second}" in one.shortage_reason
+    assert f"full disk of {first}:" in one.disk_full_reason
 
 
 def test_a_joint_membership_tolerates_one_full_disk_in_each_half() -> None:
     space = assess_cluster_space(
         JOINT, NodeId("n1"), LocalDiskSpace(100), joint_views(n2="waits", n4="waits")
     )
-    assert (space.free_bytes, space.shortage_message, space.disk_full_message) == (100, "", "")
+    assert (space.free_bytes, space.shortage_reason, space.disk_full_reason) == (100, "", "")
 
 
 class Volume(Reluctant):
@@ -170,7 +168,7 @@ async def test_the_log_takes_the_room_of_a_snapshot_while_the_membership_is_join
         )
         replica: Any = SimpleNamespace(node=follower, last_applied=node.replica.last_applied)
         monkeypatch.setattr(node, "get_peer_views", joint_views)
-        monkeypatch.setattr(node.disk, "limit_size", limits.append)
+        monkeypatch.setattr(node.disk, "limit_appended_bytes", limits.append)
         files.free_bytes = 100_000
         await DiskSpaceMonitor(
             replace(node.core, replica=replica), node.snapshots, node.worker, lambda _: None

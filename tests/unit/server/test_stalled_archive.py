@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import Node
 from raftkv.archive.archive import Archive
-from raftkv.storage.disk import DiskStatistics
+from raftkv.storage.disk import WalWriterStatistics
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs, running
 from tests.support.server.in_memory import MemoryDisk, MemoryWorker
@@ -72,7 +72,9 @@ async def test_a_long_write_is_waited_for_up_to_a_limit(
     async with running(configs(tmp_path, 1)[0]) as node:
         archive, thread = archive_of(node), thread_of(node)
         if is_disk_slow:
-            monkeypatch.setattr(MemoryDisk, "statistics", lambda _: DiskStatistics(last_fsync_s=2.0))
+            monkeypatch.setattr(
+                MemoryDisk, "statistics", lambda _: WalWriterStatistics(last_fsync_duration_s=2.0)
+            )
 
         async def write() -> None:
             for _ in range(write_s):

@@ -50,7 +50,7 @@ class Compared:
                 for node, status in said.items()
             ]
         )
-        return self.comparing.alarm
+        return self.comparing.alarm_message
 
 
 def other(point: dict[str, Any]) -> dict[str, Any]:
@@ -88,7 +88,7 @@ def test_those_against_a_node_must_agree() -> None:
     compared.put(b"v")
     point = compared.point
     compared.look(n2=other(point), n3={**point, "checksum": point["checksum"] ^ 2})
-    assert compared.comparing.alarm is not None
+    assert compared.comparing.alarm_message is not None
     assert not compared.stops
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from raftkv import Node
 from raftkv.api.admin.cluster import StatusResponse
-from raftkv.database.status import NodeStatus, StatusSummary
+from raftkv.database.status import NodeStatus, StatusReportForPeers
 from tests.support.server.embedded import configs
 
 # The fields of release 0.1.0. New ones may be added, but none of these may be renamed or removed.
@@ -26,7 +26,7 @@ ONLY_FOR_CLIENTS = """
 
 
 def test_the_released_fields_remain() -> None:
-    assert set(SENT_TO_PEERS.split()) <= set(StatusSummary.__annotations__)
+    assert set(SENT_TO_PEERS.split()) <= set(StatusReportForPeers.__annotations__)
     assert set(ONLY_FOR_CLIENTS.split()) <= set(NodeStatus.__annotations__)
 
 

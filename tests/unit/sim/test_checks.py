@@ -17,19 +17,19 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.sim.checks.safety_checks import check_transfer_target
-from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.durable import ExpectedDiskState
 
 TOLD = Envelope(NodeId("n1"), NodeId("n2"), Term(1), TimeoutNow())
 LAST = SnapshotMeta(Index(2), Term(1), 0)
 
 
-def disk(term: int, *entry_terms: int) -> DurableState:
+def disk(term: int, *entry_terms: int) -> ExpectedDiskState:
     """Of the receiver: its current term, and the terms of its entries from index 1."""
     entries = [
         Entry(Index(index), Term(entry_term), EntryKind.NOOP, 0, b"")
         for index, entry_term in enumerate(entry_terms, start=1)
     ]
-    return DurableState([], HardState(Term(term), None), entries)
+    return ExpectedDiskState([], HardState(Term(term), None), entries)
 
 
 def test_a_transfer_target_must_have_the_whole_log() -> None:
@@ -46,12 +46,12 @@ def test_a_deposed_leader_may_not_know_that_its_target_was_truncated() -> None:
 def test_room_may_be_made_before_an_installed_snapshot_is_in_the_log() -> None:
     """Seed 200443: the disk was full when the log was to begin after a snapshot just received."""
     node = disk(1, *[1] * 40)
-    node.add_snapshot(SnapshotMeta(Index(24), Term(1), 0))
+    node.record_snapshot(SnapshotMeta(Index(24), Term(1), 0))
     installed = SnapshotMeta(Index(40), Term(1), 0)
     begins_after = [StorageWrite(None, (), installed)]
     with pytest.raises(InvariantViolation, match="but needed from 24"):  # it isn't durable
         node.record_log_compaction(installed.index, queued_writes=begins_after)
-    node.add_snapshot(installed)
+    node.record_snapshot(installed)
     with pytest.raises(InvariantViolation, match="but needed from 24"):  # it wasn't installed
         node.record_log_compaction(installed.index)
     node.record_log_compaction(installed.index, queued_writes=begins_after)

@@ -11,13 +11,13 @@ from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.sim import play
 from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
-    DISK_REPLACEMENTS,
+    DISK_REPLACEMENT_FAULTS,
     draw_base_plan,
     maybe_add_bootstrap_faults,
     maybe_add_disk_replacements,
 )
 from raftkv.sim.run import Simulation
-from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem, TornWriteMode
 
 NAME = Path("/data/wal-1.log")
@@ -25,7 +25,9 @@ NAME = Path("/data/wal-1.log")
 
 def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
     plans = [maybe_add_disk_replacements(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
-    swapping = [plan for plan in plans if {kind for kind, _ in plan.fault_rates} & set(DISK_REPLACEMENTS)]
+    swapping = [
+        plan for plan in plans if {kind for kind, _ in plan.fault_rates} & set(DISK_REPLACEMENT_FAULTS)
+    ]
     assert 30 < len(swapping) < 100
     assert min(plan.size for plan in swapping) == 3
 
@@ -67,8 +69,8 @@ def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
 
 def test_what_was_lost_counts_only_while_its_node_must_not_act() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.NOOP, 0, b"")
-    disk = DurableState([], entries=[entry])
-    disk.record_disk_replacement(DurableState([]), lost=disk.entries)
+    disk = ExpectedDiskState([], entries=[entry])
+    disk.record_disk_replacement(ExpectedDiskState([]), lost_entries=disk.entries)
     assert disk.get_log_for_majority_check(entry) == [entry]
-    disk.record_disk_replacement(DurableState([]))
+    disk.record_disk_replacement(ExpectedDiskState([]))
     assert disk.get_log_for_majority_check(entry) == []

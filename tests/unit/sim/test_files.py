@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftkv.sim.world.files import PowerCut, SimFile, SimFileSystem, TornWriteMode
+from raftkv.sim.world.files import PowerCut, SimAppendFile, SimFileSystem, TornWriteMode
 from raftkv.storage.files import LockHeldError
 from tests.support.scale import scaled
 
@@ -15,7 +15,7 @@ DIRECTORY = Path("/data")
 NAME = DIRECTORY / "wal-1.log"
 
 
-def written(files: SimFileSystem, data: bytes = b"durable") -> SimFile:
+def written(files: SimFileSystem, data: bytes = b"durable") -> SimAppendFile:
     file = files.create(NAME)
     file.append(data)
     file.sync()

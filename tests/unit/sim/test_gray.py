@@ -11,7 +11,7 @@ import pytest
 from raftkv.consensus.messages import AppendEntries, Envelope, Heartbeat
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.sim import play
-from raftkv.sim.faults.swarm import GRAY_FAULTS, TRIALS, draw_base_plan, maybe_add_gray_failures
+from raftkv.sim.faults.swarm import GRAY_FAILURE_TRIALS, GRAY_FAULTS, draw_base_plan, maybe_add_gray_failures
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.network import SimNetwork
@@ -27,12 +27,12 @@ def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
     gray = [maybe_add_gray_failures(plan, Random(seed)) for seed, plan in enumerate(plans)]
     changed = [one for one, plan in zip(gray, plans, strict=True) if one is not plan]
     assert 30 < len(changed) < 90
-    assert {plan.gray_failure for plan in changed} == set(TRIALS)
+    assert {plan.gray_failure for plan in changed} == set(GRAY_FAILURE_TRIALS)
     assert {kind for plan in changed for kind, _ in plan.fault_rates} >= set(GRAY_FAULTS)
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("trial", TRIALS)
+@pytest.mark.parametrize("trial", GRAY_FAILURE_TRIALS)
 def test_a_cluster_with_one_gray_failure_serves(trial: str) -> None:
     """Further seeds are tried by ``raftkv simulate``."""
     report = play(next(seed for seed in range(60) if Simulation(seed).plan.gray_failure == trial))

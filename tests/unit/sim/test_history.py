@@ -41,7 +41,9 @@ def model() -> HistoryModel:
     model = HistoryModel(world)
     for revision, value in (RED, BLUE):
         world.run(10.0 * revision)
-        model.record_version(KEY, "cluster", ModelVersion(revision, value, "ada", proposed_ms=world.now_ms))
+        model.record_version(
+            KEY, "cluster", ModelVersion(revision, value, "ada", proposed_at_ms=world.now_ms)
+        )
     world.run(30.0)
     return model
 
@@ -78,13 +80,13 @@ def test_the_command_gives_archives_to_every_eighth_seed() -> None:
 
 @pytest.mark.parametrize("shown", [None, BLUE, ObservedVersion(1, b"rod")])
 def test_a_wrong_version_is_noticed(model: HistoryModel, shown: ObservedVersion | None) -> None:
-    model.check_observed_version("n1", model.point_in_time_range("then", 15, 15), KEY, RED, 30)
+    model.check_observed_version("n1", model.make_point_between("then", 15, 15), KEY, RED, 30)
     with pytest.raises(InvariantViolation, match="at then, not"):
-        model.check_observed_version("n1", model.point_in_time_range("then", 15, 15), KEY, shown, 30)
+        model.check_observed_version("n1", model.make_point_between("then", 15, 15), KEY, shown, 30)
 
 
 def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) -> None:
-    moment = model.point_in_time_range("then", 15, 25)
+    moment = model.make_point_between("then", 15, 25)
     model.check_observed_version("n1", moment, KEY, BLUE, 30)
     with pytest.raises(InvariantViolation, match="others"):
         model.check_observed_version("n2", moment, KEY, RED, 30)
@@ -93,11 +95,11 @@ def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) 
 def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -> None:
     model.record_purge(KEY, 25)
     model.check_observed_version(
-        "n1", model.point_in_time_range("then", 15, 15), KEY, RED, 29
+        "n1", model.make_point_between("then", 15, 15), KEY, RED, 29
     )  # asked before the purge had ended
     model.check_purged_values_erased("n1", b"..blue..")
     with pytest.raises(InvariantViolation, match="purged"):
-        model.check_observed_version("n1", model.point_in_time_range("then", 15, 15), KEY, RED, 31)
+        model.check_observed_version("n1", model.make_point_between("then", 15, 15), KEY, RED, 31)
     with pytest.raises(InvariantViolation, match="purged"):
         model.check_purged_values_erased("n1", b"..red..")
 
@@ -108,7 +110,7 @@ def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
         model.check_listed_versions("n1", KEY, [ModelVersion(*BLUE)], 30, complete_after_ms=5)
     with pytest.raises(InvariantViolation, match="no change"):
         model.check_unchanged(
-            "n1", (model.point_in_time_range("then", 15, 15), model.point_during_request("now", 30)), KEY
+            "n1", (model.make_point_between("then", 15, 15), model.make_point_during_request("now", 30)), KEY
         )
     with pytest.raises(InvariantViolation, match="a watch"):
         model.check_watch_events(
@@ -120,7 +122,7 @@ def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
 
 def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryModel) -> None:
     rollback = PendingRollback(
-        KEY.__eq__, model.point_in_time_range("then", 15, 15), model.point_during_request("now", 30), 30
+        KEY.__eq__, model.make_point_between("then", 15, 15), model.make_point_during_request("now", 30), 30
     )
     model.pending_rollbacks += [rollback] * 3
     model.finish_and_check_rollback("n1", rollback, skipped=[KEY])
@@ -128,7 +130,7 @@ def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryMode
         model.finish_and_check_rollback("n1", rollback, skipped=[])
     with pytest.raises(InvariantViolation, match="wrongly changes"):
         model.record_version(KEY, "cluster", ModelVersion(3, None))
-    model.record_version(KEY, "cluster", ModelVersion(3, b"red", proposed_ms=30))
+    model.record_version(KEY, "cluster", ModelVersion(3, b"red", proposed_at_ms=30))
     model.finish_and_check_rollback("n1", rollback, skipped=[])
 
 
@@ -143,9 +145,9 @@ class GroupRemoved(HistorySimulation):
         home, operators, server = self.groups[0], self.operators, self.clusters.member_servers()[0]
         set_back = partial(home.faults.history.set_clock_skew, [server], -3_600_000.0)
         await asyncio.sleep(0.5)
-        before = (await self.clients.preview_diff(server, SETTINGS, RelativeTime(1))).until
+        before = (await self.clients.fetch_and_check_diff(server, SETTINGS, RelativeTime(1))).until
         await operators.add_second_group()
-        await operators.move_setting_shards()
+        await operators.move_some_shards_to_second_group()
         if self._is_set_back_first:
             set_back()
         for key in SETTING_KEYS:
@@ -156,7 +158,7 @@ class GroupRemoved(HistorySimulation):
             set_back()
         await asyncio.sleep(1.0)
         with pytest.raises(RevisionCompacted, match="a group was removed"):
-            await self.clients.preview_diff(server, SETTINGS, before)
+            await self.clients.fetch_and_check_diff(server, SETTINGS, before)
         await self.run_final_checks()
 
 

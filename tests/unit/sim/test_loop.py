@@ -18,8 +18,8 @@ async def virtually(seconds: float) -> None:
 
 def start(program: Coroutine[Any, Any, Any], rate: float = 1.0) -> tuple[SimWorld, VirtualLoop]:
     world = SimWorld(0)
-    loop = VirtualLoop(world, rate=rate)
-    loop.post_callback(loop.create_task, program)
+    loop = VirtualLoop(world, clock_rate=rate)
+    loop.post_external_callback(loop.create_task, program)
     return world, loop
 
 

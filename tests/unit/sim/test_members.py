@@ -11,7 +11,7 @@ from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, 
 from raftkv.sim import play
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.faults.operators import draw_membership_change
-from raftkv.sim.faults.swarm import MEMBER_CHANGE, draw_base_plan, maybe_add_spare_servers
+from raftkv.sim.faults.swarm import MEMBER_CHANGE_FAULT, draw_base_plan, maybe_add_spare_servers
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.world import SimWorld
 
@@ -22,7 +22,7 @@ def test_some_seeds_have_spares_and_damage_nothing() -> None:
     assert 30 < len(changing) < 90
     for plan in plans:
         kinds = {kind for kind, _ in plan.fault_rates}
-        assert (MEMBER_CHANGE in kinds) == bool(plan.spare_count)
+        assert (MEMBER_CHANGE_FAULT in kinds) == bool(plan.spare_count)
         assert not (plan.spare_count and "flipped_bit" in kinds)
         assert len(plan.server_names) == plan.size + plan.spare_count
         assert plan.server_names[: plan.size] == plan.membership.voters

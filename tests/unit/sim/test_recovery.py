@@ -50,6 +50,6 @@ def test_an_ailment_in_a_sharded_store_is_noticed(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.deep
 def test_a_small_archive_may_not_warn_without_a_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Archive, "_evicted_change_age_ms", 1_000)
+    monkeypatch.setattr(Archive, "_newest_evicted_change_age_ms", 1_000)
     plan = HistoryPlan(duration_ms=2_000.0, node_count=1, archive_limits_bytes=(SETTINGS_ARCHIVE_BYTES,))
     assert "lacks space for its history" in str(play_and_report(HistorySimulation(0, plan=plan)).failure)

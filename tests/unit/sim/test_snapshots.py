@@ -19,7 +19,7 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.sim.checks.reference import ReferenceChecker
-from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem, TornWriteMode
 from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import NetworkPlan
@@ -102,25 +102,25 @@ def test_a_value_that_differs_is_seen(value: bytes) -> None:
 
 
 def test_an_installed_snapshot_replaces_a_log_that_does_not_hold_its_end() -> None:
-    durable = DurableState(entries(1, 1, 2, 2, 2), entries=entries(1, 1, 1))
-    durable.confirm_writes([StorageWrite(None, (), meta(4, 2))])
+    durable = ExpectedDiskState(entries(1, 1, 2, 2, 2), entries=entries(1, 1, 1))
+    durable.record_durable_writes([StorageWrite(None, (), meta(4, 2))])
     assert durable.entries == entries(1, 1, 2, 2)
-    durable.confirm_writes([StorageWrite(None, (), meta(3, 2))])
+    durable.record_durable_writes([StorageWrite(None, (), meta(3, 2))])
     assert durable.entries == entries(1, 1, 2, 2), "what follows that entry stays"
 
 
 def test_a_log_must_not_rest_on_a_snapshot_that_is_not_durable() -> None:
-    durable = DurableState(entries(1, 1, 1))
+    durable = ExpectedDiskState(entries(1, 1, 1))
     write = StorageWrite(None, (), meta(2))
     assert not durable.is_backed_by_snapshot(write)
-    durable.add_snapshot(meta(2))
+    durable.record_snapshot(meta(2))
     assert durable.is_backed_by_snapshot(write)
 
 
 def test_of_the_newest_two_snapshots_none_may_go() -> None:
-    durable = DurableState(entries(*[1] * 9))
+    durable = ExpectedDiskState(entries(*[1] * 9))
     for index in (4, 8, 6):
-        durable.add_snapshot(meta(index))
+        durable.record_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 6, 8)]
     durable.record_remaining_snapshots(set(names[1:]))
     with pytest.raises(InvariantViolation, match="of the newest 2"):
@@ -128,16 +128,16 @@ def test_of_the_newest_two_snapshots_none_may_go() -> None:
 
 
 def test_a_start_from_a_snapshot_that_the_log_does_not_reach() -> None:
-    durable = DurableState(entries(1, 2, 2), HardState(Term(1), N1), entries(1))
+    durable = ExpectedDiskState(entries(1, 2, 2), HardState(Term(1), N1), entries(1))
     assert durable.predict_recovery(None) == (HardState(Term(1), N1), entries(1))
     assert durable.predict_recovery(meta(1)) == (HardState(Term(1), N1), entries(1))
     assert durable.predict_recovery(meta(3, 2)) == (HardState(Term(2), None), entries(1, 2, 2))
 
 
 def test_a_start_uses_the_newest_sound_snapshot() -> None:
-    durable = DurableState(entries(*[1] * 9))
+    durable = ExpectedDiskState(entries(*[1] * 9))
     for index in (4, 8):
-        durable.add_snapshot(meta(index))
+        durable.record_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
     with pytest.raises(InvariantViolation, match="at 8 was durable"):
         durable.record_successful_startup(names, [], meta(4))
@@ -159,19 +159,21 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
 def test_when_a_start_must_succeed(
     floor: int, dropped: int, sound: list[int], damaged: list[int], must: bool
 ) -> None:
-    durable = DurableState(entries(*[1] * 9), log_restart_index=Index(floor), removed_index=Index(dropped))
+    durable = ExpectedDiskState(
+        entries(*[1] * 9), log_restart_index=Index(floor), removed_through_index=Index(dropped)
+    )
     names = [snapshot_name(meta(index)) for index in sorted(sound + damaged)]
     bad = [snapshot_name(meta(index)) for index in damaged]
-    assert durable.must_startup_succeed(names, bad) is must
-    assert not durable.must_startup_succeed(names, [*bad, "wal-1.log"])
+    assert durable.is_recoverable(names, bad) is must
+    assert not durable.is_recoverable(names, [*bad, "wal-1.log"])
 
 
 def test_a_start_that_was_interrupted_may_have_given_up_the_older_one() -> None:
-    durable = DurableState(entries(*[1] * 9), removed_index=Index(4))
+    durable = ExpectedDiskState(entries(*[1] * 9), removed_through_index=Index(4))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
-    assert durable.must_startup_succeed(names, names[1:])
+    assert durable.is_recoverable(names, names[1:])
     durable.record_interrupted_startup(names, [])
-    assert not durable.must_startup_succeed(names, names[1:])
+    assert not durable.is_recoverable(names, names[1:])
 
 
 # -- its files ---------------------------------------------------------------------------------------------

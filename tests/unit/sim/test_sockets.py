@@ -6,7 +6,7 @@ import asyncio
 from math import inf
 
 from raftkv.sim.world.network_loop import NetworkLoop
-from raftkv.sim.world.sockets import MAX_LATE_DELIVERY_MS, SocketFaults, SocketNetwork
+from raftkv.sim.world.sockets import MAX_LATE_DELIVERY_MS, SocketFaultRates, SocketNetwork
 from raftkv.sim.world.world import SimWorld
 
 
@@ -33,7 +33,7 @@ class End(asyncio.Protocol):
         self.ended_ms = self.world.now_ms
 
 
-def connected(faults: SocketFaults | None) -> tuple[SimWorld, End, End]:
+def connected(faults: SocketFaultRates | None) -> tuple[SimWorld, End, End]:
     world = SimWorld(0)
     sockets = SocketNetwork(world)
     sockets.faults = faults
@@ -45,7 +45,7 @@ def connected(faults: SocketFaults | None) -> tuple[SimWorld, End, End]:
 
 
 def test_lost_data_ends_the_connection_at_both_ends() -> None:
-    world, client, server = connected(SocketFaults(lost=1.0))
+    world, client, server = connected(SocketFaultRates(lost=1.0))
     client.transport.write(b"request")
     world.run(200.0)
     assert server.data == b""
@@ -53,7 +53,7 @@ def test_lost_data_ends_the_connection_at_both_ends() -> None:
 
 
 def test_late_data_arrives_after_its_sender_has_seen_the_end() -> None:
-    world, client, server = connected(SocketFaults(late=1.0))
+    world, client, server = connected(SocketFaultRates(late=1.0))
     client.transport.write(b"request")
     world.run(3 * MAX_LATE_DELIVERY_MS)
     assert server.data == b"request"
@@ -61,7 +61,7 @@ def test_late_data_arrives_after_its_sender_has_seen_the_end() -> None:
 
 
 def test_delayed_data_keeps_its_order() -> None:
-    world, client, server = connected(SocketFaults(delayed=0.5, mean_delay_ms=1_000.0))
+    world, client, server = connected(SocketFaultRates(delayed=0.5, mean_delay_ms=1_000.0))
     for number in range(20):
         client.transport.write(bytes([number]))
     world.run(60_000.0)

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.state_machine.commands.commands import BatchId, Etcd, encode
 from raftkv.state_machine.commands.etcd import (
-    ANY_IMPORT,
+    WILDCARD_IMPORT_ID,
     BeginImport,
     CompactImport,
     EtcdAlarm,
@@ -114,7 +114,7 @@ def test_an_import_excludes_writes_of_the_same_batch() -> None:
     applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
     assert applied.results[1].reason == RejectionCode.IMPORTING
     assert isinstance(
-        driven.do(encoded(EtcdImport(ANY_IMPORT, 1, FinishImport()))), RejectedResult
+        driven.do(encoded(EtcdImport(WILDCARD_IMPORT_ID, 1, FinishImport()))), RejectedResult
     )  # it is incomplete
 
 
@@ -144,7 +144,7 @@ def test_the_history_begins_when_an_import_ends(monkeypatch: pytest.MonkeyPatch)
         driven.time_ms += 1000
         driven.do(encoded(part(driven, content)))
     timeline = restored(driven.machine).timeline
-    assert (timeline.start_after_revision, timeline.start_ms) == (7, driven.time_ms)
+    assert (timeline.start_after_revision, timeline.start_history_ms) == (7, driven.time_ms)
 
 
 def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -90,7 +90,7 @@ def test_a_clients_keys_are_released_by_its_next_write() -> None:
     assert once(driven, format_numbered_key(ONE, 1, 1)) == first
     driven.machine = restored(driven.machine)
     assert reason_of(once(driven, format_numbered_key(ONE, 3, 3))) is None
-    assert [len(row.results) for row in driven.machine.numbered_keys.export_rows()] == [1]
+    assert [len(row.results) for row in driven.machine.numbered_keys.export_sessions()] == [1]
     for late in (1, 2):  # a copy that was held up, or a write that the client has given up
         assert reason_of(once(driven, format_numbered_key(ONE, late, 1))) is RejectionCode.KEY_RELEASED
     assert counted(driven) == 3
@@ -197,7 +197,7 @@ def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], i
             )
             assert found == [apart.do(each) for each in commands]
     one, other = together.machine, apart.machine
-    assert one.numbered_keys.export_rows() == other.numbered_keys.export_rows()
+    assert one.numbered_keys.export_sessions() == other.numbered_keys.export_sessions()
     assert one.numbered_keys._bytes_by_user.total_usage == other.numbered_keys._bytes_by_user.total_usage
     assert list(one.store.changes_since(0)) == list(other.store.changes_since(0))
 
@@ -214,4 +214,4 @@ def test_a_write_that_a_later_one_of_its_entry_gives_up_is_released() -> None:
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
     found = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
     assert list(map(reason_of, found)) == [None, None, None, RejectionCode.KEY_RELEASED]
-    assert [list(dict(row.results)) for row in driven.machine.numbered_keys.export_rows()] == [[4]]
+    assert [list(dict(row.results)) for row in driven.machine.numbered_keys.export_sessions()] == [[4]]

@@ -9,7 +9,7 @@ from raftkv.state_machine.store.lease import (
     MAX_ID,
     MIN_ID,
     NO_SHARD,
-    PAUSED_MS,
+    PAUSE_OFFSET_MS,
     PAUSED_WITHOUT_SHARD_MS,
     Lease,
     LeaseTable,
@@ -31,13 +31,15 @@ def _restarted(rows: dict[int, Lease]) -> LeaseTable:
 
 def _held(lease: int, ttl_ms: int) -> Lease:
     """With its whole TTL."""
-    expires_ms = PAUSED_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else PAUSED_MS + ttl_ms
+    expires_ms = PAUSED_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else PAUSE_OFFSET_MS + ttl_ms
     return Lease(ttl_ms, expires_ms, lease in OWN)
 
 
 def _later(row: Lease, by_ms: int) -> Lease:
-    expires_ms = PAUSED_MS + row.ttl_ms if row.expires_ms == PAUSED_WITHOUT_SHARD_MS else row.expires_ms
-    return row._replace(expires_ms=expires_ms + by_ms)
+    expires_ms = (
+        PAUSE_OFFSET_MS + row.ttl_ms if row.expires_at_ms == PAUSED_WITHOUT_SHARD_MS else row.expires_at_ms
+    )
+    return row._replace(expires_at_ms=expires_ms + by_ms)
 
 
 @given(
@@ -60,7 +62,7 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             leases.grant(ttl_ms, now_ms, is_implicit=lease in OWN, lease=lease)
             expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in OWN)
         elif step == "renew" and shard not in held and leases.keep_alive(lease, now_ms):
-            expected[lease] = expected[lease]._replace(expires_ms=now_ms + expected[lease].ttl_ms)
+            expected[lease] = expected[lease]._replace(expires_at_ms=now_ms + expected[lease].ttl_ms)
         elif step == "remove":
             leases.remove(lease)
             expected.pop(lease, None)
@@ -70,12 +72,12 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
         elif step == "hold" and shard != NO_SHARD:
             leases.pause_shard(shard, now_ms)
             if shard not in held:
-                expected |= {each: _later(row, PAUSED_MS - now_ms) for each, row in of_shard.items()}
+                expected |= {each: _later(row, PAUSE_OFFSET_MS - now_ms) for each, row in of_shard.items()}
             held.add(shard)
         elif step == "resume":
             leases.resume_shard(shard, now_ms)
             if shard in held:
-                expected |= {each: _later(row, now_ms - PAUSED_MS) for each, row in of_shard.items()}
+                expected |= {each: _later(row, now_ms - PAUSE_OFFSET_MS) for each, row in of_shard.items()}
             held.discard(shard)
         elif step == "restart":
             leases = _restarted(dict(leases.iter_snapshot()))
@@ -85,11 +87,11 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
         assert list(leases.iter_snapshot()) == sorted(expected.items())
         assert leases.get(lease) == expected.get(lease)
-        assert leases.list_without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
+        assert leases.list_ids_without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
         assert leases.list_page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
-        ends = [(row.expires_ms, each) for each, row in expected.items() if SHARD_OF[each] not in held]
+        ends = [(row.expires_at_ms, each) for each, row in expected.items() if SHARD_OF[each] not in held]
         first_ms, first = min(ends, default=(float("inf"), 0))
-        assert leases.next_expiry_ms <= first_ms
+        assert leases.next_expiry_at_ms <= first_ms
         assert leases.find_first_expired(now_ms) == (first if first_ms <= now_ms else None)
 
 

@@ -17,7 +17,7 @@ _STEPS = st.sampled_from(["put", "put", "delete", "move in", "restart"])
 def _restarted(store: Store) -> Store:
     read, restarted = Store(), Store()
     read.revision = store.revision
-    for key, row in store.rows(b"", None):
+    for key, row in store.iter_rows(b"", None):
         read.load_sorted_rows([key], [row])
     restarted.replace_contents(read)
     return restarted
@@ -39,7 +39,9 @@ def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes
         else:
             store = _restarted(store)
         for lock in _LOCKS:
-            rows = sorted(store.rows(lock.prefix, lock.range_end), key=lambda each: unpack_item(each[1])[1])
+            rows = sorted(
+                store.iter_rows(lock.prefix, lock.range_end), key=lambda each: unpack_item(each[1])[1]
+            )
             entries = LockQueue(store, lock)
             found = list(entries)
             assert [each.key for each in found] == [key for key, _ in rows]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BATCH_VERSION, BatchId, encode_batch
-from raftkv.state_machine.commands.cost import MAX_WORK
+from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import MalformedResult, PutResult
 from raftkv.state_machine.engine.machine import KvMachine
@@ -67,7 +67,9 @@ def test_random_batches(value: Any) -> None:
 
 @given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
 def test_random_commands(commands: list[Any], junk: bytes) -> None:
-    data = msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, [msgpack.packb(each) for each in commands]])
+    data = msgpack.packb(
+        [BATCH_VERSION, "n1", 1, 2, 1, DEFAULT_WORK_LIMIT, [msgpack.packb(each) for each in commands]]
+    )
     check_agreement(data)
     check_agreement(data + junk)
 

@@ -157,7 +157,7 @@ def derived(machine: KvMachine) -> Any:
         {lease: store.list_leased_keys(lease) for lease in dict(machine.leases.iter_snapshot())},
         (len(history), history.size_bytes, history.last_revision, history.checksum, history.time_ms),
         [
-            history.compactable_revision(keep, before_ms)
+            history.find_compactable_revision(keep, before_ms)
             for keep in (0, 5, 50)
             for before_ms in (0, 100, 1 << 40)
         ],

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.cost import SHORT_WORK
+from raftkv.state_machine.commands.cost import SHORT_COMMAND_STEPS
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
 from raftkv.state_machine.commands.results import (
     BatchResult,
@@ -129,7 +129,7 @@ def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> Non
 
 def test_after_a_costly_command_only_writes_without_an_idempotency_key_go_on() -> None:
     driven = Driven()
-    driven.machine.work_limit = SHORT_WORK
+    driven.machine.work_limit = SHORT_COMMAND_STEPS
     driven.do(put_of(b"a", 1))
     costly = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
     conditional = encode_as_user("ada", encode_put(b"a", b"w", None, Condition(ConditionKind.EXISTS)))

@@ -54,7 +54,7 @@ def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_els
     )
     assert founded.store.list_leased_keys(lease) == [b"leased"]
     assert founded.leases.next_id == old.leases.next_id + 1_000
-    assert founded.idempotency_keys.export_rows() == old.idempotency_keys.export_rows(), (
+    assert founded.idempotency_keys.export_results() == old.idempotency_keys.export_results(), (
         "a retry is still done once"
     )
     assert restored(chunks_of(founded)).store.restored_revision == begins_at, "snapshots keep it"

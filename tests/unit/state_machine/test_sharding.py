@@ -22,7 +22,7 @@ from raftkv.state_machine.engine.sharding.owners import (
     next_action,
     plan_shard_confirmation,
 )
-from raftkv.state_machine.engine.shards import LocalShard, ShardStage, apply_move_step
+from raftkv.state_machine.engine.shards import LocalShardState, ShardStage, apply_move_step
 
 MAX_WRITES = 2
 NAMES = "abc"
@@ -40,7 +40,7 @@ class Backup(NamedTuple):
     """``is_restored``: the group has this state again, and must not serve before it is confirmed."""
 
     group: str
-    held: LocalShard
+    held: LocalShardState
     writes: int
     is_restored: bool = False
 
@@ -48,18 +48,18 @@ class Backup(NamedTuple):
 class World(NamedTuple):
     """One shard. ``groups``: what each has of it, and how many writes that includes."""
 
-    groups: tuple[tuple[LocalShard, int], ...]
+    groups: tuple[tuple[LocalShardState, int], ...]
     owner: ShardOwner
     acknowledged: int = 0
     sent: frozenset[Message] = frozenset()
     backup: Backup | None = None  # one in each run
     was_restored: bool = False  # so writes after the backup are lost
 
-    def with_group(self, name: str, held: LocalShard, writes: int) -> World:
+    def with_group(self, name: str, held: LocalShardState, writes: int) -> World:
         at = NAMES.index(name)
         return self._replace(groups=(*self.groups[:at], (held, writes), *self.groups[at + 1 :]))
 
-    def held(self, name: str) -> LocalShard:
+    def held(self, name: str) -> LocalShardState:
         return self.groups[NAMES.index(name)][0]
 
     def writes(self, name: str) -> int:
@@ -72,11 +72,14 @@ class World(NamedTuple):
         return self.held(name).stage is ShardStage.SERVING and self.is_confirmed(name)
 
 
-Advance = Callable[[LocalShard, ShardingStep, int], LocalShard | None]
+Advance = Callable[[LocalShardState, ShardingStep, int], LocalShardState | None]
 
 
 def begin(groups: int) -> World:
-    held = [(LocalShard(ShardStage.SERVING, 1, may_have_rows=True), 0), *[(LocalShard(), 0)] * (groups - 1)]
+    held = [
+        (LocalShardState(ShardStage.SERVING, 1, may_have_rows=True), 0),
+        *[(LocalShardState(), 0)] * (groups - 1),
+    ]
     return World(tuple(held), ShardOwner("a"))
 
 
@@ -134,7 +137,7 @@ def arrive(world: World, message: Message, advance: Advance) -> World | None:
     if step is steps.Confirm:
         if world.is_confirmed(name):
             return None
-        return world.with_group(name, LocalShard(stage, epoch, may_have_rows=True), writes)._replace(
+        return world.with_group(name, LocalShardState(stage, epoch, may_have_rows=True), writes)._replace(
             backup=None
         )
     if not world.is_confirmed(name):
@@ -174,7 +177,7 @@ def search(groups: int, moves: int, advance: Advance = apply_move_step, restored
     """``restored``: a group that may be restored from a backup, once."""
     first = begin(groups)
     if restored:
-        first = first._replace(backup=Backup(restored, LocalShard(), 0))
+        first = first._replace(backup=Backup(restored, LocalShardState(), 0))
     before: dict[World, list[World]] = {first: []}
     queue = deque([first])
     while queue:
@@ -223,7 +226,7 @@ def test_a_restored_group_must_be_confirmed(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_epochs_are_needed() -> None:
-    def careless(held: LocalShard, step: ShardingStep, epoch: int) -> LocalShard | None:
+    def careless(held: LocalShardState, step: ShardingStep, epoch: int) -> LocalShardState | None:
         return apply_move_step(held, step, held.epoch if step is steps.Activate else epoch)
 
     assert search(2, 3, careless).fault
@@ -232,7 +235,9 @@ def test_epochs_are_needed() -> None:
 def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The source must not continue because someone gave up the move: the target may be activated later."""
 
-    def careless(owner: ShardOwner, held: Callable[[str], LocalShard]) -> SendStepAction | ShardOwner | None:
+    def careless(
+        owner: ShardOwner, held: Callable[[str], LocalShardState]
+    ) -> SendStepAction | ShardOwner | None:
         here = held(owner.group)
         if owner.is_aborting and here.stage is ShardStage.FROZEN:
             return SendStepAction(owner.group, steps.Thaw)

@@ -113,9 +113,9 @@ def visible(machine: KvMachine) -> Any:
             store.size_bytes,
             len(store),
             machine.checksum,
-            store.lock_order.count(QUEUE.prefix),
+            store.lock_order.count_entries(QUEUE.prefix),
         ),
-        list(store.rows(b"", None)),
+        list(store.iter_rows(b"", None)),
         list(store.changes_since(0)),
         [store.get_at(b"k%06d" % number, 2) for number in range(9)],
         {
@@ -144,13 +144,13 @@ def test_readers_see_all_of_it_or_nothing_wherever_the_slices_end(name: str) -> 
 @pytest.mark.parametrize("first", range(0, 24, 2))
 def test_a_snapshot_of_the_store_may_begin_and_be_read_between_any_slices(first: int) -> None:
     machine = filled(2_400, 400).machine
-    store, snapshots, rows, expected = machine.store, [machine.store.snapshot()], [], []
+    store, snapshots, rows, expected = machine.store, [machine.store.open_snapshot()], [], []
     numbers = iter(range(1_000))
 
     def between() -> None:
         if (number := next(numbers)) == first:
-            snapshots.append(store.snapshot())
-            expected.extend(part for pair in store.rows(b"", None) for part in pair)
+            snapshots.append(store.open_snapshot())
+            expected.extend(part for pair in store.iter_rows(b"", None) for part in pair)
         if number >= first and number % 6 == 0 and not snapshots[1].is_exhausted:
             rows.extend(snapshots[1].read_chunk())
 

@@ -167,7 +167,7 @@ def test_chunks_are_about_64_kib() -> None:
 def test_an_export_keeps_only_what_changes_and_is_not_read_yet() -> None:
     machine = filled(3_000)
     names = [name for name, _ in seen(machine)[1]]
-    past = machine.store.snapshot()
+    past = machine.store.open_snapshot()
     assert past.read_chunk()
     for _ in range(3):
         for name in [names[0], names[-1], names[-2]]:

@@ -31,7 +31,7 @@ class Clocks:
         for _ in range(seconds):
             self.true_ms += 1000
             self.timeline.advance(self.wall_ms, self.true_ms)
-        return self.timeline.last_entry_ms
+        return self.timeline.last_entry_history_ms
 
     def age(self, age_ms: int) -> tuple[int, int]:
         return self.timeline.resolve_wall_time(self.wall_ms - age_ms, self.wall_ms, self.true_ms, is_age=True)
@@ -51,7 +51,7 @@ def test_a_late_batch_is_no_setback() -> None:
         (START - 60_000, 20_003, START + 20_001),
     ]:
         timeline.advance(stamp_ms, cluster_ms)
-        assert (timeline.last_entry_ms, timeline.rewinds) == (expected_ms, ())
+        assert (timeline.last_entry_history_ms, timeline.rewinds) == (expected_ms, ())
     assert timeline.needs_timestamped_entry(START + 20_001, 20_003)
 
 

@@ -155,7 +155,7 @@ class HubAgainstList(RuleBasedStateMachine):
             self.hub.remove(seer.watcher)
             self.seers.remove(seer)
             return
-        seer.is_awake = pulled.more
+        seer.is_awake = pulled.has_more
         seer.events += [(revision, key, new is not None) for revision, key, _, new in pulled.changes]
         for revision, _, _, new in pulled.changes:
             assert new is None or unpack_mod_revision(new) == revision
@@ -189,10 +189,10 @@ class HubAgainstList(RuleBasedStateMachine):
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that a few changes are cut into several."""
-    monkeypatch.setattr(watch, "_MAX_EXAMINED", 5)
-    monkeypatch.setattr(watch, "_SCANNED_PER_PULL", 2)
+    monkeypatch.setattr(watch, "_MAX_CHANGES_PER_POLL", 5)
+    monkeypatch.setattr(watch, "_CHANGES_SCANNED_PER_PULL", 2)
     monkeypatch.setattr(watch, "_MAX_PULL_BYTES", 60)
-    monkeypatch.setattr(watch, "_WAKE_BATCH_SIZE", 2)
+    monkeypatch.setattr(watch, "_MAX_WATCHERS_WOKEN_PER_CALL", 2)
 
 
 HubAgainstList.TestCase.settings = examples(40, stateful_step_count=40)
@@ -292,10 +292,14 @@ def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
         return found
 
     *steps, last = pulls(first)
-    assert (len(steps) >= len(keys) // watch._SCANNED_PER_PULL, any(steps), last) == (True, False, keys[10:])
+    assert (len(steps) >= len(keys) // watch._CHANGES_SCANNED_PER_PULL, any(steps), last) == (
+        True,
+        False,
+        keys[10:],
+    )
     assert pulls(other) == [[], []], "the first one has found out where the keys are"
     interrupted.pull()
     store.history.compact(store.revision)
     assert not interrupted.needs_compacted_changes
     assert pulls(interrupted)[-1] == keys
-    assert hub.cached_large_revision is None
+    assert hub.cached_searcher is None

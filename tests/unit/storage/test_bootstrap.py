@@ -14,7 +14,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import (
-    SEED_DATA_NAME,
+    SEED_DIRECTORY_NAME,
     InitialClusterState,
     check_directory_empty,
     has_empty_log,
@@ -102,7 +102,7 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
         for chunk in reader:
             taking.feed(chunk)
     assert seen(taking.finish()) == seen(machine())
-    assert files.list_directory(DIRECTORY / SEED_DATA_NAME) == []
+    assert files.list_directory(DIRECTORY / SEED_DIRECTORY_NAME) == []
 
 
 def test_checksums_differ_with_the_data_and_nothing_else() -> None:
@@ -146,7 +146,7 @@ def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() ->
     files = new_files(0)
     identity = initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
     wal = open_storage(files, DIRECTORY, CLUSTER_ID, N1).wal
-    wal.request_rotation(wal.path)
+    wal.request_rotation(wal.active_segment_path)
     wal.append_and_sync([])
     assert wal.remove_segments_through(Index(2)) == 1
     assert not has_empty_log(files, DIRECTORY, identity, allow_stored_term=True)
@@ -199,7 +199,7 @@ def test_no_node_starts_from_half_a_restore(tear: TornWriteMode) -> None:
         names = files.list_directory(DIRECTORY)
         if IDENTITY_NAME in names:
             assert load_or_create_identity(files, DIRECTORY, N1).starting_data is not None
-        elif SEED_DATA_NAME in names:
+        elif SEED_DIRECTORY_NAME in names:
             with pytest.raises(FatalNodeError, match="raftkv restore did not finish") as refused:
                 load_or_create_identity(files, DIRECTORY, N1)
             assert refused.value.exit_code == 65

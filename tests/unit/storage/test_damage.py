@@ -25,16 +25,16 @@ from raftkv.storage.record import (
     CommitPayload,
     RecordType,
     encode_boot_record,
-    encode_boundary,
-    encode_commit,
+    encode_boundary_record,
+    encode_commit_record,
     encode_entry_parts,
-    encode_position,
+    encode_position_record,
     encode_record,
     find_commit_records,
 )
-from raftkv.storage.recovery import WalRecovery, recover
+from raftkv.storage.recovery import WalRecoveryState, recover
 from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import HEADER_BYTES, FileOwner, decode_segment_header, encode_segment_header
+from raftkv.storage.segment import FILE_HEADER_BYTES, FileOwner, decode_segment_header, encode_segment_header
 from tests.support.storage.faulty_files import FaultyFiles, split_into_sectors
 from tests.support.storage.samples import (
     CLUSTER,
@@ -80,7 +80,7 @@ def last_batch(files: FaultyFiles) -> tuple[Path, bytes, int]:
     """The last segment, its bytes, and where its last batch starts."""
     path, data = last_segment(files)
     scan = SegmentScan(path, data, decode_segment_header(data, path), is_last=True)
-    start = HEADER_BYTES
+    start = FILE_HEADER_BYTES
     for batch in scan.read_batches():
         start = (batch.records or [batch.commit_record])[0].offset
     assert scan.valid_bytes == len(data)
@@ -92,7 +92,7 @@ def flips(byte: int) -> Iterator[int]:
     yield from sorted({byte ^ 1, 0} - {byte})
 
 
-def recovery_of(files: FaultyFiles) -> WalRecovery:
+def recovery_of(files: FaultyFiles) -> WalRecoveryState:
     return recover(files, DIRECTORY, FileOwner(CLUSTER, NODE))
 
 
@@ -131,7 +131,7 @@ def test_every_byte_of_every_segment_flipped_is_refused(value: bytes) -> None:
                 assert found, error
                 assert "\n" not in str(error)
                 # The offset is that of the record, the header, that holds the bad byte.
-                assert 0 <= at - int(found[1]) < max(HEADER_BYTES, len(value) + 96)
+                assert 0 <= at - int(found[1]) < max(FILE_HEADER_BYTES, len(value) + 96)
         files.put_durable_file(path, data)
     assert indexes(recovery_of(files)) == [1, 2, 3, 4]
 
@@ -141,7 +141,7 @@ def test_the_first_batch_after_a_header_is_never_torn() -> None:
     files = FaultyFiles()
     open_wal(files)
     path, data, start = last_batch(files)
-    assert start == HEADER_BYTES
+    assert start == FILE_HEADER_BYTES
     for cut in range(len(data)):
         files.put_durable_file(path, data[:cut])
         assert refusal(files).exit_code == 65
@@ -155,7 +155,12 @@ def test_a_cut_segment_that_is_not_the_last_is_refused() -> None:
     files = small_log(write(entry(3, DENSE)), segment_bytes=600)
     first = segments_in(files)[0]
     data = written(files, first)
-    for cut in (*range(HEADER_BYTES - 2, HEADER_BYTES + 3), len(data) - 33, len(data) - 32, len(data) - 1):
+    for cut in (
+        *range(FILE_HEADER_BYTES - 2, FILE_HEADER_BYTES + 3),
+        len(data) - 33,
+        len(data) - 32,
+        len(data) - 1,
+    ):
         files.put_durable_file(first, data[:cut])
         assert refusal(files).exit_code == 65
     files.put_durable_file(first, data + b"more")
@@ -189,12 +194,12 @@ def test_a_sector_that_reads_as_zeros_before_a_later_commit_is_refused() -> None
     """Not torn: when the later batch was written, this one was durable."""
     files = small_log(write(entry(5, DENSE)), before=4)
     path, data, start = last_batch(files)
-    for sector in split_into_sectors(HEADER_BYTES, start):
+    for sector in split_into_sectors(FILE_HEADER_BYTES, start):
         files.put_durable_file(path, lose(data, (sector,)))
         error = refusal(files)
         assert error.exit_code == 65
         assert str(error).startswith(f"{path}: damaged at byte ")
-        assert "was committed later" in str(error) or sector[0] < HEADER_BYTES + 64, "the first batch"
+        assert "was committed later" in str(error) or sector[0] < FILE_HEADER_BYTES + 64, "the first batch"
 
 
 # A long run of every byte there is, so that no mask helps, and the zeros at a sector's length.
@@ -225,8 +230,8 @@ def test_a_value_that_imitates_the_log_does_not_make_a_torn_batch_look_damaged()
     files = small_log(write(entry(3, DENSE)))
     path, data, start = last_batch(files)
     assert decode_segment_header(data, path).salt != 0
-    forged = b"".join(encode_commit(0, CommitPayload(batch, 1, 0)) for batch in range(12))
-    value = bytes(-(start + 20 + 25) % 32) + forged + data[HEADER_BYTES:start]
+    forged = b"".join(encode_commit_record(0, CommitPayload(batch, 1, 0)) for batch in range(12))
+    value = bytes(-(start + 20 + 25) % 32) + forged + data[FILE_HEADER_BYTES:start]
     files = small_log(write(entry(3, value)))
     path, data, start = last_batch(files)
     batches = [
@@ -276,7 +281,7 @@ def test_zeros_where_batches_were_are_no_end_while_a_later_segment_tells_of_them
     data = written(files, path)
     starts = [
         record.end
-        for record, _ in find_commit_records(data, HEADER_BYTES, decode_segment_header(data, path).salt)
+        for record, _ in find_commit_records(data, FILE_HEADER_BYTES, decode_segment_header(data, path).salt)
     ]
     assert len(starts) > 1
     for start in starts[:-1]:
@@ -285,7 +290,7 @@ def test_zeros_where_batches_were_are_no_end_while_a_later_segment_tells_of_them
 
 
 def encoded(data: bytes, record: bytes, batch: int, salt: int, records: int = 1) -> bytes:
-    return data + record + encode_commit(salt, CommitPayload(batch, records, 0))
+    return data + record + encode_commit_record(salt, CommitPayload(batch, records, 0))
 
 
 def entry_record(salt: int, one: Entry) -> bytes:
@@ -298,11 +303,11 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
     salt = decode_segment_header(data, path).salt
     for content, message in [
         (
-            encoded(data, encode_position(salt, position(3, 2)), 6, salt),
+            encoded(data, encode_position_record(salt, position(3, 2)), 6, salt),
             "is at 3@2 here, but the previous segment ends at 3@1",
         ),
         (
-            encoded(data, encode_boundary(salt, position(0)), 6, salt),
+            encoded(data, encode_boundary_record(salt, position(0)), 6, salt),
             "a boundary at 0@1 follows",
         ),
         (encoded(data, entry_record(salt, entry(9)), 5 + 1, salt), "entry 9 comes after entry 3"),
@@ -374,9 +379,9 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
 def test_a_header_that_is_whole_and_wrong(at: int, new: bytes, message: str, exit_code: int) -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
-    header = data[:at] + new + data[at + len(new) : HEADER_BYTES - 4]
+    header = data[:at] + new + data[at + len(new) : FILE_HEADER_BYTES - 4]
     checksum = google_crc32c.value(header).to_bytes(4, "little")
-    files.put_durable_file(path, header + checksum + data[HEADER_BYTES:])
+    files.put_durable_file(path, header + checksum + data[FILE_HEADER_BYTES:])
     error = refusal(files)
     assert message in str(error)
     assert error.exit_code == exit_code

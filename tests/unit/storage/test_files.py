@@ -18,7 +18,7 @@ ahead = pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="files gro
 @ahead
 def test_a_file_is_larger_than_what_was_appended_until_it_is_closed(tmp_path: Path) -> None:
     path = tmp_path / "log"
-    file = OsFileSystem().create(path, ahead_bytes=AHEAD_BYTES)
+    file = OsFileSystem().create(path, preallocate_bytes=AHEAD_BYTES)
     content = b""
     sizes = set()
     for i in range(100):
@@ -35,7 +35,7 @@ def test_a_file_is_larger_than_what_was_appended_until_it_is_closed(tmp_path: Pa
 
 @ahead
 def test_what_is_larger_than_a_leap_is_appended_whole(tmp_path: Path) -> None:
-    file = OsFileSystem().create(tmp_path / "log", ahead_bytes=100)
+    file = OsFileSystem().create(tmp_path / "log", preallocate_bytes=100)
     for _ in range(3):
         file.append(b"x" * 1000)
     file.close()
@@ -57,7 +57,7 @@ def test_where_it_can_t_leap_it_grows_as_it_is_filled(
         raise OSError(error, os.strerror(error))
 
     monkeypatch.setattr(os, "posix_fallocate", refuse)
-    file = OsFileSystem().create(tmp_path / "log", ahead_bytes=AHEAD_BYTES)
+    file = OsFileSystem().create(tmp_path / "log", preallocate_bytes=AHEAD_BYTES)
     for _ in range(3):
         file.append(b"abc")
         file.sync()

@@ -21,7 +21,7 @@ from raftkv.storage.bootstrap import (
 from raftkv.storage.datadir import DiskSpaceReserve, lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.segment import HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, disk_failure_error
+from raftkv.storage.segment import FILE_HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, disk_failure_error
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import open_storage
 from tests.support.storage.faulty_files import FaultyFiles, Room, TornWriteMode
@@ -29,7 +29,7 @@ from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, index
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
-@pytest.mark.parametrize("segment_bytes", [1 << 20, HEADER_BYTES], ids=["in a segment", "at its end"])
+@pytest.mark.parametrize("segment_bytes", [1 << 20, FILE_HEADER_BYTES], ids=["in a segment", "at its end"])
 def test_what_finds_no_room_is_written_once_there_is(
     tear: TornWriteMode, segment_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,14 +85,14 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMod
 
 def test_the_file_system_below(tmp_path: Path) -> None:
     files, path = OsFileSystem(), tmp_path / "file"
-    file = files.create(path, ahead_bytes=4096)
+    file = files.create(path, preallocate_bytes=4096)
     file.append(b"one, ")
     file.append(b"half of")
     file.rewind(5)
     file.append(b"two")
     file.close()
     assert path.read_bytes() == b"one, two"
-    again = files.rewrite(path, b"one")
+    again = files.open_and_overwrite(path, b"one")
     again.append(b"!")
     assert path.read_bytes() == b"one! two"
     again.resize(10)
@@ -149,10 +149,10 @@ class RunningOut(SimFileSystem):
         self._appends = appends
 
     def make_directory(self, path: Path) -> None:
-        if code := self.next_write_errno():
+        if code := self.consume_write_errno():
             raise OSError(code, os.strerror(code))
 
-    def next_write_errno(self) -> int:
+    def consume_write_errno(self) -> int:
         self._appends -= 1
         return self._code if self._appends < 0 else 0
 

@@ -26,7 +26,7 @@ def reopened(log: RecoveredLog) -> RecoveredLog:
     again = RecoveredLog()
     again.set_start_position(log.boundary)
     assert all(again.try_append_or_replace(each) for each in log.entries)
-    again.summary.finalized_index = log.summary.finalized_index
+    again.term_tracker.finalized_index = log.term_tracker.finalized_index
     return again
 
 
@@ -36,20 +36,23 @@ def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tu
     log = RecoveredLog()
     log.set_start_position(start)
     for step, distance, term in steps:
-        floor, last = log.summary.finalized_index, log.summary.last_position.index
+        floor, last = log.term_tracker.finalized_index, log.term_tracker.last_position.index
         index = max(0, last + distance)
         if step == "put":
             assert log.try_append_or_replace(entry(index, term=term)) == (floor < index <= last + 1)
         elif step == "boundary":
-            was_there = log.summary.term_at(Index(index)) == term
+            was_there = log.term_tracker.term_at(Index(index)) == term
             is_allowed = index > 0 and (index > floor or (index == floor and was_there))
             assert log.try_set_boundary(replace(position(index, term), time_ms=7)) == is_allowed
         elif step == "settle":
-            log.summary.finalize_through(Index(index))
+            log.term_tracker.finalize_through(Index(index))
         else:
             log = reopened(log)
         kept = [log.boundary, *(SnapshotMeta(each.index, each.term, each.time_ms) for each in log.entries)]
-        assert log.summary.last_position == kept[-1]
+        assert log.term_tracker.last_position == kept[-1]
         for each in kept:
-            assert each.index < log.summary.finalized_index or log.summary.term_at(each.index) == each.term
-        assert log.summary.term_at(Index(kept[-1].index + 1)) is None
+            assert (
+                each.index < log.term_tracker.finalized_index
+                or log.term_tracker.term_at(each.index) == each.term
+            )
+        assert log.term_tracker.term_at(Index(kept[-1].index + 1)) is None

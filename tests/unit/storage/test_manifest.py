@@ -28,8 +28,8 @@ from raftkv.storage.identity import IDENTITY_NAME, read_identity, record_incarna
 from raftkv.storage.inspect import dump_wal, verify_data_dir
 from raftkv.storage.manifest import MANIFEST_NAME, TruncatedLogError
 from raftkv.storage.repair import execute_repair, plan_repair
-from raftkv.storage.salvage import NotRepairable
-from raftkv.storage.scrub import CorruptFile, scrub
+from raftkv.storage.salvage import UnrepairableLogError
+from raftkv.storage.scrub import CorruptFileReport, scrub
 from raftkv.storage.segment import CorruptionError
 from raftkv.storage.startup import OpenedStorage, open_storage
 from raftkv.storage.wal import MANIFEST_TERM_HEADROOM
@@ -77,7 +77,7 @@ class Node:
 
     def _open(self) -> None:
         self.opened = open_storage(
-            self.files, self.directory, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True
+            self.files, self.directory, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_hard_state=True
         )
 
     def vote(self, term: int) -> None:
@@ -238,7 +238,7 @@ def test_an_orderly_stop_during_a_repair_keeps_the_lost_end() -> None:
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bool) -> None:
     node = written(is_stopped=False)
-    last = node.opened.wal.path
+    last = node.opened.wal.active_segment_path
     older = node.contents[last]
     if not is_stopped:
         node.end(None)
@@ -246,7 +246,7 @@ def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bo
     node.append(10)
     if is_stopped:
         node.opened.wal.close_cleanly()
-    assert node.opened.wal.path == last
+    assert node.opened.wal.active_segment_path == last
     damaged = node.on({**node.contents, last: older})
     damaged.check_keeps_promises()
     assert damaged.was_repaired
@@ -305,10 +305,10 @@ def test_a_shortened_log_is_not_repaired_without_its_current_manifest() -> None:
     older = node.contents[MANIFEST]
     node.end(None)
     node.start()
-    last = node.opened.wal.path
+    last = node.opened.wal.active_segment_path
     contents = {**node.contents, last: node.contents[last][:700]}
     for damaged in (without(contents, MANIFEST), {**contents, MANIFEST: older}):
-        with pytest.raises(NotRepairable):
+        with pytest.raises(UnrepairableLogError):
             node.on(damaged).start(repairs=True)
 
 
@@ -347,7 +347,7 @@ def test_the_only_member_refuses_and_names_the_remedies() -> None:
     identity = read_identity(node.files, DIRECTORY)
     assert identity is not None
     write_identity(node.files, DIRECTORY, replace(identity, contacts={}))
-    with pytest.raises(NotRepairable, match="no other voter"):
+    with pytest.raises(UnrepairableLogError, match="no other voter"):
         node.start(repairs=True)
     with pytest.raises(CorruptionError, match=r"only member, restore a backup .* --allow-shortened-log"):
         node.start()
@@ -356,7 +356,7 @@ def test_the_only_member_refuses_and_names_the_remedies() -> None:
 def test_scrubbing_finds_what_a_start_would() -> None:
     def found(node: Node) -> list[Path]:
         steps = scrub(node.files, node.opened.snapshots, node.opened.wal.synced_path_and_offset)
-        return [step.path for step in steps if isinstance(step, CorruptFile)]
+        return [step.path for step in steps if isinstance(step, CorruptFileReport)]
 
     last, size_bytes = written(is_stopped=False).opened.wal.synced_path_and_offset
     for path in (last, MANIFEST, IDENTITY):
@@ -519,7 +519,7 @@ def test_a_write_and_a_vote_need_one_sync_each() -> None:
 def test_a_real_segment_has_unused_space_until_it_is_full_or_stopped(tmp_path: Path) -> None:
     node = Node(OsFileSystem(), tmp_path)
     wal = node.start().wal
-    first = wal.path
+    first = wal.active_segment_path
     node.vote(1)
     node.append(400)
     assert first.stat().st_size > SEGMENT_BYTES

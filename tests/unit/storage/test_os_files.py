@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="noth
 
 def test_they_never_replace_data(tmp_path: Path) -> None:
     random, path, expected = Random(1), tmp_path / "log", b""
-    with closing(OsAppendFile(path, ahead_bytes=200_000)) as file:
+    with closing(OsAppendFile(path, preallocate_bytes=200_000)) as file:
         for _ in range(200):
             if random.random() < 0.1:
                 expected = expected[: random.randint(0, len(expected))]
@@ -34,7 +34,7 @@ def test_only_a_full_disk_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyP
         raise OSError(next(errors), "injected")
 
     monkeypatch.setattr(os, "pwrite", fail)
-    with closing(OsAppendFile(tmp_path / "log", ahead_bytes=10)) as file:
+    with closing(OsAppendFile(tmp_path / "log", preallocate_bytes=10)) as file:
         file.append(b"a")
         with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
             file.append(b"beyond the zeros")

@@ -54,7 +54,7 @@ def test_an_entry_byte_for_byte() -> None:
 
 
 def test_a_commit_is_one_unit_of_alignment() -> None:
-    encoded = r.encode_commit(1, r.CommitPayload(2**48 - 1, 2**24 - 1, 2**24 - 1))
+    encoded = r.encode_commit_record(1, r.CommitPayload(2**48 - 1, 2**24 - 1, 2**24 - 1))
     assert len(encoded) == r.COMMIT_RECORD_BYTES == r.ALIGNMENT_BYTES
     assert r.SECTOR_BYTES % r.ALIGNMENT_BYTES == 0
     assert encoded[20:] == b"\xff" * 12
@@ -67,7 +67,7 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
         b"".join(r.encode_entry_parts(salt, one)),
         r.encode_hard_state(salt, hard_state),
         r.encode_boot_record(salt, incarnation),
-        r.encode_commit(salt, commit),
+        r.encode_commit_record(salt, commit),
     ]
     data = b"".join(parts)
     read, offset = [], 0
@@ -79,7 +79,7 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
     assert r.decode_entry(read[0]) == one
     assert r.decode_hard_state(read[1]) == hard_state
     assert r.decode_boot_record(read[2]) == incarnation
-    assert r.decode_commit(read[3]) == commit
+    assert r.decode_commit_record(read[3]) == commit
 
 
 @given(U32, ENTRIES, st.data())
@@ -89,7 +89,7 @@ def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -
     encoded[at] ^= data.draw(st.integers(1, 255))
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(bytes(encoded), 0, salt)
-    wanted = r.RecordDefect.HEADER_CORRUPT if at < r.HEADER_BYTES else r.RecordDefect.PAYLOAD_CORRUPT
+    wanted = r.RecordDefect.HEADER_CORRUPT if at < r.RECORD_HEADER_BYTES else r.RecordDefect.PAYLOAD_CORRUPT
     assert bad.value.defect is wanted
 
 
@@ -101,7 +101,7 @@ def test_a_cut_record_says_so(salt: int, one: Entry, data: st.DataObject) -> Non
         r.read_record(encoded[:at], 0, salt)
     if at == 0:
         assert bad.value.defect is r.RecordDefect.NO_COMMIT
-    elif at < r.HEADER_BYTES:
+    elif at < r.RECORD_HEADER_BYTES:
         assert bad.value.defect is r.RecordDefect.HEADER_TRUNCATED
     else:
         assert (bad.value.defect, bad.value.end) == (r.RecordDefect.PAYLOAD_TRUNCATED, len(encoded))
@@ -114,7 +114,7 @@ def test_zeros_are_no_record() -> None:
 
 
 def test_commits_are_found_between_rubble() -> None:
-    commits = [r.encode_commit(9, r.CommitPayload(n, n, 0)) for n in (5, 6)]
+    commits = [r.encode_commit_record(9, r.CommitPayload(n, n, 0)) for n in (5, 6)]
     data = b"\xff" * 64 + commits[0] + bytes(96) + commits[1] + b"\xff" * 7
     found = [(record.offset, commit.batch_number) for record, commit in r.find_commit_records(data, 32, 9)]
     assert found == [(64, 5), (192, 6)]
@@ -122,7 +122,7 @@ def test_commits_are_found_between_rubble() -> None:
 
 
 def test_only_sound_aligned_commits_of_this_segment_are_found() -> None:
-    commit = r.encode_commit(9, r.CommitPayload(5, 1, 0))
+    commit = r.encode_commit_record(9, r.CommitPayload(5, 1, 0))
     assert list(r.find_commit_records(commit, 0, 8)) == []  # another segment's salt
     assert list(r.find_commit_records(b"\xff" * 16 + commit, 0, 9)) == []
     for at in range(len(commit)):
@@ -160,7 +160,7 @@ def raw(record_type: int, payload: bytes) -> r.WalRecord:
         (r.decode_hard_state, bytes(7)),
         (r.decode_hard_state, bytes(8) + b"\xff"),
         (r.decode_boot_record, bytes(9)),
-        (r.decode_commit, bytes(13)),
+        (r.decode_commit_record, bytes(13)),
     ],
 )
 def test_a_payload_of_another_version_is_refused(

@@ -19,8 +19,8 @@ from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.repair import execute_repair, plan_repair, remove_quarantined_segments
-from raftkv.storage.salvage import NotRepairable
-from raftkv.storage.scrub import CorruptFile, scrub
+from raftkv.storage.salvage import UnrepairableLogError
+from raftkv.storage.scrub import CorruptFileReport, scrub
 from raftkv.storage.segment import CorruptionError
 from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.scale import scaled
@@ -45,11 +45,13 @@ PLACES = 1_200  # of about 3,300 bytes, at full scale
 def start(files: SimFileSystem, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
     """As a node does."""
     with suppress(CorruptionError):
-        return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
+        return open_storage(
+            files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_hard_state=True
+        )
     execute_repair(
         files, DIRECTORY, identity.file_owner, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES
     )
-    return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
+    return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_hard_state=True)
 
 
 def written() -> tuple[SimFileSystem, OpenedStorage]:
@@ -120,7 +122,7 @@ def test_any_flipped_bit_is_repaired_unless_it_may_hide_a_vote() -> None:
         before = files.copy_durable_files()
         try:
             check_repaired(start(files))
-        except NotRepairable:
+        except UnrepairableLogError:
             assert path == last
             assert at < 512 or at >= last_batch
             assert files.copy_durable_files() == before
@@ -145,13 +147,13 @@ def test_damage_that_a_snapshot_covers_needs_no_other_node(needle: bytes) -> Non
 def test_a_node_without_other_voters_changes_nothing() -> None:
     files = damage(disk(intact()), b"<3@1>")
     before = files.copy_durable_files()
-    with pytest.raises(NotRepairable, match="no other voter"):
+    with pytest.raises(UnrepairableLogError, match="no other voter"):
         start(files, ALONE)
     assert files.copy_durable_files() == before
 
 
 def test_an_older_copy_is_not_repaired() -> None:
-    with pytest.raises(NotRepairable, match="older copy"):
+    with pytest.raises(UnrepairableLogError, match="older copy"):
         start(damage(disk(intact()), b"<3@1>"), replace(IDENTITY, runs={2: "c" * 16}))
 
 
@@ -163,16 +165,18 @@ def test_without_its_last_entry_a_log_may_have_had_any_of_its_term() -> None:
 
 def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
     files, opened = written()
-    opened.wal.request_rotation(opened.wal.path)
+    opened.wal.request_rotation(opened.wal.active_segment_path)
     opened.wal.append_and_sync([write(term=6)])
     _, at = opened.wal.synced_path_and_offset
-    copy = files.read(opened.wal.path)[512:at]
+    copy = files.read(opened.wal.active_segment_path)[512:at]
     opened.wal.append_and_sync([write(entry(11, bytes(19) + copy, 7), term=7)])  # its records are aligned
-    files.flip_bit_at(opened.wal.path, at + 32, 0)  # the entry's header
-    files.flip_bit_at(opened.wal.path, opened.wal.synced_path_and_offset[1] - 40, 0)  # the repeated term
+    files.flip_bit_at(opened.wal.active_segment_path, at + 32, 0)  # the entry's header
+    files.flip_bit_at(
+        opened.wal.active_segment_path, opened.wal.synced_path_and_offset[1] - 40, 0
+    )  # the repeated term
     files.unlink(DIRECTORY / MANIFEST_NAME)
     files.sync_directory(DIRECTORY)
-    with pytest.raises(NotRepairable, match="voted"):
+    with pytest.raises(UnrepairableLogError, match="voted"):
         start(disk(files.copy_durable_files()))
 
 
@@ -222,8 +226,8 @@ def test_verify_says_what_a_start_would_do() -> None:
 # -- scrubbing ---------------------------------------------------------------------------------------------
 
 
-def found_in(steps: Iterator[int | CorruptFile]) -> list[Path]:
-    return [step.path for step in steps if isinstance(step, CorruptFile)]
+def found_in(steps: Iterator[int | CorruptFileReport]) -> list[Path]:
+    return [step.path for step in steps if isinstance(step, CorruptFileReport)]
 
 
 def test_scrubbing_finds_any_flipped_bit() -> None:

@@ -19,7 +19,7 @@ from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import (
     MAX_CHUNK_BYTES,
-    SYNC_BYTES,
+    SYNC_INTERVAL_BYTES,
     CorruptSnapshotError,
     SnapshotEncoder,
     SnapshotReader,
@@ -32,7 +32,7 @@ from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, position
 OWNER = FileOwner(CLUSTER, NODE)
 EXTRA = b"members"
 CHUNKS = [b"one", bytes(40), b"", b"three" * 9]
-LARGE = [bytes(SYNC_BYTES), b"small"]
+LARGE = [bytes(SYNC_INTERVAL_BYTES), b"small"]
 META = SnapshotMeta(Index(7), Term(3), 1234)
 
 
@@ -52,7 +52,7 @@ def content(found: SnapshotStore, meta: SnapshotMeta = META) -> tuple[SnapshotMe
         return reader.meta, reader.extra, list(reader)
 
 
-@pytest.mark.parametrize("chunks", [[], CHUNKS, [bytes(SYNC_BYTES + 1)] * 2])
+@pytest.mark.parametrize("chunks", [[], CHUNKS, [bytes(SYNC_INTERVAL_BYTES + 1)] * 2])
 def test_what_was_written_is_read(chunks: list[bytes]) -> None:
     files = SimFileSystem(Random(1))
     path = taken(snapshots(files), chunks=chunks)
@@ -70,7 +70,7 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
         taken(found, position(index), [bytes([index]) * 3_000_000] * 4)
     assert found.list_metadata() == [position(3), position(2), position(1)]
     assert content(found, position(2)) == (position(2), EXTRA, [bytes([2]) * 3_000_000] * 4)
-    assert found.retain_newest(2) == 1
+    assert found.remove_all_but_newest(2) == 1
     abandoned = found.create_writer(position(4), b"")
     abandoned.append(b"x")
     assert found.remove_temporary_files() == 1
@@ -292,7 +292,7 @@ def test_one_that_can_t_be_begun_leaves_nothing() -> None:
 def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
     files = SimFileSystem(Random(1))
     found = snapshots(files)
-    for chunks in ([b"small"], [bytes(SYNC_BYTES)]):
+    for chunks in ([b"small"], [bytes(SYNC_INTERVAL_BYTES)]):
         files.syncs_to_fail = 1
         with pytest.raises(FatalNodeError, match="writing a snapshot failed: Input/output error"):
             taken(found, chunks=chunks)
@@ -349,8 +349,8 @@ def test_the_newest_are_kept_and_what_isn_t_ours_too() -> None:
         taken(found, position(index))
     found.quarantine(found.list_paths()[0])
     found.quarantine(found.list_paths()[3])
-    assert found.retain_newest(4) == 0, "there are three"
-    assert found.retain_newest(2) == 2
+    assert found.remove_all_but_newest(4) == 0, "there are three"
+    assert found.remove_all_but_newest(2) == 2
     files.lose_power(TornWriteMode.LOST)
     assert found.list_metadata() == [position(4), position(3)]
     assert [name[-30:] for name in files.list_directory(DIRECTORY)][2:] == [

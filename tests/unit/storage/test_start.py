@@ -244,7 +244,7 @@ def install(opened: OpenedStorage) -> None:
 
 def snapshot_and_drop(opened: OpenedStorage) -> None:
     take(opened.snapshots, position(3), all_of(opened)[:3])
-    opened.snapshots.retain_newest(2)
+    opened.snapshots.remove_all_but_newest(2)
     opened.wal.finalize_and_remove_through(Index(2))
 
 

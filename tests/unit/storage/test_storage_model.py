@@ -83,7 +83,7 @@ class StorageModel(RuleBasedStateMachine):
         index = data.draw(st.integers(max(1, self.final), len(entries)), label="index")
         self.final = index
         take(self.opened.snapshots, self.meta(entries, index), entries[:index])
-        self.opened.snapshots.retain_newest(2)
+        self.opened.snapshots.remove_all_but_newest(2)
 
     @precondition(lambda self: self.entries)
     @rule(data=st.data())
@@ -119,7 +119,7 @@ class StorageModel(RuleBasedStateMachine):
 
         def work() -> None:
             take(self.opened.snapshots, boundary, covered)
-            self.opened.snapshots.retain_newest(2)
+            self.opened.snapshots.remove_all_but_newest(2)
             self.wal.append_and_sync([StorageWrite(hard_state, (), boundary)])
 
         return hard_state, entries, work

@@ -14,7 +14,7 @@ from raftkv.storage.inspect import dump_wal
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.record import RecordType
 from raftkv.storage.recovery import RecoveredLog
-from raftkv.storage.segment import HEADER_BYTES
+from raftkv.storage.segment import FILE_HEADER_BYTES
 from tests.support.storage.faulty_files import FaultyFiles, TornWriteMode
 from tests.support.storage.samples import (
     CLUSTER,
@@ -164,7 +164,7 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
     files.put_durable_file(DIRECTORY / "notes.tmp", b"not ours")
     sound = files.read(DIRECTORY / segments(files)[0])
     files.put_durable_file(
-        DIRECTORY / segments(files)[0], sound[:HEADER_BYTES] + b"x" + sound[HEADER_BYTES + 1 :]
+        DIRECTORY / segments(files)[0], sound[:FILE_HEADER_BYTES] + b"x" + sound[FILE_HEADER_BYTES + 1 :]
     )
     with pytest.raises(FatalNodeError):
         open_wal(files)
@@ -213,9 +213,9 @@ def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     wal.append_and_sync([write(entry(1))])
-    before_bytes = len(written(files, wal.path))
+    before_bytes = len(written(files, wal.active_segment_path))
     wal.append([write(entry(2, b"x" * 3000))])
-    path, data = wal.path, written(files, wal.path)
+    path, data = wal.active_segment_path, written(files, wal.active_segment_path)
     # The last sectors of the batch weren't written.
     files.put_durable_file(path, data[:3072] + bytes(2048))
     wal, recovered = open_wal(files)

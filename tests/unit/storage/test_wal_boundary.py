@@ -10,10 +10,10 @@ from raftkv.consensus.types import NO_SNAPSHOT, Index, NodeId, SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.inspect import dump_wal
-from raftkv.storage.record import CommitPayload, RecordType, encode_commit
-from raftkv.storage.recovery import RecoveredLog, WalRecovery
+from raftkv.storage.record import CommitPayload, RecordType, encode_commit_record
+from raftkv.storage.recovery import RecoveredLog, WalRecoveryState
 from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import HEADER_BYTES, checked_segment_paths, decode_segment_header
+from raftkv.storage.segment import FILE_HEADER_BYTES, consecutive_segment_paths, decode_segment_header
 from raftkv.storage.wal import Wal
 from tests.support.storage.samples import DIRECTORY, NODE, entry, indexes, open_wal, position, write
 
@@ -33,19 +33,19 @@ def log(last: int, *, files: SimFileSystem | None = None) -> tuple[SimFileSystem
     return files, wal
 
 
-def reopened(files: SimFileSystem) -> WalRecovery:
+def reopened(files: SimFileSystem) -> WalRecoveryState:
     files.lose_power(TornWriteMode.LOST)
     return open_wal(files, segment_bytes=ONE_EACH)[1]
 
 
 def lose(files: SimFileSystem, count: int) -> None:
     """The first ``count`` segments, as when the power goes while more are removed."""
-    for path in checked_segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[:count]:
+    for path in consecutive_segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[:count]:
         files.unlink(path)
     files.sync_directory(DIRECTORY)
 
 
-def state(recovered: WalRecovery) -> tuple[SnapshotMeta, list[int]]:
+def state(recovered: WalRecoveryState) -> tuple[SnapshotMeta, list[int]]:
     return recovered.log.boundary, indexes(recovered)
 
 
@@ -236,16 +236,16 @@ def test_entries_must_follow_a_boundary() -> None:
 
 def strip_positions(files: SimFileSystem) -> None:
     """Make of all segments what a version before there were POSITION records wrote."""
-    for path in checked_segment_paths(DIRECTORY, files.list_directory(DIRECTORY)):
+    for path in consecutive_segment_paths(DIRECTORY, files.list_directory(DIRECTORY)):
         data = files.read(path)
         header = decode_segment_header(data, path)
         scan = SegmentScan(path, data, header, is_last=True)
         first = next(scan.read_batches())
         kept = [record for record in first.records if record.type != RecordType.POSITION]
         raw = b"".join(data[record.offset : record.end] for record in kept)
-        commit = encode_commit(header.salt, CommitPayload(first.number, len(kept), 0))
+        commit = encode_commit_record(header.salt, CommitPayload(first.number, len(kept), 0))
         file = files.create(path)
-        file.append(data[:HEADER_BYTES] + raw + commit + data[first.commit_record.end :])
+        file.append(data[:FILE_HEADER_BYTES] + raw + commit + data[first.commit_record.end :])
         file.sync()
         files.sync_directory(DIRECTORY)
 
@@ -263,7 +263,7 @@ def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_d
         "the second couldn't be the first if the power went then"
     )
     assert indexes(reopened(files)) == [1, 2, 3, 4, 5]
-    files.unlink(checked_segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[0])
+    files.unlink(consecutive_segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[0])
     with pytest.raises(FatalNodeError, match="begins at index 2, but the previous segment ends at 0"):
         open_wal(files)
 

@@ -14,7 +14,7 @@ from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, S
 from raftkv.errors import FatalNodeError
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.inspect import verify_data_dir
-from raftkv.storage.recovery import RecoveredLog, WalRecovery, recover
+from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, recover
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
@@ -41,11 +41,11 @@ class WalModel(RuleBasedStateMachine):
         self.incarnation = recover(self.files, DIRECTORY, FileOwner(CLUSTER, NODE)).incarnation
         self.start()
 
-    def open(self) -> tuple[Wal, WalRecovery]:
+    def open(self) -> tuple[Wal, WalRecoveryState]:
         """Open the log with a manifest, as a node does."""
         owner = FileOwner(CLUSTER, NODE)
         recovery = recover(self.files, DIRECTORY, owner)
-        return Wal.resume(self.files, DIRECTORY, owner, recovery, self.segment_bytes), recovery
+        return Wal.open_for_append(self.files, DIRECTORY, owner, recovery, self.segment_bytes), recovery
 
     def start(self) -> None:
         report = verify_data_dir(DIRECTORY, self.files)

@@ -32,7 +32,7 @@ def heartbeat_reply(number: int, sender: str = "n2") -> bytes:
 
 @pytest.mark.parametrize(
     ("bad", "code"),
-    [(b"\xc1", CloseCode.MALFORMED), (heartbeat_reply(2, "n3"), CloseCode.FOREIGN_ENVELOPE)],
+    [(b"\xc1", CloseCode.MALFORMED), (heartbeat_reply(2, "n3"), CloseCode.MISADDRESSED_ENVELOPE)],
     ids=["malformed", "foreign"],
 )
 async def test_nothing_after_a_bad_frame_is_passed_on(bad: bytes, code: CloseCode) -> None:

@@ -38,7 +38,7 @@ from tests.support.waiting import DEADLINE_S, until
 REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
         {"version": 8, "max_version": 9},
-        CloseCode.VERSION,
+        CloseCode.INCOMPATIBLE_VERSION,
         "n1 supports protocol 7, n2 8-9: upgrade n1, one release at a time",
     ),
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
@@ -84,7 +84,7 @@ async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
     with capture_logs() as lines:
         async with running(one), raw_link(one) as socket:
             await socket.send_bytes(older)
-            assert await close_of(socket) == (CloseCode.VERSION, reason)
+            assert await close_of(socket) == (CloseCode.INCOMPATIBLE_VERSION, reason)
     assert [line["reason"] for line in lines if line["event"] == "Rejected connection"] == [reason]
 
 
@@ -199,11 +199,11 @@ BAD_FRAMES = {
     "second hello": (encode_hello(hello()), CloseCode.MALFORMED),
     "malformed envelope": (msgpack.packb([1, [["n2", "n1", -1, [8, 1]]]]), CloseCode.MALFORMED),
     "malformed status": (msgpack.packb([2, 5]), CloseCode.MALFORMED),
-    "foreign sender": (encode_envelopes([envelope("n3", "n1")]), CloseCode.FOREIGN_ENVELOPE),
-    "foreign receiver": (encode_envelopes([envelope("n2", "n3")]), CloseCode.FOREIGN_ENVELOPE),
+    "foreign sender": (encode_envelopes([envelope("n3", "n1")]), CloseCode.MISADDRESSED_ENVELOPE),
+    "foreign receiver": (encode_envelopes([envelope("n2", "n3")]), CloseCode.MISADDRESSED_ENVELOPE),
     "one foreign of two": (
         encode_envelopes([envelope("n2", "n1"), envelope("n3", "n1")]),
-        CloseCode.FOREIGN_ENVELOPE,
+        CloseCode.MISADDRESSED_ENVELOPE,
     ),
 }
 

@@ -83,7 +83,7 @@ class End:
     def __init__(self) -> None:
         self.below, self.above = Below(), Above()
         self.errors: list[Exception] = []
-        self.tls = TlsConnection(CURRENT.clients, self)
+        self.tls = TlsConnection(CURRENT.client_port, self)
         self.tls.connection_made(self.below)  # type: ignore[arg-type]
 
     def on_handshake_data(self, connection: TlsConnection) -> None:

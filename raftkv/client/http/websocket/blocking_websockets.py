@@ -16,7 +16,7 @@ from weakref import WeakSet, finalize
 
 from raftkv.base.socket_messages import CallRequest
 from raftkv.client.forks import register_fork_listener
-from raftkv.client.http.limits import MAX_CALLS
+from raftkv.client.http.limits import MAX_HTTP_CALLS
 from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
 from raftkv.client.http.sockets import InterruptibleSocket
 from raftkv.client.http.transport import (
@@ -26,16 +26,16 @@ from raftkv.client.http.transport import (
     NoResponse,
     RequestNotSent,
 )
-from raftkv.client.http.websocket.dispatcher import OPEN_BACKOFF_S, WAIT_RESOLUTION_S, HandshakeParams
-from raftkv.client.http.websocket.protocol import WebSocketProtocol
+from raftkv.client.http.websocket.dispatcher import OPEN_FAILURE_BACKOFF_S, WAIT_RESOLUTION_S, HandshakeParams
+from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
 
-# Limits per endpoint. There must be a socket for each of the ``MAX_CALLS`` concurrent calls that the client
+# Limits per endpoint. There must be a socket for each of the ``MAX_HTTP_CALLS`` concurrent calls that the client
 # may make. Falling back to REST takes several times the CPU time, which would make the client slowest when it
 # has a backlog.
-MAX_SOCKETS = MAX_CALLS
-_MAX_OPENING = 8
+MAX_SOCKETS = MAX_HTTP_CALLS
+_MAX_OPENING_SOCKETS = 8
 
 # Bounds the reads on an idle socket, so that a server that keeps sending unsolicited data can't delay a call.
 _MAX_IDLE_READS = 16
@@ -79,14 +79,14 @@ class _BlockingWebSocket:
     def __init__(
         self, connection: InterruptibleSocket, handshake: HandshakeParams, free_list: _SocketFreeList
     ) -> None:
-        self.protocol = WebSocketProtocol(handshake)
-        self.last_used_at = time.monotonic()
+        self.protocol = SansIoWebSocket(handshake)
+        self.last_used_at_s = time.monotonic()
         # The current call's response or error; None until it arrives.
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
         self._free_list = free_list
         # Calls are numbered from 1, and a response echoes its call's number.
-        self.call_count = 0
+        self.last_call_number = 0
         connection.start_send(self.protocol.data_to_send())
 
     def process_pending_data(self) -> None:
@@ -99,9 +99,9 @@ class _BlockingWebSocket:
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> None:
         self.result = None
-        self.call_count += 1
-        call = CallRequest(self.call_count, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
-        self._connection.start_send(self.protocol.encode((call,)))
+        self.last_call_number += 1
+        call = CallRequest(self.last_call_number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
+        self._connection.start_send(self.protocol.encode_message((call,)))
 
     async def wait(self, until: float = inf) -> None:
         """Block until the call finishes, or until the ``time.monotonic()`` value ``until``.
@@ -122,7 +122,7 @@ class _BlockingWebSocket:
         if self.result is None or self.protocol.is_closed or self.protocol.is_retired:
             self.abort()
         else:
-            self.result, self.last_used_at = None, time.monotonic()
+            self.result, self.last_used_at_s = None, time.monotonic()
             self._free_list.put(self)
 
     def abort(self) -> None:
@@ -137,8 +137,8 @@ class _BlockingWebSocket:
             protocol.is_closed = True
         else:
             for response in protocol.receive(data):
-                if response.number == self.call_count:
-                    self.result = protocol.convert_response(response)
+                if response.number == self.last_call_number:
+                    self.result = protocol.process_response(response)
             if unsent := protocol.data_to_send():
                 self._connection.start_send(unsent)
         if protocol.is_closed and self.result is None:
@@ -178,11 +178,11 @@ class BlockingWebSocketPool:
             except IndexError:
                 return None
             was_just_used = (
-                socket.call_count > 0 and time.monotonic() - socket.last_used_at < _RECENTLY_USED_S
+                socket.last_call_number > 0 and time.monotonic() - socket.last_used_at_s < _RECENTLY_USED_S
             )
             if not was_just_used:
                 socket.process_pending_data()
-                if socket.protocol.is_closed or time.monotonic() - socket.last_used_at >= MAX_IDLE_S:
+                if socket.protocol.is_closed or time.monotonic() - socket.last_used_at_s >= MAX_IDLE_S:
                     socket.abort()
                     continue
             socket.send(request, target, headers)
@@ -191,7 +191,7 @@ class BlockingWebSocketPool:
     def maybe_open_socket(self) -> None:
         """Send the handshake for one more socket, if the limits and the backoff allow it."""
         free_list = self._free_list
-        if len(free_list.opening) >= _MAX_OPENING or len(self._sockets) >= MAX_SOCKETS:
+        if len(free_list.opening) >= _MAX_OPENING_SOCKETS or len(self._sockets) >= MAX_SOCKETS:
             return
         if time.monotonic() < self._backoff_until:
             return
@@ -222,10 +222,10 @@ class BlockingWebSocketPool:
         socket.process_pending_data()
         is_still_opening = not socket.protocol.has_opened
         is_closed_or_timed_out = (
-            socket.protocol.is_closed or time.monotonic() - socket.last_used_at >= CONNECT_TIMEOUT_S
+            socket.protocol.is_closed or time.monotonic() - socket.last_used_at_s >= CONNECT_TIMEOUT_S
         )
         if is_still_opening and is_closed_or_timed_out:
-            self._backoff_until = time.monotonic() + OPEN_BACKOFF_S
+            self._backoff_until = time.monotonic() + OPEN_FAILURE_BACKOFF_S
             socket.abort()
         else:
             self._free_list.put(socket)

@@ -48,10 +48,10 @@ MAX_CALL_BYTES = 16 << 10
 WAIT_RESOLUTION_S = 0.05
 
 # The delay before the next attempt after a socket fails to open.
-OPEN_BACKOFF_S = 60.0
+OPEN_FAILURE_BACKOFF_S = 60.0
 
 # After ``WebSocketDispatcher.retire_and_back_off``, no socket is opened for this long.
-_REOPEN_DELAY_S = 1.0
+_RETIREMENT_BACKOFF_S = 1.0
 
 # Lowercase, like the header names in a ``BufferedResponse``.
 _SOCKET_OFFER_HEADER = SOCKET_OFFER_HEADER.lower()
@@ -115,7 +115,7 @@ class WebSocketPool(Protocol):
     async def close(self) -> None: ...
 
 
-class ClientTransport(Transport, Protocol):
+class WebSocketCapableTransport(Transport, Protocol):
     """A ``Transport`` that also supports WebSockets."""
 
     def import_websockets(self) -> None:
@@ -143,7 +143,7 @@ class WebSocketDispatcher:
     def __init__(
         self,
         runtime: Runtime,
-        transport: ClientTransport,
+        transport: WebSocketCapableTransport,
         get_tls_context: TlsContextProvider,
         *,
         enabled: bool,
@@ -160,7 +160,7 @@ class WebSocketDispatcher:
         self._retired_pools: list[WebSocketPool] = []
 
         # When each endpoint last offered a socket. Each offer is used only once.
-        self._offered_at: dict[str, float] = {}
+        self._offered_at_s: dict[str, float] = {}
 
         # By endpoint, the earliest time at which a socket may be opened.
         self._backoff_until: dict[str, float] = {}
@@ -170,7 +170,7 @@ class WebSocketDispatcher:
 
     def should_try_websocket(self, request: Request) -> bool:
         """Return whether the request is eligible for a WebSocket, and any endpoint has offered a socket."""
-        return request.allows_websocket and request.repeatable and bool(self._pools or self._offered_at)
+        return request.allows_websocket and request.repeatable and bool(self._pools or self._offered_at_s)
 
     def try_send(
         self,
@@ -211,7 +211,7 @@ class WebSocketDispatcher:
             return call
         # No socket is ready, so this request uses REST. Open a socket for later requests.
         now = self._runtime.time()
-        has_recent_offer = now - self._offered_at.pop(endpoint, -inf) < MAX_IDLE_S
+        has_recent_offer = now - self._offered_at_s.pop(endpoint, -inf) < MAX_IDLE_S
         if has_recent_offer and now >= self._backoff_until.get(endpoint, -inf) and not self._is_closed:
             if cached is None:
                 cached = self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
@@ -219,7 +219,7 @@ class WebSocketDispatcher:
                 cached.pool.maybe_open_socket()
         return None
 
-    def on_rest_response(self, request: Request, response: BufferedResponse) -> None:
+    def record_socket_offer(self, request: Request, response: BufferedResponse) -> None:
         """Record the socket offer in a successful REST response, if there is one."""
         if (
             self.enabled
@@ -227,16 +227,16 @@ class WebSocketDispatcher:
             and request.repeatable
             and _SOCKET_OFFER_HEADER in response.headers
         ):
-            self._offered_at[response.endpoint] = self._runtime.time()
+            self._offered_at_s[response.endpoint] = self._runtime.time()
 
     def retire_and_back_off(self, endpoint: str) -> None:
         """Retire an endpoint's sockets and delay reopening, so that a load balancer can pick another node."""
-        self._backoff_until[endpoint] = self._runtime.time() + _REOPEN_DELAY_S
+        self._backoff_until[endpoint] = self._runtime.time() + _RETIREMENT_BACKOFF_S
         self._retire_pool(endpoint)
 
     def reopen(self) -> None:
         """Make the dispatcher usable again after ``close``. This opens no socket."""
-        self._pools, self._offered_at, self._backoff_until = {}, {}, {}
+        self._pools, self._offered_at_s, self._backoff_until = {}, {}, {}
         self._is_closed = False
 
     async def close(self) -> None:
@@ -266,7 +266,7 @@ class WebSocketDispatcher:
         """Replace an endpoint's pool. Return None if a proxy or non-ASCII credentials rule out WebSockets."""
         self._retire_pool(endpoint)
         if _has_proxy(endpoint) or not all(map(str.isascii, auth_headers.values())):
-            self._backoff_until[endpoint] = self._runtime.time() + OPEN_BACKOFF_S
+            self._backoff_until[endpoint] = self._runtime.time() + OPEN_FAILURE_BACKOFF_S
             return None
         tls = self._get_tls_context() if endpoint.startswith("https:") else None
         pool = self._transport.create_websocket_pool(

@@ -33,11 +33,11 @@ _NULL_LOGGER = logging.Logger(__name__, logging.CRITICAL + 1)
 # A server that sends more than this before its first message is complete isn't a node.
 _MAX_OPENING_BYTES = 64 << 10
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[CallResponse]).decode
+_encode_msgpack = msgspec.msgpack.Encoder().encode
+_decode_responses = msgspec.msgpack.Decoder(list[CallResponse]).decode
 
 
-class WebSocketProtocol:
+class SansIoWebSocket:
     """Encodes calls and decodes responses for one connection. The constructor queues the handshake."""
 
     def __init__(self, handshake: HandshakeParams) -> None:
@@ -62,9 +62,9 @@ class WebSocketProtocol:
         request.headers.update(handshake.headers)
         self._protocol.send_request(request)
 
-    def encode(self, calls: Sequence[CallRequest | int]) -> bytes:
+    def encode_message(self, calls: Sequence[CallRequest | int]) -> bytes:
         """Encode ``calls`` as one message. An integer item cancels the call with that number."""
-        self._protocol.send_binary(_encode(calls))
+        self._protocol.send_binary(_encode_msgpack(calls))
         return self.data_to_send()
 
     def data_to_send(self) -> bytes:
@@ -99,12 +99,12 @@ class WebSocketProtocol:
         message = b"".join(self._fragments)
         self._fragments = []
         if self.has_opened:
-            return _decode(message)
+            return _decode_responses(message)
         self.max_calls = msgspec.msgpack.decode(message, type=ServerHello).max_calls
         self.has_opened = self.max_calls != 0
         return []
 
-    def convert_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
+    def process_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
         """Convert a response into the call's result. A ``connection: close`` header retires the socket."""
         if response.status == STATUS_USE_REST:
             return RestFallbackRequired()

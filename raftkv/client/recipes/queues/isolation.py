@@ -46,7 +46,7 @@ class WorkerLock:
         """Whether no holder has or awaits exclusive mode. Also true if the lock isn't held at all."""
         return not self._upgraders
 
-    async def acquire_shared_and_run(self, holder: object, fetch_job: Callable[[], Awaitable[T]]) -> T:
+    async def acquire_shared_and_fetch(self, holder: object, fetch_job: Callable[[], Awaitable[T]]) -> T:
         """Acquire the lock in shared mode, and return the result of ``fetch_job`` with the lock still held.
 
         If another holder upgrades meanwhile, cancel ``fetch_job``, release the lock, and start over once it

@@ -45,7 +45,7 @@ class JobBurst:
         # queues, for example, a burst has at most 4 jobs.
         self._max_burst_jobs = min(MAX_BURST_JOBS, worker_max_jobs / queue_count)
 
-    def start_timer(self) -> None:
+    def start_time_limit(self) -> None:
         self._deadline = self._runtime.time() + MAX_BURST_S
 
     def release_worker_lock(self) -> None:

@@ -29,7 +29,7 @@ from enum import Enum, auto
 from math import inf
 
 from raftkv.base.queues import escape_surrogates
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseClient
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseClientProtocol
 from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.forks import SNAPSHOT_PAUSE_S
 from raftkv.client.recipes.permissions import annotate_permission_error
@@ -72,7 +72,7 @@ class WorkerLease:
         # The *holders* prevent the lease from being revoked, like a reference count. They are a token for
         # each in-flight claim request, and the receipt of each accepted delivery.
         self._holders: set[object] = set()
-        self._last_used_wall_s = time.time()
+        self._last_used_at_wall_s = time.time()
         self._is_retired = False
 
         # By receipt. A response and a reconciliation may race to add one, and the first ``setdefault`` wins.
@@ -88,7 +88,7 @@ class WorkerLease:
         self._reconcile_task = self._pool.runtime.spawn_periodic(self._revoke_or_reconcile, _RECONCILE_DELAY)
 
     @property
-    def is_reconciling(self) -> bool:
+    def is_reconcile_task_running(self) -> bool:
         """Whether the reconciliation task is running in this process and event loop."""
         task = self._reconcile_task
         return task is not None and self._pool.runtime.owns_task(task) and not task.done()
@@ -109,7 +109,7 @@ class WorkerLease:
         self._is_retired = True
 
     def remove_holder(self, holder: object) -> None:
-        self._last_used_wall_s = time.time()
+        self._last_used_at_wall_s = time.time()
         self._holders.discard(holder)
 
     def try_accept_delivery(self, receipt: str) -> bool:
@@ -125,12 +125,12 @@ class WorkerLease:
         self._delivery_states.pop(receipt, None)
         self.remove_holder(receipt)
 
-    def abandon_delivery(self, receipt: str, *, is_crash: bool) -> None:
+    def abandon_delivery(self, receipt: str, *, uses_attempt: bool) -> None:
         """Mark a delivery for release by the next reconciliation, because the cluster may still have it.
 
         With ``uses_attempt``, the release is reported as a crash, so that the attempt counts.
         """
-        if is_crash:
+        if uses_attempt:
             self._crashed_receipts.add(receipt)
         self._delivery_states[receipt] = _DeliveryState.ABANDONED
         self.remove_holder(receipt)
@@ -139,7 +139,7 @@ class WorkerLease:
         """Release the lease's jobs that this process isn't running. Best effort, with a time limit."""
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
-            async with self._pool.lease_client._limit_release_time():
+            async with self._pool.lease_client._timeout_on_shutdown():
                 await self._reconcile_deliveries(skip_new=False)
 
     async def revoke_if_unused(self) -> None:
@@ -166,7 +166,7 @@ class WorkerLease:
     def _is_idle(self) -> bool:
         """Whether the lease has been unused for so long that the process may have been cloned meanwhile."""
         # Use the wall clock, because the monotonic clock may stop while a process is in a memory snapshot.
-        return not self._holders and abs(time.time() - self._last_used_wall_s) >= SNAPSHOT_PAUSE_S
+        return not self._holders and abs(time.time() - self._last_used_at_wall_s) >= SNAPSHOT_PAUSE_S
 
     async def _revoke_or_reconcile(self) -> StepDelay | None:
         """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
@@ -220,7 +220,7 @@ class WorkerLeasePool:
     """A client's worker leases for one queue. Only the latest lease gets new jobs."""
 
     def __init__(
-        self, runtime: Runtime, lease_client: LeaseClient, api: QueueApiClient, ttl_s: float
+        self, runtime: Runtime, lease_client: LeaseClientProtocol, api: QueueApiClient, ttl_s: float
     ) -> None:
         self.runtime = runtime
         self.lease_client = lease_client
@@ -266,13 +266,13 @@ class WorkerLeasePool:
 
     async def revoke_latest_if_unused(self) -> None:
         """Revoke the latest lease now, unless it is in use."""
-        if (latest := self._latest_lease) is not None and latest.is_reconciling:
+        if (latest := self._latest_lease) is not None and latest.is_reconcile_task_running:
             await latest.revoke_if_unused()
             await latest.stop_reconciling_if_lost()
 
     def _try_acquire_latest(self, holder: object) -> WorkerLease | None:
         """Add ``holder`` to the latest lease and return that lease, or return None if it isn't usable."""
         latest = self._latest_lease
-        if latest is not None and latest.is_reconciling and latest.try_add_holder(holder):
+        if latest is not None and latest.is_reconcile_task_running and latest.try_add_holder(holder):
             return latest
         return None

@@ -22,7 +22,7 @@ from raftkv.state_machine.engine.etcd import importing
 from raftkv.state_machine.engine.etcd.txn import EtcdTxnExecutor
 from raftkv.state_machine.engine.etcd_state import MAX_ALARMS, MAX_LOGINS, EtcdLoginSession
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.engine.txn import malformed_error
+from raftkv.state_machine.engine.txn import make_malformed_error
 from raftkv.state_machine.store.slices import Sliced
 
 SHARDED_STORE_MESSAGE = (
@@ -51,11 +51,11 @@ def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sl
             store.revision = max(1, store.revision)
         case EtcdGrant():
             if not command.lease:
-                raise malformed_error("0 isn't the id of a lease")
+                raise make_malformed_error("0 isn't the id of a lease")
             return txn.grant_lease(command.ttl_ms, command.lease)
         case EtcdAlarm():
             if not command.alarm:
-                raise malformed_error("0 isn't a type of alarm")
+                raise make_malformed_error("0 isn't a type of alarm")
             alarm = command.member, command.alarm
             other_alarms = [active_alarm for active_alarm in etcd.alarms if active_alarm != alarm]
             etcd.alarms = [*other_alarms, alarm][-MAX_ALARMS:] if command.is_raised else other_alarms

@@ -16,7 +16,7 @@ from typing import assert_never
 
 from raftkv.state_machine.commands.cost import ROW_VISIT_COST, WorkBudget
 from raftkv.state_machine.commands.etcd import (
-    ANY_IMPORT,
+    WILDCARD_IMPORT_ID,
     BeginImport,
     CompactImport,
     EtcdImport,
@@ -28,7 +28,7 @@ from raftkv.state_machine.commands.etcd import (
 from raftkv.state_machine.commands.results import EtcdResult, RejectedResult, RejectionCode, Result
 from raftkv.state_machine.engine.etcd_state import ImportPhase, ImportState
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.engine.txn import TxnFailed, malformed_error
+from raftkv.state_machine.engine.txn import TxnFailed, make_malformed_error
 from raftkv.state_machine.store.history import ChangeHistory, ExtraRetention
 from raftkv.state_machine.store.lease import (
     MAX_LEASES,
@@ -46,7 +46,7 @@ _EXPIRED_LEASE_PLACEHOLDER = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_impli
 # The ``last_part_number`` of an import whose ``BeginImport`` hasn't completed yet.
 _NO_PART_APPLIED = -1
 # The maximum number of keys or leases from an earlier attempt that one ``BeginImport`` removes.
-_CLEAR_BATCH_SIZE = 2_000
+_MAX_CLEARED_PER_CALL = 2_000
 
 
 def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Result:
@@ -58,7 +58,7 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
     part = command.part
     is_finish = isinstance(part, FinishImport)
     # ``WILDCARD_IMPORT_ID`` is for finishing an import whose process is no longer running.
-    if import_id == ANY_IMPORT and is_finish:
+    if import_id == WILDCARD_IMPORT_ID and is_finish:
         import_id = progress.id
         part_number = _resolve_wildcard_part_number(state)
 
@@ -71,12 +71,12 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
         return _begin_import(state, import_id, part_number)
     is_next_part = is_same_import and part_number == progress.last_part_number + 1
     if not is_next_part or not progress.is_running:
-        raise _rejection_error(state, "this import has ended, or another one has replaced it")
+        raise _make_import_rejected_error(state, "this import has ended, or another one has replaced it")
     history = store.history
     match part:
         case ImportLeases():
             budget.spend(2 * ROW_VISIT_COST * len(part.leases))
-            _add_leases(state, dict(part.leases))
+            _add_paused_leases(state, dict(part.leases))
         case ImportChanges():
             budget.spend(ROW_VISIT_COST * len(part.changes))
             _add_changes(state, part.changes)
@@ -90,17 +90,17 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
             progress.phase = ImportPhase.FOLLOWING
         case FinishImport():
             if progress.phase != ImportPhase.FOLLOWING:
-                raise malformed_error("the import is incomplete")
+                raise make_malformed_error("the import is incomplete")
             progress.phase = ImportPhase.FINISHED
         case _:
             assert_never(part)
     progress.last_part_number = part_number
-    progress.last_part_ms = state.time_ms
+    progress.last_part_at_ms = state.time_ms
     progress.revision = store.revision
     progress.history_change_count = len(history)
     progress.history_bytes = history.size_bytes
     state.timeline.start_history_at(store.revision)
-    sync_leases_and_retention(state)
+    sync_lease_pause_and_retention(state)
     return EtcdResult(store.revision)
 
 
@@ -109,21 +109,21 @@ def _resolve_wildcard_part_number(state: MachineState) -> int:
     progress = state.etcd.last_import
     if progress.phase in (ImportPhase.NONE, ImportPhase.LOADING):
         detail = progress.rejection_message if progress.is_running else "there is no import"
-        raise _rejection_error(state, detail)
+        raise _make_import_rejected_error(state, detail)
     if progress.is_running:
         return progress.last_part_number + 1
     # The import has already finished, so the command is a retry of its last part.
     return progress.last_part_number
 
 
-def sync_leases_and_retention(state: MachineState) -> None:
+def sync_lease_pause_and_retention(state: MachineState) -> None:
     """Unpause the leases if no import is running, and exempt the imported history from the size limits.
 
     This also runs after a snapshot is installed.
     """
     progress = state.etcd.last_import
     # An unsharded store files all of its leases under ``NO_SHARD``.
-    if state.shards is None and not progress.is_running and state.leases.is_paused(NO_SHARD):
+    if state.shards is None and not progress.is_running and state.leases.is_shard_paused(NO_SHARD):
         # The import has finished, or a backup taken during the import was restored.
         state.leases.resume_shard(NO_SHARD, state.time_ms)
     state.store.history.extra_retention = ExtraRetention(
@@ -139,17 +139,17 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     """
     store = state.store
     leases = state.leases
-    leftover_keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEAR_BATCH_SIZE)]
+    leftover_keys = [key for key, _ in islice(store.iter_rows(FIRST_KEY, None), _MAX_CLEARED_PER_CALL)]
     has_data = bool(leftover_keys or len(leases))
     # Existing data is only acceptable if an interrupted import left it. A restored cluster never qualifies.
     if (has_data and not state.etcd.last_import.is_running) or store.restored_revision:
-        raise _rejection_error(
+        raise _make_import_rejected_error(
             state, "this cluster is in use: import into a new one, without keys and leases"
         )
     # A row of None deletes the key.
     store.import_rows([(key, None) for key in leftover_keys])
     if not leftover_keys:
-        for lease_id, _ in leases.list_page(after=MIN_ID - 1, limit=_CLEAR_BATCH_SIZE):
+        for lease_id, _ in leases.list_page(after=MIN_ID - 1, limit=_MAX_CLEARED_PER_CALL):
             leases.remove(lease_id)
     # In etcd, an empty store is at revision 1.
     store.revision = max(1, store.revision)
@@ -160,18 +160,18 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     last_part_number = _NO_PART_APPLIED if has_data else part_number
     state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, last_part_number)
     state.timeline.start_history_at(store.revision)
-    sync_leases_and_retention(state)
+    sync_lease_pause_and_retention(state)
     return EtcdResult(store.revision, more=has_data)
 
 
-def _add_leases(state: MachineState, ttl_ms_by_lease: dict[int, int]) -> None:
+def _add_paused_leases(state: MachineState, ttl_ms_by_lease: dict[int, int]) -> None:
     """Add leases that don't count down yet. ``MIN_TTL_MS`` marks a lease that has expired in etcd."""
     leases = state.leases
     if 0 in ttl_ms_by_lease:
-        raise malformed_error("0 isn't the id of a lease")
+        raise make_malformed_error("0 isn't the id of a lease")
     new_lease_count = sum(leases.get(lease_id) is None for lease_id in ttl_ms_by_lease)
     if len(leases) + new_lease_count > MAX_LEASES:
-        raise _rejection_error(state, f"etcd has more than {MAX_LEASES} leases")
+        raise _make_import_rejected_error(state, f"etcd has more than {MAX_LEASES} leases")
     for lease_id, ttl_ms in ttl_ms_by_lease.items():
         leases.add(lease_id, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
         # The lease may have no keys, so list it among those that the cleanup below checks.
@@ -192,7 +192,7 @@ def _validate_changes(changes: Sequence[tuple[int, bytes, bytes | None]], min_re
                 if unpack_mod_revision(row) != revision:
                     raise ValueError("its row has another revision")
     except ValueError as error:
-        raise malformed_error(f"not a change: {error}") from None
+        raise make_malformed_error(f"not a change: {error}") from None
     return last_revision
 
 
@@ -237,5 +237,5 @@ def _remove_unused_placeholder_leases(state: MachineState) -> None:
             leases.remove(lease_id)
 
 
-def _rejection_error(state: MachineState, detail: str) -> TxnFailed:
+def _make_import_rejected_error(state: MachineState, detail: str) -> TxnFailed:
     return TxnFailed(RejectedResult(RejectionCode.IMPORTING, detail, state.store.revision))

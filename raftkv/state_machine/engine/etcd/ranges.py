@@ -193,7 +193,7 @@ class RangeCollector:
                 heappush(heap, (self._sort_key(page.rows[row_index + 1]), page_index, row_index + 1))
 
 
-def _compare_values(sign: int, row: bytes, other_row: bytes) -> int:
+def _compare_rows_by_value(sign: int, row: bytes, other_row: bytes) -> int:
     """Compare two rows by their full values, for ``cmp_to_key``. A ``sign`` of -1 reverses the order."""
     value = row[value_offset(row) :]
     other_value = other_row[value_offset(other_row) :]
@@ -202,4 +202,4 @@ def _compare_values(sign: int, row: bytes, other_row: bytes) -> int:
     return -sign if value < other_value else sign
 
 
-_FULL_VALUE_SORT_KEY_BY_SIGN = {sign: cmp_to_key(partial(_compare_values, sign)) for sign in (1, -1)}
+_FULL_VALUE_SORT_KEY_BY_SIGN = {sign: cmp_to_key(partial(_compare_rows_by_value, sign)) for sign in (1, -1)}

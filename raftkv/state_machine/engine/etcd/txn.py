@@ -21,7 +21,7 @@ from raftkv.state_machine.commands.cost import (
     RANGE_COST,
     ROW_FETCH_COST,
     ROW_VISIT_COST,
-    SCAN_ROWS,
+    SCAN_PAGE_ROWS,
     overlay_scan_cost,
     read_cost,
     write_cost,
@@ -32,7 +32,7 @@ from raftkv.state_machine.engine.etcd.ranges import RangeCollector, paginate_row
 from raftkv.state_machine.engine.overlay import RowsByKey, ScanPage
 from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed
 from raftkv.state_machine.store.history import CompactedError
-from raftkv.state_machine.store.range_reader import CATCH_UP_CHANGES, RangeReader
+from raftkv.state_machine.store.range_reader import MAX_CHANGES_PER_CATCH_UP, RangeReader
 from raftkv.state_machine.store.row import unpack_item
 from raftkv.state_machine.store.slices import Sliced
 
@@ -81,11 +81,11 @@ class EtcdTxnExecutor(TxnExecutor):
                 # If both the key and the lease are missing, match etcd: report the key within a transaction,
                 # and the lease for a standalone put.
                 if is_key_missing and is_nested:
-                    raise self._no_such_key_error()
+                    raise self._make_no_such_key_error()
                 if lease:
                     self._require_lease(lease)
                 if is_key_missing:
-                    raise self._no_such_key_error()
+                    raise self._make_no_such_key_error()
                 return operation
             case EtcdDelete() | EtcdRange():
                 return operation
@@ -118,19 +118,17 @@ class EtcdTxnExecutor(TxnExecutor):
     ) -> Sliced[EtcdResult]:
         """Write a key. If ``value`` or ``lease`` is None, preserve the key's current value or lease."""
         previous_items = (
-            (yield from self._collect_previous_items(self._get_single_key_range(key)))
-            if with_previous
-            else ()
+            (yield from self._collect_previous_items(self._get_row_as_mapping(key))) if with_previous else ()
         )
         content_type = None
         if value is None or lease is None:
-            if (row := self._read_row_and_charge(key)) is None:
-                raise self._no_such_key_error()
+            if (row := self._read_row_and_charge_steps(key)) is None:
+                raise self._make_no_such_key_error()
             item = unpack_item(row)
             lease = item.lease if lease is None else lease
             if value is None:
                 # The preserved value counts as a read, because every node copies it.
-                self._charge_read_bytes(len(item.value))
+                self._deduct_from_byte_budget(len(item.value))
                 value = item.value
                 content_type = item.content_type
         sub_revision = len(self._overlay.rows)
@@ -140,14 +138,14 @@ class EtcdTxnExecutor(TxnExecutor):
         self._buffer_put(key, value, content_type, lease, sub_revision)
         return EtcdResult(self.revision, previous_items)
 
-    def _no_such_key_error(self) -> TxnFailed:
+    def _make_no_such_key_error(self) -> TxnFailed:
         return TxnFailed(self._build_rejection(RejectionCode.NO_SUCH_KEY, "there is no such key"))
 
     def _delete_keys(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
         is_single_key = end == start + b"\0"
         if is_single_key:
             self._budget.spend(CHANGE_COST)
-            rows = self._get_single_key_range(start)
+            rows = self._get_row_as_mapping(start)
             self._overlay.remove(rows)
         else:
             self._budget.spend(RANGE_COST)
@@ -155,7 +153,7 @@ class EtcdTxnExecutor(TxnExecutor):
         previous_items = (yield from self._collect_previous_items(rows)) if with_previous else ()
         return EtcdResult(self.revision, previous_items, len(rows))
 
-    def _get_single_key_range(self, key: bytes) -> RowsByKey:
+    def _get_row_as_mapping(self, key: bytes) -> RowsByKey:
         """Return ``{key: row}``, or an empty dict if the key doesn't exist."""
         return {} if (row := self._overlay.get_row(key)) is None else {key: row}
 
@@ -174,7 +172,7 @@ class EtcdTxnExecutor(TxnExecutor):
             count = reader.count()
             pages = _iter_reader_pages(reader, reverse=collector.needs_reverse_scan)
         elif is_single_key:
-            rows = self._get_single_key_range(start)
+            rows = self._get_row_as_mapping(start)
             count = len(rows)
             pages = paginate_rows(rows.items())
         else:
@@ -195,7 +193,7 @@ class EtcdTxnExecutor(TxnExecutor):
                 page_bytes = collector.page_size_bytes(matches)
                 self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(page_bytes))
                 size_bytes += page_bytes
-            yield from self._budget.maybe_yield(SCAN_ROWS)
+            yield from self._budget.maybe_yield(SCAN_PAGE_ROWS)
         return tuple(collector) if size_bytes <= _MAX_COPIED_BYTES else collector
 
     def _open_reader_at_revision(self, query: EtcdRange) -> Sliced[RangeReader]:
@@ -208,7 +206,7 @@ class EtcdTxnExecutor(TxnExecutor):
         is_ready = False
         while not is_ready:
             # Each ``catch_up`` scans a limited number of changes, charged like a scan of the overlay.
-            self._budget.spend(overlay_scan_cost(CATCH_UP_CHANGES))
+            self._budget.spend(overlay_scan_cost(MAX_CHANGES_PER_CATCH_UP))
             previous_count = reader.changed_key_count
             try:
                 is_ready = reader.catch_up()
@@ -220,8 +218,8 @@ class EtcdTxnExecutor(TxnExecutor):
 
 
 def _iter_reader_pages(reader: RangeReader, *, reverse: bool) -> Iterator[ScanPage]:
-    page, next_bound = reader.read_rows(SCAN_ROWS, bound=None, reverse=reverse)
+    page, next_bound = reader.read_rows(SCAN_PAGE_ROWS, bound=None, reverse=reverse)
     yield page
     while next_bound is not None:
-        page, next_bound = reader.read_rows(SCAN_ROWS, next_bound, reverse=reverse)
+        page, next_bound = reader.read_rows(SCAN_PAGE_ROWS, next_bound, reverse=reverse)
         yield page

@@ -21,8 +21,8 @@ from raftkv.state_machine.commands.steps import MAX_SWEEP_ITEMS, MovedLease, Mov
 from raftkv.state_machine.engine.shards import ShardStage
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
-from raftkv.state_machine.idempotency.numbered_keys import ClientRow, pack_client_row
-from raftkv.state_machine.store.lease import MAX_TIME_MS, PAUSED_MS
+from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, pack_client_session
+from raftkv.state_machine.store.lease import MAX_TIME_MS, PAUSE_OFFSET_MS
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, unpack_mod_revision
 
@@ -62,7 +62,7 @@ class _MetadataItem(NamedTuple):
     size_bytes: int
 
 
-class ShardChunk(NamedTuple):
+class ShardRowChunk(NamedTuple):
     """A chunk of rows from the moving shards, and the leases of those rows, both grouped by shard.
 
     ``revision`` and ``time_ms`` are the source's revision and cluster time when the rows were read.
@@ -102,23 +102,23 @@ class ShardPinnedError(Exception):
     """A shard can't move, because one of its keys is attached to a lease that predates sharding."""
 
 
-def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> ShardChunk:
+def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> ShardRowChunk:
     """Read a chunk of the shards' rows, beginning at the key ``start``.
 
     An empty chunk doesn't imply the end of the scan: check ``is_last``.
     """
     rows: list[tuple[bytes, bytes | None]] = []
     size_bytes = 0
-    for visited, (key, row) in enumerate(state.store.rows(start, None)):
+    for visited, (key, row) in enumerate(state.store.iter_rows(start, None)):
         if visited == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
-            return _build_chunk(state, rows, next_cursor=key, is_last=False)
+            return _build_row_chunk(state, rows, next_cursor=key, is_last=False)
         if shard_of_stored_key(key) in shards:
             rows.append((key, row))
             size_bytes += len(key) + len(row)
-    return _build_chunk(state, rows, next_cursor=None, is_last=True)
+    return _build_row_chunk(state, rows, next_cursor=None, is_last=True)
 
 
-def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardChunk:
+def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardRowChunk:
     """Read a chunk of the keys that changed after ``cursor``, with their current rows.
 
     A revision may not fit into one chunk, so ``cursor`` can point into it. For example, ``(40, 3)`` means
@@ -136,7 +136,7 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
             copied_revision = revision - 1
             offset = 0
         if visited == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
-            return _build_chunk(state, changed_rows.items(), (copied_revision, offset), is_last=False)
+            return _build_row_chunk(state, changed_rows.items(), (copied_revision, offset), is_last=False)
         offset += 1
         if key not in changed_rows and shard_of_stored_key(key) in shards:
             row = state.store.get_row(key)
@@ -144,7 +144,7 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
             if row is None or unpack_mod_revision(row) <= revision:
                 changed_rows[key] = row
                 size_bytes += len(key) + len(row or b"")
-    return _build_chunk(state, changed_rows.items(), (state.store.revision, 0), is_last=True)
+    return _build_row_chunk(state, changed_rows.items(), (state.store.revision, 0), is_last=True)
 
 
 def read_leftover_keys(
@@ -156,7 +156,7 @@ def read_leftover_keys(
     """
     keys_by_shard: dict[int, list[bytes]] = {}
     keys_bytes = rows_bytes = 0
-    for visited, (key, row) in enumerate(state.store.rows(start, None), 1):
+    for visited, (key, row) in enumerate(state.store.iter_rows(start, None), 1):
         if (shard := shard_of_stored_key(key)) in shards:
             assert shard is not None
             keys_by_shard.setdefault(shard, []).append(key)
@@ -215,19 +215,19 @@ def _iter_metadata(
 
     Positions have the same order on all nodes, regardless of concurrent changes in other shards.
     """
-    yield from _iter_unsent_leases(state, shards, copy_started_at_ms, start)
+    yield from _iter_renewed_or_empty_leases(state, shards, copy_started_at_ms, start)
     yield from _iter_idempotency_keys(state, shards, start)
     yield from _iter_client_results(state, shards, start)
 
 
-def _iter_unsent_leases(
+def _iter_renewed_or_empty_leases(
     state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _Position
 ) -> Iterator[_MetadataItem]:
     """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
     start_section_and_shard = start[:2]
     remaining_shards = sorted(shard for shard in shards if (_LEASES, shard) >= start_section_and_shard)
     for shard in remaining_shards:
-        for lease_id in state.leases.list_by_shard(shard):
+        for lease_id in state.leases.list_ids_in_shard(shard):
             position = (_LEASES, shard, lease_id)
             if position < start:
                 continue
@@ -246,7 +246,7 @@ def _iter_idempotency_keys(
     moving_shards = dict.fromkeys(shards)  # an ordered set
     results = [
         (key, first_shard, stored)
-        for key, stored in state.idempotency_keys.export_rows()
+        for key, stored in state.idempotency_keys.export_results()
         if (first_shard := stored.first_matching_shard(moving_shards)) is not None
         and (_IDEMPOTENCY_KEYS, key) >= start
     ]
@@ -268,7 +268,7 @@ def _iter_client_results(
     start_section_and_client = start[:2]
     client_rows = sorted(
         client_row
-        for client_row in state.numbered_keys.export_rows()
+        for client_row in state.numbered_keys.export_sessions()
         if (_CLIENTS, client_row.client) >= start_section_and_client
     )
     for client_row in client_rows:
@@ -286,15 +286,15 @@ def _iter_client_results(
                 yield _make_client_item(client_row._replace(results=((seq, stored),)), seq, shard)
 
 
-def _make_client_item(client_row: ClientRow, seq: int, shard: int) -> _MetadataItem:
-    values = pack_client_row(client_row)
+def _make_client_item(client_row: ClientSessionRecord, seq: int, shard: int) -> _MetadataItem:
+    values = pack_client_session(client_row)
     _, _, _, encoded_results = values
     return _MetadataItem((_CLIENTS, client_row.client, seq), shard, values, len(encoded_results))
 
 
-def _build_chunk(
+def _build_row_chunk(
     state: MachineState, key_rows: Iterable[tuple[bytes, bytes | None]], next_cursor: Any, *, is_last: bool
-) -> ShardChunk:
+) -> ShardRowChunk:
     """Group rows by shard, and add their leases. Raises ``ShardPinnedError`` if a lease can't move."""
     rows_by_shard: dict[int, list[MovedRow]] = {}
     lease_ids_by_shard: dict[int, set[int]] = {}
@@ -313,7 +313,7 @@ def _build_chunk(
         shard: [_export_lease(state, lease_id) for lease_id in sorted(lease_ids)]
         for shard, lease_ids in lease_ids_by_shard.items()
     }
-    return ShardChunk(
+    return ShardRowChunk(
         rows_by_shard, leases_by_shard, state.store.revision, state.time_ms, next_cursor, is_last
     )
 
@@ -328,10 +328,10 @@ def _export_lease(state: MachineState, lease_id: int) -> MovedLease:
     lease = state.leases.get(lease_id)
     assert lease is not None
     assert state.shards is not None
-    expires_at_ms = lease.expires_ms
+    expires_at_ms = lease.expires_at_ms
     if expires_at_ms > MAX_TIME_MS:
-        # Freezing has paused the lease, by setting its expiry to ``PAUSED_MS`` plus its remaining time.
-        remaining_ms = expires_at_ms - PAUSED_MS
+        # Freezing has paused the lease, by setting its expiry to ``PAUSE_OFFSET_MS`` plus its remaining time.
+        remaining_ms = expires_at_ms - PAUSE_OFFSET_MS
         frozen_at_ms = state.shards.local_shards[state.leases.shard_of_lease(lease_id)].frozen_at_ms
         expires_at_ms = frozen_at_ms + remaining_ms
-    return lease_id, lease.ttl_ms, max(0, expires_at_ms), lease.origin
+    return lease_id, lease.ttl_ms, max(0, expires_at_ms), lease.packed_origin

@@ -23,7 +23,7 @@ from raftkv.state_machine.engine.shards import (
     GroupMembership,
     GroupShardState,
     GroupStatus,
-    LocalShard,
+    LocalShardState,
     ShardStage,
 )
 from raftkv.state_machine.engine.state import MachineState
@@ -31,12 +31,12 @@ from raftkv.state_machine.store.lease import MAX_NATIVE_ID, MIN_ID, NO_SHARD
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 
-_OWNED_SHARD = LocalShard(ShardStage.SERVING, epoch=1, may_have_rows=True)
+_INITIAL_HOME_SHARD_STATE = LocalShardState(ShardStage.SERVING, epoch=1, may_have_rows=True)
 # Returned in place of a rejection reason if a step succeeds.
 _ACCEPTED = ""
 
 
-def execute(state: MachineState, home_incarnation: str, step: steps.GroupStep) -> str:
+def execute(state: MachineState, home_incarnation: str, step: steps.AnyMembershipStep) -> str:
     """Execute a step that the home cluster sent.
 
     Return "" if the step was applied, or the rejection reason if it had no effect. Raises ValueError if the
@@ -106,14 +106,14 @@ def _initialize_home_cluster(
     )
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
-    if reason := _initialize_group_state(state, membership, _OWNED_SHARD):
+    if reason := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
         return reason
     table = ShardOwnerTable(
         home=group_name,
         groups={group_name: GroupEntry(id=home_incarnation, cluster_id=home_incarnation, urls=urls)},
         owners=[ShardOwner(group_name)] * SHARDS,
         store_id=home_incarnation,
-        first_lease=first_sharded_lease_id,
+        first_sharded_lease_id=first_sharded_lease_id,
     )
     state.store.put(TABLE_KEY, table.encode(), content_type=None)
     return _ACCEPTED
@@ -122,10 +122,10 @@ def _initialize_home_cluster(
 def _join_store(state: MachineState, membership: GroupMembership, min_revision: int) -> str:
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
-    has_client_keys = next(state.store.rows(FIRST_KEY, None), None) is not None
+    has_client_keys = next(state.store.iter_rows(FIRST_KEY, None), None) is not None
     if has_client_keys:
         return "this cluster has keys: only an empty one can join"
-    if reason := _initialize_group_state(state, membership, LocalShard()):
+    if reason := _initialize_group_state(state, membership, LocalShardState()):
         return reason
     state.timeline.on_store_joined(state.store.revision)
     state.store.history.compact(state.store.revision)
@@ -150,7 +150,7 @@ def _take_over_as_home(state: MachineState, home_incarnation: str, encoded_table
         name = table.home
         store_id = table.store_id
         group_id = table.groups[name].id
-        first_lease = int(table.first_lease)
+        first_lease = int(table.first_sharded_lease_id)
     except (LookupError, TypeError, OverflowError) as error:
         raise ValueError(f"the shard owner table can't be decoded: {error}") from None
     has_valid_ids = all(type(identifier) is str for identifier in (name, store_id, group_id))
@@ -162,7 +162,7 @@ def _take_over_as_home(state: MachineState, home_incarnation: str, encoded_table
     # Existing leases with ids of ``first_sharded_lease_id`` or above would be misread as encoding a shard.
     if state.leases.list_page(after=membership.first_sharded_lease_id - 1, limit=1):
         return "clients have created leases, locks or keys with a TTL since the restore. Wait until they end"
-    if reason := _initialize_group_state(state, membership, _OWNED_SHARD):
+    if reason := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
         return reason
     # Only the other groups' copies of the table have version numbers.
     state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None)
@@ -184,7 +184,7 @@ def _reject_unless_retry(shards: GroupShardState, requested: GroupMembership) ->
 
 
 def _initialize_group_state(
-    state: MachineState, membership: GroupMembership, initial_shard: LocalShard
+    state: MachineState, membership: GroupMembership, initial_shard: LocalShardState
 ) -> str:
     """Initialize this cluster's sharding state, with every shard set to ``initial_shard``."""
     leases = state.leases
@@ -238,7 +238,7 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
         return "the group is already confirmed"
     revision = state.store.revision
     confirmed_shards = [
-        LocalShard(
+        LocalShardState(
             stage,
             epoch,
             departure_revision=revision,

@@ -36,18 +36,18 @@ from raftkv.state_machine.engine.sharding import group_membership
 from raftkv.state_machine.engine.shards import (
     STATE_KEY,
     GroupShardState,
-    LocalShard,
+    LocalShardState,
     ShardStage,
     apply_move_step,
 )
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.idempotency.numbered_keys import ClientRow, unpack_client_row
+from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, unpack_client_session
 from raftkv.state_machine.idempotency.stored_result import StoredResult
-from raftkv.state_machine.store.lease import PAUSED_MS, Lease
+from raftkv.state_machine.store.lease import PAUSE_OFFSET_MS, Lease
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import check_row, unpack_lease_id
 
-_CHUNKS_PER_COPY = 1 << 32
+_CHUNK_NUMBERS_PER_COPY = 1 << 32
 
 
 def execute(state: MachineState, home_incarnation: str, step: ShardingStep) -> Result:
@@ -57,7 +57,7 @@ def execute(state: MachineState, home_incarnation: str, step: ShardingStep) -> R
     """
     result: Result
     try:
-        if isinstance(step, steps.GroupStep):
+        if isinstance(step, steps.AnyMembershipStep):
             reason = group_membership.execute(state, home_incarnation, step)
             result = _reject_step(state, reason) if reason else EmptyResult(state.store.revision)
         elif state.shards is not None and state.shards.accepts_steps_from(home_incarnation):
@@ -79,7 +79,7 @@ def make_chunk_number(copy_id: int, position: int) -> int:
     ``copy_id``, which is below 2**30, distinguishes separate attempts to copy the shard. Their chunks must
     not be mixed, because their rows were read at different times.
     """
-    return copy_id * _CHUNKS_PER_COPY + position
+    return copy_id * _CHUNK_NUMBERS_PER_COPY + position
 
 
 def load_shard_state(state: MachineState) -> None:
@@ -92,7 +92,7 @@ def load_shard_state(state: MachineState) -> None:
             state.leases.reset_and_pause_all()
 
 
-def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps.MoveStep) -> Result:
+def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps.AnyMoveStep) -> Result:
     if isinstance(step, steps.Import):
         return _import_chunk(state, shards, step)
     if isinstance(step, steps.Sweep):
@@ -149,7 +149,9 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
         return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
     _check_chunk(shards, chunk)
     # Decode the client sessions and results that deduplicate retries. This can fail, so it comes first.
-    sessions = [_with_timestamps_reset(unpack_client_row(values), state.time_ms) for values in chunk.clients]
+    sessions = [
+        _with_timestamps_reset(unpack_client_session(values), state.time_ms) for values in chunk.clients
+    ]
     stored_results = [
         (scoped_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
         for scoped_key, age_ms, fingerprint, result in chunk.results
@@ -158,22 +160,22 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     if is_first_metadata_chunk:
         # All rows have arrived. Drop the leases without keys, which may have expired or been revoked in the
         # source during the copy. The metadata chunks bring back those that still exist.
-        for lease_id in state.leases.list_without_keys(shard, state.store.leased_keys.key_counts):
+        for lease_id in state.leases.list_ids_without_keys(shard, state.store.leased_keys.key_counts):
             state.leases.remove(lease_id)
     state.store.revision = max(state.store.revision, chunk.revision)
     for lease_id, ttl_ms, expires_at_ms, origin in chunk.leases:
         # The offset pauses the lease, until ``ActivateShard`` resumes it.
-        state.leases.add(lease_id, Lease.from_origin(ttl_ms, PAUSED_MS + expires_at_ms, origin))
+        state.leases.add(lease_id, Lease.from_packed_fields(ttl_ms, PAUSE_OFFSET_MS + expires_at_ms, origin))
     state.store.import_rows(chunk.rows or ())
     for scoped_key, result in stored_results:
         state.idempotency_keys.import_result(scoped_key, result)
     for session in sessions:
-        state.numbered_keys.merge_row(session)
+        state.numbered_keys.merge_session(session)
     shards.set_shard(shard, shard_state._replace(last_chunk_number=number))
     return EmptyResult(state.store.revision)
 
 
-def _expects_chunk(shard_state: LocalShard, chunk: steps.Import) -> bool:
+def _expects_chunk(shard_state: LocalShardState, chunk: steps.Import) -> bool:
     """Return whether the target is ready for the chunk's move, and the chunk is the next in sequence."""
     if shard_state.stage is not ShardStage.STAGING or shard_state.epoch != chunk.epoch:
         return False
@@ -182,7 +184,7 @@ def _expects_chunk(shard_state: LocalShard, chunk: steps.Import) -> bool:
         return False
     if shard_state.last_chunk_number:
         return chunk.number == shard_state.last_chunk_number + 1
-    position_in_copy = chunk.number % _CHUNKS_PER_COPY
+    position_in_copy = chunk.number % _CHUNK_NUMBERS_PER_COPY
     return position_in_copy == 1
 
 
@@ -216,7 +218,7 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
             if state.leases.shard_of_lease(lease_id) == shard:
                 state.leases.remove(lease_id)
         return EmptyResult(state.store.revision)
-    leftover_leases = state.leases.list_without_keys(shard, state.store.leased_keys.key_counts)
+    leftover_leases = state.leases.list_ids_without_keys(shard, state.store.leased_keys.key_counts)
     for lease_id in leftover_leases[: steps.MAX_SWEEP_ITEMS]:
         state.leases.remove(lease_id)
     # If leases remain, ``may_have_rows`` stays set, so that this step is repeated.
@@ -225,10 +227,10 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     return EmptyResult(state.store.revision)
 
 
-def _with_timestamps_reset(session: ClientRow, time_ms: int) -> ClientRow:
+def _with_timestamps_reset(session: ClientSessionRecord, time_ms: int) -> ClientSessionRecord:
     """Return a client's session with the source's timestamps replaced by this group's ``time_ms``."""
     results = tuple((seq, stored._replace(time_ms=time_ms)) for seq, stored in session.results)
-    return session._replace(last_used_ms=time_ms, results=results)
+    return session._replace(last_used_at_ms=time_ms, results=results)
 
 
 def _reject_step(state: MachineState, detail: str) -> RejectedResult:

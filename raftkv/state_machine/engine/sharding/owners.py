@@ -28,7 +28,7 @@ from typing import NamedTuple
 import msgpack
 
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.engine.shards import LocalShard, ShardStage
+from raftkv.state_machine.engine.shards import LocalShardState, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 
 # The home cluster stores its table under this key, and the other groups store their copies.
@@ -108,7 +108,7 @@ class ShardOwnerTable(NamedTuple):
     owners: Sequence[ShardOwner]
     store_id: str = ""
     # Lease ids from this value onward encode their shard. Lower ids predate sharding.
-    first_lease: int = 0
+    first_sharded_lease_id: int = 0
     # The incarnations that were replaced by restored clusters.
     fenced_incarnations: Sequence[str] = ()
     # In another group's copy of the table: the home cluster's revision at which the table was stored. The
@@ -147,7 +147,7 @@ class ShardOwnerTable(NamedTuple):
         groups = [(name, *self.groups[name]) for name in names]
         other_fields = [
             self.store_id,
-            self.first_lease,
+            self.first_sharded_lease_id,
             self.fenced_incarnations,
             self.version,
             self.accounts_version,
@@ -199,7 +199,7 @@ class SendStepAction(NamedTuple):
 
 
 def next_action(
-    owner: ShardOwner, get_local_shard: Callable[[str], LocalShard]
+    owner: ShardOwner, get_local_shard: Callable[[str], LocalShardState]
 ) -> SendStepAction | ShardOwner | None:
     """Return a shard's next action: a step to send, a new owner to store in the table, or None if done.
 
@@ -237,7 +237,7 @@ def next_action(
     return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(source, steps.Freeze)
 
 
-def _next_cleanup_action(owner: ShardOwner, former_state: LocalShard) -> SendStepAction | ShardOwner:
+def _next_cleanup_action(owner: ShardOwner, former_state: LocalShardState) -> SendStepAction | ShardOwner:
     """Return the next action for removing the shard's leftover data from ``owner.former_group``."""
     if former_state.stage is ShardStage.FROZEN and former_state.epoch <= owner.epoch:
         return SendStepAction(owner.former_group, steps.Drop)
@@ -249,7 +249,7 @@ def _next_cleanup_action(owner: ShardOwner, former_state: LocalShard) -> SendSte
     return owner._replace(former_group=_NO_GROUP)
 
 
-def has_leftover_data(owner: ShardOwner, shard_state: LocalShard) -> bool:
+def has_leftover_data(owner: ShardOwner, shard_state: LocalShardState) -> bool:
     """Return whether a non-owner group has leftover shard data to delete, for example after a restore."""
     match shard_state.stage:
         case ShardStage.FROZEN | ShardStage.STAGING:
@@ -259,7 +259,7 @@ def has_leftover_data(owner: ShardOwner, shard_state: LocalShard) -> bool:
 
 
 def plan_shard_confirmation(
-    owner: ShardOwner, group: str, shard_state: LocalShard
+    owner: ShardOwner, group: str, shard_state: LocalShardState
 ) -> tuple[ShardStage, ShardOwner]:
     """Return the stage that a shard gets when ``group`` is confirmed, and the shard's updated owner.
 
@@ -278,7 +278,7 @@ def plan_shard_confirmation(
     return stage, owner
 
 
-class _CopyRank(NamedTuple):
+class _ShardCopyRank(NamedTuple):
     """How current a group's copy of a shard is. The highest rank wins, and earlier fields matter more."""
 
     # A group is live if it wasn't restored from a backup.
@@ -288,7 +288,10 @@ class _CopyRank(NamedTuple):
 
 
 def recover_owner(
-    owner: ShardOwner, home_group: str, state_by_group: Mapping[str, LocalShard], live_groups: Collection[str]
+    owner: ShardOwner,
+    home_group: str,
+    state_by_group: Mapping[str, LocalShardState],
+    live_groups: Collection[str],
 ) -> ShardOwner:
     """Determine a shard's owner from its state in every group, after the home cluster was restored.
 
@@ -298,11 +301,11 @@ def recover_owner(
     owner, because restored groups may have a copy from before the shard moved.
     """
     highest_epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
-    groups_by_rank: dict[_CopyRank, str] = {}
+    groups_by_rank: dict[_ShardCopyRank, str] = {}
     for name, shard_state in state_by_group.items():
         if shard_state.has_complete_copy:
             is_serving = shard_state.stage is ShardStage.SERVING
-            rank = _CopyRank(name in live_groups and is_serving, shard_state.epoch, is_serving)
+            rank = _ShardCopyRank(name in live_groups and is_serving, shard_state.epoch, is_serving)
             groups_by_rank[rank] = name
     if not groups_by_rank:
         # No group has the shard's data. Assign it to a restored group, which will serve it once confirmed.

@@ -18,14 +18,14 @@ _MAX_NAME_BYTES = 200
 _KINDS_BY_PREFIX = {LOCK: "lock", ELECTION: "election", SERVICE: "service"}
 
 
-class PinnedShard(NamedTuple):
+class ShardPinSummary(NamedTuple):
     """The number of keys that pin a shard, and (kind, name, lease, ttl_ms) of the first few."""
 
     pin_count: int
     pins: list[tuple[str, str, int, int]]
 
 
-def collect_pins(state: MachineState, pinned_shards: dict[int, PinnedShard]) -> Iterator[None]:
+def collect_pins(state: MachineState, pinned_shards: dict[int, ShardPinSummary]) -> Iterator[None]:
     """Add all pins to ``pinned_shards``, in lease id order. In an unsharded store, every lease is included.
 
     The generator yields wherever the caller may suspend the scan. The state may change while it is suspended.
@@ -42,7 +42,7 @@ def collect_pins(state: MachineState, pinned_shards: dict[int, PinnedShard]) -> 
                 count, pins = pinned_shards.get(shard, (0, []))
                 if count < MAX_LISTED_PINS:
                     pins.append((*_describe_key(key), lease_id, lease.ttl_ms))
-                pinned_shards[shard] = PinnedShard(count + 1, pins)
+                pinned_shards[shard] = ShardPinSummary(count + 1, pins)
             yield
 
 

@@ -11,7 +11,6 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     MAX_NUMBER,
     AddLearner,
-    ChangeStatus,
     Entry,
     EntryKind,
     Incarnation,
@@ -19,6 +18,7 @@ from raftkv.consensus.types import (
     Learner,
     Membership,
     MembershipChange,
+    MembershipChangeStatus,
     NodeId,
     PromoteLearner,
     RegisterIncarnation,
@@ -127,7 +127,7 @@ messages: st.SearchStrategy[Any] = st.one_of(
     st.builds(
         m.ChangeMembersReply,
         numbers,
-        st.sampled_from(ChangeStatus),
+        st.sampled_from(MembershipChangeStatus),
         numbers,
         st.text(max_size=200),
     ),

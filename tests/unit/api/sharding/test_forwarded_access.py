@@ -182,7 +182,7 @@ def test_only_the_certificate_of_a_node_needs_no_quorum_after_a_start(
     service = groups.home.service
     show_certificate(monkeypatch, groups.home, certificate)
     service.staleness, service.barrier_error = None, NoQuorum("no leader")
-    monkeypatch.setattr(service.database.accounts, "_is_caught_up", False)
+    monkeypatch.setattr(service.database.accounts, "_is_initial_catch_up_done", False)
     groups.headers = []
     assert groups.ask(groups.home, "GET", "/openapi.json").status == status
 
@@ -276,7 +276,7 @@ def test_requests_that_wait_leave_connections_for_other_requests_and_users(
 ) -> None:
     others = groups.home.service.other_groups
     assert others is not None
-    others.max_waiting = 4
+    others.max_long_running_requests = 4
     key, greedy, root = f"/v1/kv/{KEY}", accounts.headers["watcher"], bearer(ROOT_TOKEN)
     streams = [Stream(groups.home, f"?key={KEY}", each) for each in (greedy, greedy, greedy)]
     assert [each.status for each in streams] == [200, 200, 429]

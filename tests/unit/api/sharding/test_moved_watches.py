@@ -47,7 +47,7 @@ def test_a_watch_continues_where_the_shard_is_now(groups: Groups) -> None:
 def test_a_watch_ends_after_the_last_change_before_the_move(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.state_machine.store.watch._SCANNED_PER_PULL", 3)
+    monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 3)
     stream = Stream(groups.home, f"?key={KEY}")
     service = groups.home.service
 
@@ -111,7 +111,7 @@ def test_a_slow_watcher_gets_all_changes(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
 ) -> None:
     """... although the former group goes on, and has more revisions than the stream reads at once."""
-    monkeypatch.setattr("raftkv.state_machine.store.watch._SCANNED_PER_PULL", 3)
+    monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 3)
     source, target = ({"g1": groups.home, "g2": groups.other}[name] for name in owners)
     groups.move(owners[0])
     clients, stream = SlowClients(source, monkeypatch), Stream(source, f"?key={KEY}")

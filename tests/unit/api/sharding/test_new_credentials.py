@@ -39,7 +39,7 @@ def new_token(home: RestNode) -> Headers:
 
 def new_user(home: RestNode) -> Headers:
     accounts = home.service.database.accounts
-    home.run(accounts.put_user("new", roles=["reader"], password=HASHED, deadline=inf))
+    home.run(accounts.put_user("new", roles=["reader"], password_hash=HASHED, deadline=inf))
     return basic("new", PASSWORD)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.database import listing
-from raftkv.database.sharding.locator import GroupResponse, ShardLocator
+from raftkv.database.sharding.locator import GroupHttpResponse, ShardLocator
 from raftkv.errors import NoQuorum
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.operations import Put
@@ -437,7 +437,7 @@ def test_a_bug_while_a_stream_is_passed_on_is_counted(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.move("g2")
-    monkeypatch.setattr(GroupResponse, "chunks", None)
+    monkeypatch.setattr(GroupHttpResponse, "chunks", None)
     with capture_logs() as lines:
         stream = Stream(groups.home, f"?key={KEY}")
         groups.home.wait(lambda: "internal" in groups.home.service.metrics.errors)

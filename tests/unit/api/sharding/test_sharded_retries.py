@@ -50,7 +50,7 @@ def test_a_batch_costs_as_much_as_in_a_single_group(
     costs = []
     for node in (single, groups.home):
         assert groups.ask(node, "POST", "/v1/batch", batch).status == 200
-        rows = node.service.machine.idempotency_keys.export_rows()
+        rows = node.service.machine.idempotency_keys.export_results()
         costs.append((len(rows), sum(stored.size_bytes for _, stored in rows)))
     single.close()
     assert costs[1][0] == costs[0][0]
@@ -70,7 +70,10 @@ def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: s
             again = groups.ask(node, "POST", "/v1/batch", counting(others)).json["results"]
             assert again == first or (again is None and others > 100)
             machine = node.service.machine
-            assert restored(machine).idempotency_keys.export_rows() == machine.idempotency_keys.export_rows()
+            assert (
+                restored(machine).idempotency_keys.export_results()
+                == machine.idempotency_keys.export_results()
+            )
     assert [value_of(groups, each) for each in (KEY, "0", str(others - 1))] == [b"2", b"1", b"1"]
     assert groups.ask(groups.home, "POST", "/v1/batch", counting(1)).json["code"] == "token_reused"
 
@@ -153,7 +156,7 @@ def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
             assert groups.ask(groups.home, "POST", "/v1/batch", {"ops": ops}).status == 200
         assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
         for node in (groups.home, groups.other):
-            names = [name for name, _ in node.service.machine.idempotency_keys.export_rows()]
+            names = [name for name, _ in node.service.machine.idempotency_keys.export_results()]
             assert list(map(idempotency_keys.user_of_scoped_key, names)) == ["everywhere", "root"]
         assert groups.other.service.machine.leases.count_by_user.users() == ["root"]
     finally:

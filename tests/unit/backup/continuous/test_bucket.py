@@ -13,7 +13,12 @@ from obstore.store import MemoryStore
 from raftkv.backup import BackupError
 from raftkv.backup.continuous import bucket as bucket_module
 from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
-from raftkv.backup.continuous.catalog import BackupChain, BackupSnapshot, LogSegment, group_into_chains
+from raftkv.backup.continuous.catalog import (
+    BackupChain,
+    LogSegmentInfo,
+    StoredSnapshotInfo,
+    group_into_chains,
+)
 
 A, B = "a" * 16, "b" * 16
 
@@ -24,12 +29,15 @@ def test_a_server_that_replaces_objects_is_refused() -> None:
             return super().put(path, file)
 
     with pytest.raises(BackupError, match="ignores If-None-Match"):
-        BackupBucket("there", Careless()).claim_ownership(A)
+        BackupBucket("there", Careless()).try_claim_ownership(A)
 
 
 def test_names_are_flat_and_of_one_width_and_are_sorted_here() -> None:
     chain = BackupChain(
-        A, B, [LogSegment(9, 10, 1, 2), LogSegment(10, 1 << 62, 3, 1 << 46)], [BackupSnapshot(9, 5, 12)]
+        A,
+        B,
+        [LogSegmentInfo(9, 10, 1, 2), LogSegmentInfo(10, 1 << 62, 3, 1 << 46)],
+        [StoredSnapshotInfo(9, 5, 12)],
     )
     names = list(map(chain.segment_name, chain.segments))
     assert len(set(map(len, names))) == 1
@@ -77,14 +85,14 @@ def test_a_directory_is_private_and_synced(tmp_path: Path, monkeypatch: pytest.M
 def test_nothing_is_written_while_the_disk_is_away(tmp_path: Path, is_mount_point: bool) -> None:
     directory, away = tmp_path / "backup", tmp_path / "away"
     bucket = BackupBucket.from_url(str(directory), create=True)
-    bucket.claim_ownership(A)
+    bucket.try_claim_ownership(A)
     directory.rename(away)
     if is_mount_point:
         directory.mkdir()
     for use in (
         bucket.list_object_sizes,
         lambda: bucket.create("one", b""),
-        lambda: bucket.claim_ownership(A),
+        lambda: bucket.try_claim_ownership(A),
     ):
         with pytest.raises(BackupError, match="Mount the disk again"):
             use()
@@ -94,7 +102,7 @@ def test_nothing_is_written_while_the_disk_is_away(tmp_path: Path, is_mount_poin
     shutil.copytree(away, directory, dirs_exist_ok=True)
     bucket.create("one", b"")
     (directory / "owner.raftkv").unlink()
-    assert bucket.claim_ownership(A), "the same directory may be emptied"
+    assert bucket.try_claim_ownership(A), "the same directory may be emptied"
 
 
 def test_a_disk_from_fstab_must_be_mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -111,8 +111,8 @@ async def test_the_listed_periods_are_those_that_all_groups_have(store: Store) -
         store.now_ms += 10_000
         copy(*copiers)
     periods = list_restore_windows(store.bucket, None)
-    assert periods[0].first_ms == store.chain().list_restore_windows()[0].first_ms
-    assert periods[-1].last_ms == store.chain(store.other.id).list_restore_windows()[-1].last_ms
-    assert list(store.restored(periods[0].first_ms)) == [""]
-    assert sorted(store.restored(periods[-1].last_ms)) == ["g1", "g2"]
-    assert "ends before it" in refusal(store, periods[-1].last_ms + 1)
+    assert periods[0].since_ms == store.chain().list_restore_windows()[0].since_ms
+    assert periods[-1].until_ms == store.chain(store.other.id).list_restore_windows()[-1].until_ms
+    assert list(store.restored(periods[0].since_ms)) == [""]
+    assert sorted(store.restored(periods[-1].until_ms)) == ["g1", "g2"]
+    assert "ends before it" in refusal(store, periods[-1].until_ms + 1)

@@ -15,7 +15,7 @@ from raftkv.backup.continuous import objects
 from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.continuous.maintenance import MAINTENANCE_INTERVAL_S, BackupMaintenance
 from raftkv.backup.continuous.metrics import BackupMetrics
-from raftkv.backup.continuous.retention import RetentionPolicy
+from raftkv.backup.continuous.retention import RetentionManager
 from raftkv.backup.continuous.warning_throttle import WarningThrottle
 from raftkv.backup.errors import DestinationFull
 from tests.support.backup.world import HOME_ID, HOUR_MS, World, copy, written
@@ -43,7 +43,7 @@ class Kept(World):
         self.messages: list[str] = []
 
     def start(self, retain_s: float | None = 1e6, *, copies: bool = True) -> None:
-        retention = RetentionPolicy(self.bucket, self.messages.append, self.warnings.append)
+        retention = RetentionManager(self.bucket, self.messages.append, self.warnings.append)
         retention.initialize(retain_s)
         self.running = self.copier(copies=copies)
         self.keeper = BackupMaintenance(
@@ -143,7 +143,7 @@ def test_what_a_second_process_merges_or_deletes_is_no_loss(world: Kept) -> None
 
 
 def test_reading_back_is_slow(world: Kept, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.backup.continuous.maintenance._READ_BYTES_PER_S", 20)
+    monkeypatch.setattr("raftkv.backup.continuous.maintenance._MAX_SCRUB_BYTES_PER_S", 20)
     written(world, 10)
     world.start()
     world.keep(2)
@@ -164,7 +164,7 @@ def test_one_clock_that_is_ahead_deletes_nothing(world: Kept, wrong: str) -> Non
     world.ahead_ms = 1000 * HOUR_MS * (wrong == "follower")
     world.keep()
     assert [world.value_at(each) for each in times[2:]] == [2, 3, 4, 5]
-    assert world.chain().list_restore_windows()[0].first_ms > times[0], "what has expired is deleted"
+    assert world.chain().list_restore_windows()[0].since_ms > times[0], "what has expired is deleted"
 
 
 def test_jump_of_all_clocks_expires_old_backups_but_keeps_the_newest_state(world: Kept) -> None:
@@ -173,7 +173,7 @@ def test_jump_of_all_clocks_expires_old_backups_but_keeps_the_newest_state(world
     world.ahead_ms = 1000 * HOUR_MS
     world.start(retain_s=10 * 3600)
     world.keep()
-    assert world.chain().list_restore_windows()[0].first_ms > times[2]
+    assert world.chain().list_restore_windows()[0].since_ms > times[2]
     assert len(world.chain().snapshots) == 2
     assert world.value_at(None) == 5
 
@@ -185,7 +185,7 @@ def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
     written(world, 4, apart_ms=HOUR_MS, every_s=1)
     world.now_ms += 10_000
     world.start(retain_s=10 * 3600)
-    world.bucket.claim_ownership(HOME_ID)
+    world.bucket.try_claim_ownership(HOME_ID)
     chain = world.chain()
     if is_newest_damaged:
         world.spoil(chain.chunk_names(chain.snapshots[-1])[0], "corrupt")
@@ -193,7 +193,7 @@ def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
     world.write(9)
     with pytest.raises(DestinationFull, match="there is full"):
         world.running.copy_new_entries()
-    assert world.bucket.claim_ownership(HOME_ID), "the command can start"
+    assert world.bucket.try_claim_ownership(HOME_ID), "the command can start"
 
     world.keeper.is_bucket_full = True
     world.keeper.refresh_listing_if_due()
@@ -266,7 +266,7 @@ def test_restart_uses_stored_retention(world: Kept, retain_s: int | None, days: 
     world.start(None)
     world.keep()
     assert f"{days} days (stored with the backup)" in world.messages[-1]
-    assert times[0] < world.chain().list_restore_windows()[0].first_ms < times[-days]
+    assert times[0] < world.chain().list_restore_windows()[0].since_ms < times[-days]
 
 
 @pytest.mark.parametrize("is_full", [False, True])

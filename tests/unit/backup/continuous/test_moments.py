@@ -145,7 +145,7 @@ def test_a_failed_first_snapshot_is_repeated(world: World, monkeypatch: pytest.M
 
 
 def test_much_log_brings_a_snapshot_early(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copier_module, "MIN_LOG_BYTES", 0)
+    monkeypatch.setattr(copier_module, "EARLY_SNAPSHOT_LOG_BYTES", 0)
     written(world, 12)
     assert 1 < len(world.chain().snapshots) < 6
 
@@ -159,8 +159,8 @@ def test_a_copier_that_is_too_far_behind_leaves_a_gap_and_says_so(world: World) 
     assert "no longer has the entries after 3" in world.warnings[0]
     message = refusal(world, lost)
     assert world.value_at(advised_ms(message)) == 1
-    assert f"continues at {format_timestamp(world.chain().list_restore_windows()[1].first_ms)}" in message
-    assert world.value_at(world.chain().list_restore_windows()[1].first_ms) == world.value_at(None) == 3
+    assert f"continues at {format_timestamp(world.chain().list_restore_windows()[1].since_ms)}" in message
+    assert world.value_at(world.chain().list_restore_windows()[1].since_ms) == world.value_at(None) == 3
 
 
 @pytest.mark.parametrize("how", ["missing", "corrupt"])

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.client.http.transport import NoResponse, RequestNotSent, StreamingResponse
-from raftkv.database.sharding.locator import ForwardedRequest, GroupResponse
+from raftkv.database.sharding.locator import ForwardedRequest, GroupHttpResponse
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
 from raftkv.server.os_environment import max_client_connections, max_group_connections
 from raftkv.server.sharding.group_connections import GroupConnectionPool
@@ -36,7 +36,7 @@ class Group:
     def urls(self) -> list[str]:
         return [self.first.url, self.second.url]
 
-    async def send(self, request: ForwardedRequest, timeout_s: float = 60) -> GroupResponse:
+    async def send(self, request: ForwardedRequest, timeout_s: float = 60) -> GroupHttpResponse:
         return await self.others.send(self.urls, THEIRS, request, now() + timeout_s)
 
     async def status_of(self, request: ForwardedRequest, timeout_s: float = 60) -> int:
@@ -328,7 +328,10 @@ async def test_a_group_that_is_down_has_applied_nothing(group: Group) -> None:
 
 async def test_connections_are_limited(group: Group) -> None:
     """Forwarded requests must leave file descriptors for the log, and connections for the moves of shards."""
-    watches = [await group.send(GET._replace(path="/v1/watch")) for _ in range(group.others.max_waiting)]
+    watches = [
+        await group.send(GET._replace(path="/v1/watch"))
+        for _ in range(group.others.max_long_running_requests)
+    ]
     unread = await group.send(GET)
     with pytest.raises(Overloaded, match="ulimit -n"):
         await group.send(GET, 0)

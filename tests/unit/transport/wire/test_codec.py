@@ -13,13 +13,13 @@ from raftkv.consensus import messages as m
 from raftkv.consensus.messages import MAX_ARRAY_ITEMS
 from raftkv.consensus.types import (
     AddLearner,
-    ChangeStatus,
     Entry,
     EntryKind,
     Incarnation,
     Index,
     Membership,
     MembershipChange,
+    MembershipChangeStatus,
     NodeId,
     PromoteLearner,
     RegisterIncarnation,
@@ -77,7 +77,7 @@ GOLDEN: dict[type, tuple[Any, str]] = {
         "94 0f 05 95 00 a26e34 a3683a31 c3 a26e32 c2",
     ),
     m.ChangeMembersReply: (
-        m.ChangeMembersReply(5, ChangeStatus.REJECTED, Index(0), "no"),
+        m.ChangeMembersReply(5, MembershipChangeStatus.REJECTED, Index(0), "no"),
         "95 10 05 03 00 a26e6f",
     ),
     m.LeaseGrant: (m.LeaseGrant(9, 300), "93 11 09 cd012c"),
