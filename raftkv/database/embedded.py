@@ -13,7 +13,7 @@ from raftkv.database.consistency import LINEARIZABLE, Consistency
 from raftkv.database.database import NodeDatabase
 from raftkv.database.node_interface import StreamingBackup
 from raftkv.errors import BadRequest
-from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke
+from raftkv.state_machine.commands.commands import GrantLease, KeepAlive, RevokeLease
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.state_machine.store.row import Item, to_stored_key
@@ -88,7 +88,7 @@ class EmbeddedDatabase:
         ``TooManyLeases``.
         """
         stored_key = _to_stored_key(key) if key else key
-        return self._database.execute(Grant(lease, ttl_ms, stored_key), **options)
+        return self._database.execute(GrantLease(lease, ttl_ms, stored_key), **options)
 
     def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
         """Restart the lease's time to live. Raises ``NoSuchLease``."""
@@ -96,7 +96,7 @@ class EmbeddedDatabase:
 
     def revoke_lease(self, lease: int, **options: Unpack[WriteOptions]) -> Awaitable[RevokeResult]:
         """Revoke the lease and delete its keys. Raises ``NoSuchLease``."""
-        return self._database.execute(Revoke(lease), **options)
+        return self._database.execute(RevokeLease(lease), **options)
 
     async def backup(self) -> StreamingBackup:
         """Return a backup of this node's state as a stream of chunks. Close it after use."""

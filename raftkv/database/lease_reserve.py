@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftkv.errors import TooManyLeases
-from raftkv.state_machine.commands.commands import Batch, RequestCommand
+from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
@@ -44,7 +44,7 @@ class TtlLeaseLimiter:
                     sum(map(self.count_new_ttl_leases, command.then)),
                     sum(map(self.count_new_ttl_leases, command.otherwise)),
                 )
-            case Batch():
+            case BatchCommand():
                 return sum(map(self.count_new_ttl_leases, command.commands))
             case _:
                 return 0

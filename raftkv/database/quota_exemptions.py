@@ -25,15 +25,15 @@ from raftkv.base.text import format_size
 from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
 from raftkv.errors import QuotaExceeded
 from raftkv.state_machine.commands.commands import (
-    Batch,
+    BatchCommand,
     Compact,
-    Custom,
-    Etcd,
-    Grant,
+    CustomCommand,
+    EtcdEnvelope,
+    GrantLease,
     KeepAlive,
-    Purge,
+    PurgeKeyHistory,
     RequestCommand,
-    Revoke,
+    RevokeLease,
     Tick,
 )
 from raftkv.state_machine.commands.etcd import EtcdGrant
@@ -232,13 +232,13 @@ class QuotaExemptionPolicy:
                 return claim_bytes + key_overhead + (0 if command.lease else MAX_RECEIPT_BYTES)
             case Txn():
                 return sum(map(self._estimate_stored_bytes, (*command.then, *command.otherwise)))
-            case Batch():
+            case BatchCommand():
                 return sum(map(self._estimate_stored_bytes, command.commands))
-            case Grant() | Etcd(EtcdGrant()):
+            case GrantLease() | EtcdEnvelope(EtcdGrant()):
                 return self._counted_overhead_bytes(LEASE_OVERHEAD_BYTES)
-            case Get() | GetRange() | Delete() | DeleteRange() | Purge() | Compact():
+            case Get() | GetRange() | Delete() | DeleteRange() | PurgeKeyHistory() | Compact():
                 return 0
-            case KeepAlive() | Revoke() | Tick() | Custom() | Etcd():
+            case KeepAlive() | RevokeLease() | Tick() | CustomCommand() | EtcdEnvelope():
                 return 0
             case _:
                 assert_never(command)
@@ -263,7 +263,7 @@ def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
     match command:
         case Txn():
             return command
-        case Batch([Txn() as txn]):
+        case BatchCommand([Txn() as txn]):
             txn_bytes = sum(
                 len(operation.key) + len(operation.value)
                 for operation in txn.then
@@ -289,12 +289,12 @@ def _estimate_row_bytes(
 def _iter_claims_and_grants(command: RequestCommand) -> Iterator[RequestCommand]:
     """Yield the claims and lease grants in ``command``, including nested ones."""
     match command:
-        case Claim() | Grant() | Etcd(EtcdGrant()):
+        case Claim() | GrantLease() | EtcdEnvelope(EtcdGrant()):
             yield command
         case Txn():
             for operation in (*command.then, *command.otherwise):
                 yield from _iter_claims_and_grants(operation)
-        case Batch():
+        case BatchCommand():
             for subcommand in command.commands:
                 yield from _iter_claims_and_grants(subcommand)
 

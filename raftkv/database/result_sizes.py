@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from raftkv.state_machine.commands.commands import Batch, Etcd
+from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope
 from raftkv.state_machine.commands.cost import MAX_READ_BYTES
 from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
 from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Txn
@@ -37,7 +37,7 @@ class _ResultSizeEstimator:
         match command:
             case Put():
                 return 0
-            case Etcd():
+            case EtcdEnvelope():
                 return self.estimate(command.command)
             case Txn() | EtcdTxn():
                 return max(sum(map(self.estimate, command.then)), sum(map(self.estimate, command.otherwise)))
@@ -49,7 +49,7 @@ class _ResultSizeEstimator:
                 return self._estimate_range_bytes(command.start, command.end, max(0, command.limit))
             case Get():
                 return len(self._store.get_row(command.key) or b"")
-            case Batch():
+            case BatchCommand():
                 return sum(map(self.estimate, command.commands))
             case GetRange():
                 return self._estimate_range_bytes(

@@ -25,7 +25,8 @@ from raftkv.state_machine.commands.results import PostponedResult
 # A maximum-size command gets its own batch, so it is enough to reserve 1 KiB for the batch id.
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)
 
-# The cost at which a batch counts as full. ``DEFAULT_WORK_LIMIT`` is the default step limit of a single command.
+# The cost at which a batch counts as full. ``DEFAULT_WORK_LIMIT`` is the default step limit of a single
+# command.
 _FULL_BATCH_STEPS = postpone_threshold_steps(DEFAULT_WORK_LIMIT)
 
 # Maximum size of the MessagePack header that precedes each command in a batch.

@@ -8,7 +8,8 @@ The simulator replaces both classes. The writer thread works as follows:
   waking the caller's event loop costs more than running them.
 - A full disk is not a failure. The thread waits for space, which looks like a hung disk to the caller. While
   waiting, it removes obsolete segments, even if their removal was queued behind the blocked writes.
-- The thread also waits while the log is at its size limit (``limit_appended_bytes``), which keeps space free for a
+- The thread also waits while the log is at its size limit (``limit_appended_bytes``), which keeps space free
+  for a
   snapshot.
 - Any other failure is fatal. It is reported once, no operation completes after it, and nothing is retried.
 - The queue is unbounded, because ``write`` must not block. The consensus layer limits how much data can be

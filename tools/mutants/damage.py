@@ -176,8 +176,9 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     new.start()
     for change in (AddLearner(new.name, f"{new.name}:1"), RemoveMember(replaced.name)):
         cluster.call(
-            leader, lambda db, until: db.node_interface.change_members(change, force=False, deadline=until)
-        )  # noqa: B023
+            leader,
+            lambda db, until: db.node_interface.change_members(change, force=False, deadline=until),  # noqa: B023
+        )
         cluster.wait(1_000)
     members = [leader, damaged, new]
     assert set(cluster.checks.membership.voters) == {each.name for each in members}

@@ -16,7 +16,7 @@ from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
-from raftkv.state_machine.commands.commands import Grant, Revoke
+from raftkv.state_machine.commands.commands import GrantLease, RevokeLease
 from raftkv.state_machine.commands.cost import SHORT_COMMAND_STEPS, max_keys_per_lease
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
@@ -115,7 +115,7 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     leader, most = cluster.leader, max_keys_per_lease(SHORT_COMMAND_STEPS)
     leader.machine.work_limit, step = SHORT_COMMAND_STEPS, most // 10
     lease = cluster.call(
-        leader, lambda db, deadline: db.execute(Grant(0, MINUTE_MS), deadline=deadline)
+        leader, lambda db, deadline: db.execute(GrantLease(0, MINUTE_MS), deadline=deadline)
     ).lease
 
     def attach(keys: range) -> None:
@@ -125,7 +125,7 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     with suppress(WorkBudgetExceeded):
         for first in range(0, 2 * most, step):
             attach(range(first, first + step))
-    revoked = cluster.call(leader, lambda db, deadline: db.execute(Revoke(lease), deadline=deadline))
+    revoked = cluster.call(leader, lambda db, deadline: db.execute(RevokeLease(lease), deadline=deadline))
     assert revoked.deleted == most, f"a lease ends with {revoked.deleted} keys at one revision"
 
 

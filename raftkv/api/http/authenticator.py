@@ -9,8 +9,8 @@ client's address in ``FORWARDED_HEADER``. It carries the user's original ``Autho
 ``CERT_NAME_HEADER``, the name that the forwarding node read from the user's certificate. The forwarding
 node's own certificate grants such a request no permissions.
 
-Authentication yields a ``AuthorizedDatabase``, a view of the database with the user's permissions. Views are cached
-by header value, so that credentials aren't verified for each request. The cache needs no invalidation,
+Authentication yields a ``AuthorizedDatabase``, a view of the database with the user's permissions. Views are
+cached by header value, so that credentials aren't verified for each request. The cache needs no invalidation,
 because a view's ``Session`` always reflects the current permissions, and detects when its credentials are no
 longer valid.
 """
@@ -50,7 +50,7 @@ _MAX_CACHED_CREDENTIALS = 10_000
 # characters, so a header can't match such an entry.
 _COMMON_NAME_KEY_PREFIX = "\0"
 _NODE_CERTIFICATE_KEY = "\0\0"
-_ETCD_TOKEN_KEY_PREFIX = "\n"
+_ETCD_LOGIN_KEY_PREFIX = "\n"
 
 
 class RequestAuthenticator:
@@ -61,7 +61,7 @@ class RequestAuthenticator:
         self._credential_verifier = Authenticator(database.accounts)
 
         # The key is one of: the ``Authorization`` header value; ``_NODE_CERTIFICATE_KEY``;
-        # ``_COMMON_NAME_KEY_PREFIX`` plus a certificate's common name; ``_ETCD_TOKEN_KEY_PREFIX`` plus a
+        # ``_COMMON_NAME_KEY_PREFIX`` plus a certificate's common name; ``_ETCD_LOGIN_KEY_PREFIX`` plus a
         # token that was sent to etcd's API.
         self._database_cache: dict[str, AuthorizedDatabase] = {}
 
@@ -233,7 +233,7 @@ class RequestAuthenticator:
             await self.database.accounts.catch_up(deadline)
             if not login_tokens.validate_and_touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        cache_key = _ETCD_TOKEN_KEY_PREFIX + token
+        cache_key = _ETCD_LOGIN_KEY_PREFIX + token
         database = self._database_cache.get(cache_key)
         if database is None:
             session = (

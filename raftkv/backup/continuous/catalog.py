@@ -95,7 +95,8 @@ class BackupChain:
 
     def segment_name(self, segment: LogSegmentInfo) -> str:
         after, last, since_ms, until_ms, _ = segment
-        return f"{self.home_cluster_id}-{self.cluster_id}-{after:019}-{last:019}-{since_ms:015}-{until_ms:015}.log"
+        prefix = f"{self.home_cluster_id}-{self.cluster_id}"
+        return f"{prefix}-{after:019}-{last:019}-{since_ms:015}-{until_ms:015}.log"
 
     def chunk_names(self, snapshot: StoredSnapshotInfo) -> list[str]:
         last_index, taken_at_ms, chunk_count = snapshot

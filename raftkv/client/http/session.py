@@ -17,7 +17,7 @@ from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
 from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
-from raftkv.client.http.credentials import AUTHORIZATION_HEADER as AUTHORIZATION_HEADER
+from raftkv.client.http.credentials import AUTHORIZATION_HEADER
 from raftkv.client.http.endpoints import split_origin_and_prefix
 from raftkv.client.http.limits import ConcurrencyLimits
 from raftkv.client.http.tls import TlsContextProvider

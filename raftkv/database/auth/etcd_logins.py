@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raftkv.database.auth.accounts import AccountStore
 from raftkv.database.auth.sessions import Session
 from raftkv.database.executor import CommandExecutor
-from raftkv.state_machine.commands.commands import Etcd
+from raftkv.state_machine.commands.commands import EtcdEnvelope
 from raftkv.state_machine.commands.etcd import EtcdLogin
 from raftkv.state_machine.engine.machine import KvMachine
 
@@ -64,7 +64,7 @@ class EtcdTokenProvider:
             )
         # Replicate the token, unless it is already in the login table.
         if not self.validate_and_touch_token(issued.token):
-            command = Etcd(EtcdLogin(_hash_secret(issued.token), user, password_digest))
+            command = EtcdEnvelope(EtcdLogin(_hash_secret(issued.token), user, password_digest))
             await self._executor.execute(command, deadline=deadline)
         return issued.token
 

@@ -17,7 +17,7 @@ from raftkv.database.executor import CommandExecutor
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, TimeSlicer
 from raftkv.database.listing import RangeView
 from raftkv.errors import CrossShard, RevisionCompacted
-from raftkv.state_machine.commands.commands import Etcd, RequestCommand
+from raftkv.state_machine.commands.commands import EtcdEnvelope, RequestCommand
 from raftkv.state_machine.commands.compare import row_satisfies
 from raftkv.state_machine.commands.etcd import (
     EtcdAlarm,
@@ -116,7 +116,7 @@ class EtcdOperations:
         """Catch up, and advance an empty store to revision 1 as in etcd. Call before other operations."""
         await self.catch_up(deadline)
         if not self._machine.store.revision:
-            await self._unrestricted_executor.execute(Etcd(EtcdStart()), deadline=deadline)
+            await self._unrestricted_executor.execute(EtcdEnvelope(EtcdStart()), deadline=deadline)
 
     @property
     def oldest_revision(self) -> int:
@@ -194,7 +194,7 @@ class EtcdOperations:
         """Evaluate a read-only transaction on the local state, as of the current revision."""
         # As in etcd, a transaction without keys needs no permission.
         if any(txn.spans()):
-            self._keyspace.authorize(Etcd(txn))
+            self._keyspace.authorize(EtcdEnvelope(txn))
         revision = self._machine.store.revision
         slicer = TimeSlicer()
 
@@ -243,7 +243,7 @@ class EtcdOperations:
 
     async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
         """Apply ``operation``. Returns an ``EtcdResult`` or ``TxnResult``."""
-        return await self._keyspace.execute(Etcd(operation), deadline=deadline, adds_bytes=adds_bytes)
+        return await self._keyspace.execute(EtcdEnvelope(operation), deadline=deadline, adds_bytes=adds_bytes)
 
     def get_changes_at_compact_revision(self, start: bytes, end: bytes | None) -> list[Change] | None:
         """Return a range's changes at ``client_compact_revision``, or None if this node doesn't have them."""
@@ -266,7 +266,7 @@ class EtcdOperations:
         if self._session is not None:
             self._session.require_access_to_any_key(Action.WRITE)
         lease_id = lease or (randbits(62) | _LEASE_ID_FIXED_BITS)
-        command = Etcd(EtcdGrant(lease_id, ttl_ms))
+        command = EtcdEnvelope(EtcdGrant(lease_id, ttl_ms))
         user = self._keyspace.user
         granted: LeaseResult = await self._unrestricted_executor.execute(
             command, deadline=deadline, user=user
@@ -288,7 +288,7 @@ class EtcdOperations:
     # -- for administrators --------------------------------------------------------------------------------
 
     async def set_alarm(self, member: int, kind: int, deadline: float, *, is_raised: bool) -> None:
-        await self._keyspace.execute(Etcd(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
+        await self._keyspace.execute(EtcdEnvelope(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
 
     async def open_mvcc_snapshot(self) -> MvccSnapshot:
         """Return all key versions that this node has. Raises ``TooManyRequests``."""
@@ -298,7 +298,7 @@ class EtcdOperations:
     async def apply_import_part(self, part: EtcdImport, size_bytes: int, deadline: float) -> EtcdResult:
         """Apply one part of an import from etcd. Raises ``ImportConflict``."""
         self.require_admin()
-        command = Etcd(part)
+        command = EtcdEnvelope(part)
         result: EtcdResult = await self._unrestricted_executor.execute(
             command, deadline=deadline, adds_bytes=size_bytes
         )

@@ -35,7 +35,8 @@ class RowMemoryTracker:
 
     For example, take a response with 100,000 rows of 1 KiB:
 
-    - Roughly the first 256 rows (``LARGE_PAYLOAD_BYTES``) are encoded, and thus copied, immediately. They are charged
+    - Roughly the first 256 rows (``LARGE_PAYLOAD_BYTES``) are encoded, and thus copied, immediately. They are
+      charged
       in full.
     - The other rows are shared with the store or the in-memory history, so each is charged as a 16-byte
       reference.

@@ -69,7 +69,7 @@ async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T
 async def fetch_state_reports(groups: GroupClients, deadline: float) -> dict[str, GroupStateReport]:
     """Query the state of each group. Omit groups that don't respond or aren't sharded."""
     states, errors = await gather_group_calls(
-        {name: group.state(deadline=deadline) for name, group in groups.items()}
+        {name: group.get_state(deadline=deadline) for name, group in groups.items()}
     )
     for name, error in errors.items():
         logger.debug("Group didn't respond", group=name, reason=error.detail)
@@ -87,7 +87,9 @@ async def apply_sharding_steps(
 
     Return each step's rejection reason, or "" if it was applied.
     """
-    return await group.steps(home_incarnation, [encode(step) for step in sharding_steps], deadline=deadline)
+    return await group.apply_steps(
+        home_incarnation, [encode(step) for step in sharding_steps], deadline=deadline
+    )
 
 
 async def apply_sharding_step_or_raise(
@@ -130,19 +132,19 @@ async def publish_table_and_accounts(
 ) -> dict[str, RaftkvError]:
     """Send the table and accounts to the groups in ``reports`` that lag. Return the errors by group."""
     home = groups[table.home]
-    accounts_version = await home.accounts_version(deadline=deadline)
+    accounts_version = await home.get_accounts_version(deadline=deadline)
     other_states = {name: report.state for name, report in reports.items() if name != table.home}
     groups_needing_accounts = {
         name for name, state in other_states.items() if state.accounts_version < accounts_version
     }
     accounts = None
     if groups_needing_accounts:
-        accounts_version, accounts = await home.accounts(deadline=deadline)
+        accounts_version, accounts = await home.get_accounts(deadline=deadline)
     encoded_table = table._replace(accounts_version=accounts_version).encode()
     # ``state.version`` is the version of the group's copy of the table.
     _, errors = await gather_group_calls(
         {
-            name: groups[name].keep(
+            name: groups[name].store_table_and_accounts(
                 encoded_table, accounts if name in groups_needing_accounts else None, deadline=deadline
             )
             for name, state in other_states.items()
@@ -217,7 +219,7 @@ async def _send_confirmations(
         )
         # One byte per shard: its ``ShardStage`` in this group, such as SERVING.
         stages = bytes(stage for stage, _ in plans)
-        step = steps.Confirm(shards.membership.changed_revision, epochs, stages)
+        step = steps.ConfirmGroup(shards.membership.changed_revision, epochs, stages)
         rejections = await apply_sharding_steps(
             groups[name], table.home_incarnation, [step], deadline=deadline
         )
@@ -268,7 +270,7 @@ async def report_and_check_membership(
     status = None
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
-        return group.report(
+        return group.report_incarnation(
             local_report.state.cluster_id,
             membership.home_incarnation,
             local_report.state.urls,
@@ -287,12 +289,12 @@ async def report_and_check_membership(
             status = GroupStatus.REPLACED
     deadline = background_rpc_deadline()
     if status is GroupStatus.REPLACED:
-        await groups[name].fence(local_report.state.cluster_id, deadline=deadline)
+        await groups[name].fence_incarnation(local_report.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:
         await apply_sharding_step_or_raise(
             groups[name],
             membership.home_incarnation,
-            steps.Leave(membership.changed_revision),
+            steps.LeaveStore(membership.changed_revision),
             deadline=deadline,
         )
         logger.warning("Group was removed from the store, and no longer serves clients", group=name)

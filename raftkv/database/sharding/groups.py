@@ -29,9 +29,9 @@ from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.locator import GroupTransport, ShardLocator
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import BadRequest, InvalidMoveStep
-from raftkv.state_machine.commands.commands import FromHome, decode_sharding_step, encode
+from raftkv.state_machine.commands.commands import ShardingCommand, decode_sharding_step, encode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
-from raftkv.state_machine.commands.steps import Fence, Freeze, Import
+from raftkv.state_machine.commands.steps import FenceGroup, FreezeShard, ImportShardChunk
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding import copying
 from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
@@ -125,7 +125,7 @@ class GroupRpcHandler:
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{method}: {error}") from None
 
-    async def state(self, *, deadline: float) -> GroupStateResponse:
+    async def get_state(self, *, deadline: float) -> GroupStateResponse:
         """Return the group's addresses and shard state, and the versions of its table and accounts."""
         service = self._host.node_interface
         shards = self._machine.shards
@@ -140,7 +140,7 @@ class GroupRpcHandler:
             accounts_version=NO_COPY_VERSION if table is None else table.accounts_version,
         )
 
-    async def table(self, *, deadline: float) -> bytes:
+    async def get_shard_table(self, *, deadline: float) -> bytes:
         """Return the group's copy of the home cluster's table, or b"" if it has none."""
         table = self._host.sharding.table
         return b"" if table is None else table.encode()
@@ -150,7 +150,7 @@ class GroupRpcHandler:
         has_keys = next(self._machine.store.iter_rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.list_page(after=MIN_ID - 1, limit=1))
 
-    async def steps(
+    async def apply_steps(
         self, home_incarnation: str, encoded_steps: Sequence[bytes], /, *, deadline: float
     ) -> list[str]:
         """Apply sharding steps that the home cluster has sent.
@@ -159,10 +159,10 @@ class GroupRpcHandler:
         ``QuotaExceeded`` or ``DiskFull`` without applying any step.
         """
         steps = [decode_sharding_step(data) for data in encoded_steps]
-        if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
+        if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, ImportShardChunk)):
             await self._host.admit_shard_import(adds_bytes, deadline)
         proposals = [
-            self._host.node_interface.propose(encode(FromHome(home_incarnation, step)), deadline)
+            self._host.node_interface.propose(encode(ShardingCommand(home_incarnation, step)), deadline)
             for step in steps
         ]
         results = await asyncio.gather(*proposals, return_exceptions=True)
@@ -173,30 +173,32 @@ class GroupRpcHandler:
 
     # -- shard moves: see ``state_machine.engine.sharding.copying`` ----------------------------------------
 
-    async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.ShardRowChunk:
+    async def read_rows(
+        self, shards: Sequence[int], after: bytes, /, *, deadline: float
+    ) -> copying.ShardRowChunk:
         """Return the next chunk of the shards' rows, from the cursor ``after``."""
         return copying.read_rows(self._machine, frozenset(shards), after)
 
-    async def pinned(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
+    async def list_pinned_shards(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
         """Return the numbers of the pinned shards among ``shards``.
 
         A shard is *pinned*, and can't move, while it has keys attached to leases that predate sharding.
         """
-        return sorted(set(shards).intersection(await self.pins(deadline=deadline)))
+        return sorted(set(shards).intersection(await self.get_pin_details(deadline=deadline)))
 
-    async def pins(self, *, deadline: float) -> dict[int, ShardPinSummary]:
+    async def get_pin_details(self, *, deadline: float) -> dict[int, ShardPinSummary]:
         """Return the details of all pinned shards, by number. Version 0.3.0 lacks this method."""
         shards: dict[int, ShardPinSummary] = {}
         await TimeSlicer().collect(collect_pins(self._machine, shards))
         return shards
 
-    async def changes(
+    async def read_changes(
         self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
     ) -> copying.ShardRowChunk:
         """Return the next chunk of changes to the shards, from the cursor ``since``."""
         return copying.read_changed_rows(self._machine, frozenset(shards), since)
 
-    async def freeze(
+    async def freeze_shards(
         self,
         home_incarnation: str,
         shard_epochs: Sequence[tuple[int, int]],
@@ -211,16 +213,16 @@ class GroupRpcHandler:
         To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
         ``read_metadata``. Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
         """
-        await self.steps(
+        await self.apply_steps(
             home_incarnation,
-            [encode(Freeze(*shard_epoch)) for shard_epoch in shard_epochs],
+            [encode(FreezeShard(*shard_epoch)) for shard_epoch in shard_epochs],
             deadline=deadline,
         )
         shards = frozenset(shard for shard, _ in shard_epochs)
         metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms)
         return copying.read_changed_rows(self._machine, shards, since), metadata
 
-    async def rest(
+    async def read_metadata(
         self,
         shard_epochs: Sequence[tuple[int, int]],
         copy_started_at_ms: int,
@@ -236,7 +238,7 @@ class GroupRpcHandler:
         """
         return copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms, after)
 
-    async def left(
+    async def list_leftover_keys(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
         """Return a page of the leftover keys of ``shards``, which this group doesn't serve, by shard.
@@ -247,7 +249,7 @@ class GroupRpcHandler:
 
     # -- copies of the home cluster's table and accounts ---------------------------------------------------
 
-    async def accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
+    async def get_accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
         """Return the version of the accounts (users, roles and tokens), and all their (key, value) pairs."""
         store = self._machine.store
         values = {key: item.value for key, item in _read_account_items(store)}
@@ -257,11 +259,11 @@ class GroupRpcHandler:
             values[AUTH_REQUIRED_KEY] = b""
         return store.mod_revision(CHANGE_MARKER_KEY), list(values.items())
 
-    async def accounts_version(self, *, deadline: float) -> int:
+    async def get_accounts_version(self, *, deadline: float) -> int:
         """Return the version of the accounts: the revision of a marker key that every change rewrites."""
         return self._machine.store.mod_revision(CHANGE_MARKER_KEY)
 
-    async def keep(
+    async def store_table_and_accounts(
         self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, /, *, deadline: float
     ) -> None:
         """Store the home cluster's table and accounts, each only if it is newer than this group's copy.
@@ -325,14 +327,14 @@ class GroupRpcHandler:
         )
         return table if is_current else None
 
-    async def fence(self, incarnation: str, /, *, deadline: float) -> None:
+    async def fence_incarnation(self, incarnation: str, /, *, deadline: float) -> None:
         """Permanently stop serving if this cluster is the replaced ``incarnation``."""
         if incarnation == self._host.node_interface.cluster_id:
             # Any cluster may send a ``FenceGroup`` step, so the home cluster's incarnation is left empty.
-            await self.steps("", [encode(Fence())], deadline=deadline)
+            await self.apply_steps("", [encode(FenceGroup())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
 
-    async def report(
+    async def report_incarnation(
         self, incarnation: str, home_incarnation: str, urls: Sequence[str], /, *, deadline: float
     ) -> GroupStatus:
         """Handle another group's periodic report, and return that group's status.
@@ -362,22 +364,22 @@ class GroupRpcHandler:
 
 # The callable methods, by wire name. These names are part of the protocol: never change them.
 _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
-    "state": GroupRpcHandler.state,
-    "table": GroupRpcHandler.table,
+    "state": GroupRpcHandler.get_state,
+    "table": GroupRpcHandler.get_shard_table,
     "is_empty": GroupRpcHandler.is_empty,
-    "steps": GroupRpcHandler.steps,
-    "pinned": GroupRpcHandler.pinned,
-    "pins": GroupRpcHandler.pins,
-    "rows": GroupRpcHandler.rows,
-    "changes": GroupRpcHandler.changes,
-    "freeze": GroupRpcHandler.freeze,
-    "rest": GroupRpcHandler.rest,
-    "left": GroupRpcHandler.left,
-    "accounts": GroupRpcHandler.accounts,
-    "accounts_version": GroupRpcHandler.accounts_version,
-    "keep": GroupRpcHandler.keep,
-    "report": GroupRpcHandler.report,
-    "fence": GroupRpcHandler.fence,
+    "steps": GroupRpcHandler.apply_steps,
+    "pinned": GroupRpcHandler.list_pinned_shards,
+    "pins": GroupRpcHandler.get_pin_details,
+    "rows": GroupRpcHandler.read_rows,
+    "changes": GroupRpcHandler.read_changes,
+    "freeze": GroupRpcHandler.freeze_shards,
+    "rest": GroupRpcHandler.read_metadata,
+    "left": GroupRpcHandler.list_leftover_keys,
+    "accounts": GroupRpcHandler.get_accounts,
+    "accounts_version": GroupRpcHandler.get_accounts_version,
+    "keep": GroupRpcHandler.store_table_and_accounts,
+    "report": GroupRpcHandler.report_incarnation,
+    "fence": GroupRpcHandler.fence_incarnation,
 }
 _WIRE_NAMES = {method: name for name, method in _RPC_METHODS.items()}
 
@@ -418,22 +420,22 @@ class GroupClient:
     def __init__(self, channel: GroupRpcChannel) -> None:
         self._channel = channel
 
-    state = _make_rpc_stub(GroupRpcHandler.state, GroupStateResponse._make)
-    table = _make_rpc_stub(GroupRpcHandler.table)
+    get_state = _make_rpc_stub(GroupRpcHandler.get_state, GroupStateResponse._make)
+    get_shard_table = _make_rpc_stub(GroupRpcHandler.get_shard_table)
     is_empty = _make_rpc_stub(GroupRpcHandler.is_empty)
-    steps = _make_rpc_stub(GroupRpcHandler.steps)
-    pinned = _make_rpc_stub(GroupRpcHandler.pinned)
-    pins = _make_rpc_stub(GroupRpcHandler.pins, _decode_pins_result)
-    rows = _make_rpc_stub(GroupRpcHandler.rows, copying.ShardRowChunk._make)
-    changes = _make_rpc_stub(GroupRpcHandler.changes, copying.ShardRowChunk._make)
-    freeze = _make_rpc_stub(GroupRpcHandler.freeze, _decode_freeze_result)
-    rest = _make_rpc_stub(GroupRpcHandler.rest, copying.ShardMetadataPage._make)
-    left = _make_rpc_stub(GroupRpcHandler.left)
-    accounts = _make_rpc_stub(GroupRpcHandler.accounts)
-    accounts_version = _make_rpc_stub(GroupRpcHandler.accounts_version)
-    keep = _make_rpc_stub(GroupRpcHandler.keep)
-    report = _make_rpc_stub(GroupRpcHandler.report, GroupStatus)
-    fence = _make_rpc_stub(GroupRpcHandler.fence)
+    apply_steps = _make_rpc_stub(GroupRpcHandler.apply_steps)
+    list_pinned_shards = _make_rpc_stub(GroupRpcHandler.list_pinned_shards)
+    get_pin_details = _make_rpc_stub(GroupRpcHandler.get_pin_details, _decode_pins_result)
+    read_rows = _make_rpc_stub(GroupRpcHandler.read_rows, copying.ShardRowChunk._make)
+    read_changes = _make_rpc_stub(GroupRpcHandler.read_changes, copying.ShardRowChunk._make)
+    freeze_shards = _make_rpc_stub(GroupRpcHandler.freeze_shards, _decode_freeze_result)
+    read_metadata = _make_rpc_stub(GroupRpcHandler.read_metadata, copying.ShardMetadataPage._make)
+    list_leftover_keys = _make_rpc_stub(GroupRpcHandler.list_leftover_keys)
+    get_accounts = _make_rpc_stub(GroupRpcHandler.get_accounts)
+    get_accounts_version = _make_rpc_stub(GroupRpcHandler.get_accounts_version)
+    store_table_and_accounts = _make_rpc_stub(GroupRpcHandler.store_table_and_accounts)
+    report_incarnation = _make_rpc_stub(GroupRpcHandler.report_incarnation, GroupStatus)
+    fence_incarnation = _make_rpc_stub(GroupRpcHandler.fence_incarnation)
 
 
 def _read_account_items(store: Store) -> Sequence[tuple[bytes, Item]]:

@@ -26,7 +26,13 @@ from raftkv.errors import (
     ShardMoved,
     TimedOut,
 )
-from raftkv.state_machine.commands.commands import Batch, BatchableCommand, KeepAlive, RequestCommand, Revoke
+from raftkv.state_machine.commands.commands import (
+    BatchableCommand,
+    BatchCommand,
+    KeepAlive,
+    RequestCommand,
+    RevokeLease,
+)
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, GroupIdentity, ShardOwnerTable
 from raftkv.state_machine.engine.shards import (
@@ -130,7 +136,7 @@ class GroupTransport(Protocol):
 class _GroupStateClient(Protocol):
     """The part of ``groups.GroupClient`` that ``find_unresponsive_groups`` needs."""
 
-    def state(self, *, deadline: float) -> Awaitable[object]: ...
+    def get_state(self, *, deadline: float) -> Awaitable[object]: ...
 
 
 class ShardLocator:
@@ -233,7 +239,7 @@ class ShardLocator:
     async def find_unresponsive_groups(self, deadline: float) -> list[str]:
         """Return the names of the groups that don't complete a linearizable read by the deadline."""
         groups = dict(self.get_group_clients())
-        calls = (group.state(deadline=deadline) for group in groups.values())
+        calls = (group.get_state(deadline=deadline) for group in groups.values())
         results = await asyncio.gather(*calls, return_exceptions=True)
         return [name for name, result in zip(groups, results, strict=True) if isinstance(result, Exception)]
 
@@ -285,7 +291,7 @@ class ShardLocator:
             return
 
         # Each operation of a batch is checked when it is applied.
-        if isinstance(command, Batch):
+        if isinstance(command, BatchCommand):
             self._record_batch_load(self.shards, command.commands)
         elif (shard := self.require_local_command(command)) is not None:
             self.load_tracker.request_counts[shard] += 1
@@ -301,7 +307,7 @@ class ShardLocator:
             shard = self.shards.shard_of_command(command)
         except CrossShardError as error:
             raise CrossShard(str(error)) from None
-        if shard is None and isinstance(command, KeepAlive | Revoke) and not self.is_home:
+        if shard is None and isinstance(command, KeepAlive | RevokeLease) and not self.is_home:
             raise ShardMoved(
                 f"lease {command.lease} predates sharding: only the home cluster has such leases"
             )

@@ -96,7 +96,7 @@ class RestoreConfirmationResult(NamedTuple):
 async def probe_cluster(connect: GroupConnector, urls: Sequence[str], deadline: float) -> DiscoveredCluster:
     """Identify the cluster that is running at ``urls``. Raises ``RaftkvError``."""
     # Connect without an expected identity, because it isn't known yet.
-    state = await connect(urls, None).state(deadline=deadline)
+    state = await connect(urls, None).get_state(deadline=deadline)
     shards = state.decode_shards()
     if shards is None:  # not a group, so it has no store id or group id
         identity = GroupIdentity(store="", group="", incarnation=state.cluster_id)
@@ -113,7 +113,7 @@ async def _fetch_cluster_details(
     if shards is None:
         is_empty = await client.is_empty(deadline=deadline)
         return DiscoveredCluster(client, urls, state, membership=None, table=None, is_empty=is_empty)
-    encoded_table = await client.table(deadline=deadline)
+    encoded_table = await client.get_shard_table(deadline=deadline)
     return DiscoveredCluster(
         client,
         urls,
@@ -154,7 +154,7 @@ class RestoreConfirmer:
 
         ``addresses`` maps group names to URLs, for the groups whose addresses differ from the table's.
         """
-        home_state = await self._local_client.state(deadline=deadline)
+        home_state = await self._local_client.get_state(deadline=deadline)
         home = await _fetch_cluster_details(
             self._local_client, fallback_urls=(), state=home_state, deadline=deadline
         )
@@ -367,15 +367,15 @@ class RestoreConfirmer:
         for name, cluster in clusters.items():
             step: ShardingStep
             if cluster.membership is not None:
-                step = steps.Follow(
+                step = steps.SwitchHomeCluster(
                     store_id, former=cluster.membership.home_incarnation, revision=start_revision
                 )
             elif name == old_table.home:
                 # This cluster was restored from a backup that predates sharding.
-                step = steps.TakeOver(old_table.encode())
+                step = steps.BecomeHomeCluster(old_table.encode())
             else:
                 # An empty cluster replaces a lost group.
-                step = steps.Join(
+                step = steps.JoinStore(
                     name,
                     store_id,
                     old_table.groups[name].id,
@@ -446,7 +446,7 @@ class RestoreConfirmer:
         }
         _, errors = await gather_group_calls(
             {
-                name: self._connect(old_table.groups[name].urls, identity).fence(
+                name: self._connect(old_table.groups[name].urls, identity).fence_incarnation(
                     identity.incarnation, deadline=probe_deadline
                 )
                 for name, identity in old_identities.items()

@@ -11,7 +11,8 @@ handler calls ``send``, and returns None.
 The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
 call's ``memory`` tracks its share. For example, a read of 2 MiB goes through these stages:
 
-- The handler *reserves* memory in advance. If there is none, it raises ``MemoryUnavailableError``, and the server
+- The handler *reserves* memory in advance. If there is none, it raises ``MemoryUnavailableError``, and the
+  server
   retries the handler later.
 - The handler *charges* the memory that the response really uses (``charge_response_memory``).
 - The response is encoded in *chunks*, say 8 of 256 KiB, so that other calls can run in between.
@@ -47,7 +48,7 @@ from raftkv.database.large_requests import TimeSlicer, wait_for_time_slice
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimitExceeded
 from raftkv.etcd.api.status import GrpcError, StatusCode, invalid_argument_error
 from raftkv.etcd.formats.messages import POOL, Chunk, DeferredChunk, Descriptor, Fields, Message, MessageCodec
-from raftkv.state_machine.commands.commands import Etcd, RequestCommand
+from raftkv.state_machine.commands.commands import EtcdEnvelope, RequestCommand
 from raftkv.state_machine.commands.etcd import EtcdOperation
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
@@ -323,7 +324,7 @@ class EtcdCall:
         # The record takes the user from ``database``, which is unset if the call failed before
         # authentication.
         database = None if self.method.allows_anonymous and error else getattr(self, "database", None)
-        commands: list[RequestCommand] = [] if self.operation is None else [Etcd(self.operation)]
+        commands: list[RequestCommand] = [] if self.operation is None else [EtcdEnvelope(self.operation)]
         record = AuditRecord(
             self.connection.client, "POST", self.method.grpc_path, self.audit_query, database, commands
         )

@@ -36,7 +36,7 @@ from raftkv.etcd.formats.messages import (
     split_into_batches,
 )
 from raftkv.state_machine.commands import cost
-from raftkv.state_machine.commands.commands import Compact, Etcd
+from raftkv.state_machine.commands.commands import Compact, EtcdEnvelope
 from raftkv.state_machine.commands.etcd import (
     MAX_DEPTH,
     EtcdDelete,
@@ -220,7 +220,7 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
 
 
 def _reserve_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
-    call.memory.reserve(call.database.estimate_result_bytes(Etcd(operation)))
+    call.memory.reserve(call.database.estimate_result_bytes(EtcdEnvelope(operation)))
 
 
 async def _charge_result_memory(call: EtcdCall, result: Any) -> Any:

@@ -11,7 +11,7 @@ from raftkv.etcd.api.calls import EtcdCall, rpc_method
 from raftkv.etcd.api.maintenance import check_alarms_allow_write
 from raftkv.etcd.api.status import GrpcError, StatusCode
 from raftkv.etcd.formats.messages import Fields, LazyRepeatedField, Message, split_into_batches
-from raftkv.state_machine.commands.commands import KeepAlive, Revoke
+from raftkv.state_machine.commands.commands import KeepAlive, RevokeLease
 from raftkv.state_machine.commands.results import LeaseResult, RevokeResult
 from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS
 from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
@@ -37,7 +37,9 @@ async def grant_lease(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Lease.LeaseRevoke", "lease/revoke", "kv/lease/revoke")
 async def revoke_lease(call: EtcdCall, request: Message) -> Fields:
-    revoked: RevokeResult = await call.database.execute(Revoke(request.ID), deadline=call.deadline_from_now)
+    revoked: RevokeResult = await call.database.execute(
+        RevokeLease(request.ID), deadline=call.deadline_from_now
+    )
     return {"header": call.make_header(revoked.revision)}
 
 

@@ -37,7 +37,7 @@ from raftkv.etcd.api.calls import EtcdCall, rpc_method
 from raftkv.etcd.api.keys import apply_write, parse_key_range, parse_writable_key
 from raftkv.etcd.api.status import GrpcError, StatusCode, to_grpc_error
 from raftkv.etcd.formats.messages import Fields, Message, make_key_value
-from raftkv.state_machine.commands.commands import Revoke
+from raftkv.state_machine.commands.commands import RevokeLease
 from raftkv.state_machine.commands.etcd import (
     EtcdDelete,
     EtcdOperation,
@@ -191,7 +191,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease: int, value: byte
             enqueue_result = await enqueue_task
             if not has_client_lease:
                 # Revoking the lease deletes the key.
-                await call.context.database.execute(Revoke(lease), deadline=call.deadline_from_now)
+                await call.context.database.execute(RevokeLease(lease), deadline=call.deadline_from_now)
             elif holder_item := await _leave_queue_unless_first(call, query, key):
                 # The key wasn't deleted, because it holds the lock by now.
                 if call.context.request_metrics.is_draining:

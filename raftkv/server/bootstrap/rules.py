@@ -38,7 +38,7 @@ from raftkv.consensus.membership import (
     encode_membership,
 )
 from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId
-from raftkv.state_machine.commands.commands import BatchId, Level, encode, encode_batch
+from raftkv.state_machine.commands.commands import BatchId, RaiseFeatureLevel, encode, encode_batch
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.bootstrap import InitialClusterState
@@ -212,7 +212,7 @@ def build_new_cluster(
     # with incarnation 0, which precedes the first startup, so no other batch can have the same id.
     creator = min(initial_members, key=lambda member: member.node)
     batch_id = BatchId(creator.directory, incarnation=0, seq=1, low_watermark=1)
-    entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(Level(feature_level))])))
+    entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(RaiseFeatureLevel(feature_level))])))
     return InitialClusterState(cluster_id, dict(base_membership.addresses), tuple(entries), min_revision)
 
 

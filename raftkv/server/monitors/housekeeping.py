@@ -21,7 +21,7 @@ from raftkv.database.status import VersionReport
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
-from raftkv.state_machine.commands.commands import Level, Tick, Trim, encode
+from raftkv.state_machine.commands.commands import RaiseFeatureLevel, Tick, TrimHistory, encode
 from raftkv.state_machine.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
@@ -110,7 +110,7 @@ class LeaderHousekeeper:
             except RaftkvError as error:
                 logger.debug("Periodic command not committed, retrying", reason=str(error))
 
-    def _next_command(self) -> Level | Tick | Trim | None:
+    def _next_command(self) -> RaiseFeatureLevel | Tick | TrimHistory | None:
         """Return the next command to propose, or None if nothing is due or this node isn't the leader."""
         node = self._node
         machine = self._machine
@@ -122,7 +122,7 @@ class LeaderHousekeeper:
             others = [member for member in node.membership.members if member != node.node_id]
             level = common_feature_level(others, self._context.network.get_peer_views())
             if level > machine.feature_level:
-                return Level(level)
+                return RaiseFeatureLevel(level)
         if _next_tick_at_ms(machine) <= cluster_time_ms:
             return Tick()
         # If the history needs a timestamp, any command provides one. A ``Tick`` is only the fallback.
@@ -132,12 +132,12 @@ class LeaderHousekeeper:
             return trim
         return Tick() if needs_timestamp else None
 
-    def _next_trim_command(self, cluster_time_ms: int) -> Trim | None:
+    def _next_trim_command(self, cluster_time_ms: int) -> TrimHistory | None:
         """Return a ``TrimHistory`` if the history exceeds its limits or disk space is needed, else None."""
         machine = self._machine
         history = self._machine.store.history
         if self._should_drop_history:
-            return Trim(machine.store.revision) if len(history) else None
+            return TrimHistory(machine.store.revision) if len(history) else None
         config = self._context.config
         last_import = machine.etcd.last_import
         has_recent_import = (
@@ -150,7 +150,7 @@ class LeaderHousekeeper:
             config.history_changes, cluster_time_ms - config.history_ms, self.max_history_bytes
         )
         revision = max(revision, self.min_trim_revision)
-        return Trim(revision) if revision > history.compacted_revision else None
+        return TrimHistory(revision) if revision > history.compacted_revision else None
 
 
 def _next_tick_at_ms(machine: KvMachine) -> float:

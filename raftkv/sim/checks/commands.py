@@ -22,14 +22,14 @@ from raftkv.client.http.idempotency import IdempotencyKeyGenerator
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import (
-    Batch,
     BatchableCommand,
-    Grant,
+    BatchCommand,
+    GrantLease,
+    IdempotentCommand,
     KeepAlive,
-    Once,
-    OnceForClient,
     RequestCommand,
-    Revoke,
+    RevokeLease,
+    SequencedCommand,
 )
 from raftkv.state_machine.commands.operations import (
     Compare,
@@ -87,7 +87,7 @@ _EXPENSIVE_RANGE_END = b"s"
 class GeneratedCommand:
     """A client's command, with what is needed to retry it and to check its response."""
 
-    data: RequestCommand | Once | OnceForClient
+    data: RequestCommand | IdempotentCommand | SequencedCommand
 
     # The highest acknowledged revision when the command was first sent.
     min_revision: int
@@ -227,12 +227,14 @@ class CommandGenerator:
         allocation = self._idempotency_key_generators[client_index].allocate_key()
         return allocation.__enter__(), partial(allocation.__exit__, None, None, None)
 
-    def _draw_single_or_batch(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand | Batch:
+    def _draw_single_or_batch(
+        self, kind: str, mod_revisions: dict[bytes, int]
+    ) -> BatchableCommand | BatchCommand:
         if kind != "batch":
             return self._draw_single_command(kind, mod_revisions)
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "expensive"), k=2)
         parts = [self._draw_single_command(part_kind, mod_revisions) for part_kind in kinds]
-        return Batch([*parts, Delete(self.draw_key())])
+        return BatchCommand([*parts, Delete(self.draw_key())])
 
     def _draw_single_command(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand:
         random = self._random
@@ -261,13 +263,13 @@ class CommandGenerator:
                         REUSED_LEASE_ID,
                     )
                 )
-                return Grant(lease, random.choice(self._plan.features.ttl_choices_ms))
+                return GrantLease(lease, random.choice(self._plan.features.ttl_choices_ms))
             case "expensive":
                 return self._draw_expensive_operation()
             case "keep_alive":
                 return KeepAlive(random.choice(self.recent_leases))
             case _:
-                return Revoke(random.choice(self.recent_leases))
+                return RevokeLease(random.choice(self.recent_leases))
 
     def _draw_txn_operation(self, depth: int) -> Operation:
         """Return a random operation for a transaction at nesting level ``depth``."""

@@ -30,22 +30,22 @@ from raftkv.sim.checks.model_state import (
     is_budget_exempt,
 )
 from raftkv.state_machine.commands.commands import (
-    AsUser,
-    Batch,
+    BatchCommand,
     Command,
     Compact,
-    Custom,
-    Etcd,
-    FromHome,
-    Grant,
+    CustomCommand,
+    EtcdEnvelope,
+    GrantLease,
+    IdempotentCommand,
     KeepAlive,
-    Level,
-    Once,
-    OnceForClient,
-    Purge,
-    Revoke,
+    PurgeKeyHistory,
+    RaiseFeatureLevel,
+    RevokeLease,
+    SequencedCommand,
+    ShardingCommand,
     Tick,
-    Trim,
+    TrimHistory,
+    UserCommand,
 )
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
@@ -94,9 +94,10 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# Two thresholds keep a log entry short. Both are fractions of its work limit, capped at ``SHORT_COMMAND_STEPS`` (about
-# 10 ms of work). With a limit of 8,000 steps, the entry stops revoking expired leases once it has used 1,000.
-# Beyond 2,000, it postpones all commands except lease renewals and those that are exempt from the budget.
+# Two thresholds keep a log entry short. Both are fractions of its work limit, capped at
+# ``SHORT_COMMAND_STEPS`` (about 10 ms of work). With a limit of 8,000 steps, the entry stops revoking expired
+# leases once it has used 1,000. Beyond 2,000, it postpones all commands except lease renewals and those that
+# are exempt from the budget.
 _EXPIRY_WORK_DIVISOR = 8
 _POSTPONE_WORK_DIVISOR = 4
 
@@ -258,41 +259,41 @@ class StoreModel:
     def _execute_with_budget(self, command: Command, budget: ModelWorkBudget) -> Result:
         revision = self.keys.revision
         match command:
-            case Level(level):
+            case RaiseFeatureLevel(level):
                 self._feature_level = max(self._feature_level, level)
                 return EmptyResult(revision)
             case Tick():
                 return EmptyResult(revision)
-            case Batch(commands):
+            case BatchCommand(commands):
                 if budget.remaining_steps < PLAIN_COST * len(commands):
                     return self._make_rejection(RejectionCode.TOO_COSTLY)
                 budget.spend(PLAIN_COST * len(commands))
                 results = tuple([self._execute_in_batch(subcommand, budget) for subcommand in commands])
                 return BatchResult(results, self.keys.revision)
-            case Once() | OnceForClient():
+            case IdempotentCommand() | SequencedCommand():
                 return self._execute_idempotent(command)
-            case AsUser(user, inner):
+            case UserCommand(user, inner):
                 self._user = user
                 result = self.execute(inner)
                 self._user = ""
                 return result
-            case Purge():
+            case PurgeKeyHistory():
                 self._compacted_revision = self.keys.revision
                 # A purge consumes a revision that contains no changes.
                 self.keys.apply_changes({})
                 return EmptyResult(self.keys.revision)
-            case Compact(target_revision) | Trim(target_revision):
+            case Compact(target_revision) | TrimHistory(target_revision):
                 if target_revision > revision:
                     return self._make_rejection(RejectionCode.FUTURE_REVISION)
                 self._compacted_revision = max(self._compacted_revision, target_revision)
                 return CompactResult(self._compacted_revision, revision)
-            case KeepAlive(lease) | Revoke(lease) if lease not in self._leases:
+            case KeepAlive(lease) | RevokeLease(lease) if lease not in self._leases:
                 return self._make_rejection(RejectionCode.NO_SUCH_LEASE)
             case KeepAlive(lease):
                 return self._renew_lease(lease)
-            case Revoke(lease):
+            case RevokeLease(lease):
                 return RevokeResult(self._revoke_lease(lease), self.keys.revision)
-            case Etcd() | FromHome() | Custom():
+            case EtcdEnvelope() | ShardingCommand() | CustomCommand():
                 raise InvariantViolation(f"the model doesn't cover this command: {command!r}")
             case _:
                 return self._execute_atomically(command, budget)
@@ -311,10 +312,10 @@ class StoreModel:
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
         return self._execute_with_budget(command, budget)
 
-    def _execute_idempotent(self, command: Once | OnceForClient) -> Result:
+    def _execute_idempotent(self, command: IdempotentCommand | SequencedCommand) -> Result:
         """Execute a command that has an idempotency key, or return the stored result if this is a retry."""
         scoped_key = self.idempotency.resolve_scoped_key(command, self._user)
-        if isinstance(command, OnceForClient):
+        if isinstance(command, SequencedCommand):
             self.idempotency.advance_watermark(scoped_key, command, self._time_ms)
             if self.idempotency.is_key_released(scoped_key, command):
                 # The client has declared that it won't retry this command, so this is a delayed duplicate.
@@ -328,7 +329,7 @@ class StoreModel:
         self.idempotency.store_result(scoped_key, command, self._time_ms, result)
         return result
 
-    def _execute_atomically(self, command: Operation | Grant, budget: ModelWorkBudget) -> Result:
+    def _execute_atomically(self, command: Operation | GrantLease, budget: ModelWorkBudget) -> Result:
         """Execute and commit ``command``, or roll it back if it aborts or exceeds ``budget``."""
         saved_leases = self._leases
         saved_next_lease = self._next_lease_id
@@ -369,7 +370,7 @@ class StoreModel:
 
     # -- operations (all changes of one command share a revision) ------------------------------------------
 
-    def _execute_operation(self, command: Operation | Grant) -> Any:
+    def _execute_operation(self, command: Operation | GrantLease) -> Any:
         match command:
             case Put(key, value, _, condition, lease, ttl_ms):
                 self._budget.spend(
@@ -410,7 +411,7 @@ class StoreModel:
                 if is_for_waiting_worker:
                     return self._assign_job_to_waiter(start, end)
                 return self._claim_job(start, end, lease, waiter)
-            case Grant(lease, ttl_ms):
+            case GrantLease(lease, ttl_ms):
                 self._budget.spend(GRANT_COST)
                 if lease in self._leases:
                     raise self._make_abort_error(RejectionCode.LEASE_EXISTS)

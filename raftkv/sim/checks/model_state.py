@@ -14,7 +14,7 @@ from struct import pack
 from typing import Any, NamedTuple, TypeGuard
 from zlib import crc32
 
-from raftkv.state_machine.commands.commands import Command, Once, OnceForClient
+from raftkv.state_machine.commands.commands import Command, IdempotentCommand, SequencedCommand
 from raftkv.state_machine.commands.cost import GRANT_COST, ROW_DELETE_COST, ROW_FETCH_COST, ROW_VISIT_COST
 from raftkv.state_machine.commands.operations import Delete, Put
 
@@ -134,13 +134,13 @@ class IdempotencyModel:
         # Copy-on-write, because ``ModelStateSummary`` objects share this dict.
         self.clients: dict[str, ModelClientRecord] = {}
 
-    def resolve_scoped_key(self, command: Once | OnceForClient, user: str) -> str:
+    def resolve_scoped_key(self, command: IdempotentCommand | SequencedCommand, user: str) -> str:
         """Return the *scoped key*: the command's string key or client id, prefixed with a user name.
 
         Each user has a separate namespace, so Alice's "t1" doesn't match Bob's "t1". A "t1" without a user
         matches both, whether it is the stored key or the requested one. An exact match takes precedence.
         """
-        if isinstance(command, Once):
+        if isinstance(command, IdempotentCommand):
             stored_keys = list(self.results_by_key)
             bare_key = command.idempotency_key
         else:
@@ -154,7 +154,7 @@ class IdempotencyModel:
         matches_of_any_user = [key for key in stored_keys if key.endswith(f"\n{bare_key}")]
         return min(matches_of_any_user, default=exact_key)
 
-    def advance_watermark(self, scoped_key: str, command: OnceForClient, time_ms: int) -> None:
+    def advance_watermark(self, scoped_key: str, command: SequencedCommand, time_ms: int) -> None:
         """Update a known client's low watermark and last use, and discard the results that it released."""
         client = self.clients.get(scoped_key)
         if client is None:
@@ -163,19 +163,23 @@ class IdempotencyModel:
         results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
         self.clients = {**self.clients, scoped_key: ModelClientRecord(time_ms, low_watermark, results)}
 
-    def is_key_released(self, scoped_key: str, command: OnceForClient) -> bool:
+    def is_key_released(self, scoped_key: str, command: SequencedCommand) -> bool:
         client = self.clients.get(scoped_key)
         return client is not None and command.seq < client.low_watermark
 
-    def get_stored_result(self, scoped_key: str, command: Once | OnceForClient) -> ModelStoredResult | None:
-        if isinstance(command, Once):
+    def get_stored_result(
+        self, scoped_key: str, command: IdempotentCommand | SequencedCommand
+    ) -> ModelStoredResult | None:
+        if isinstance(command, IdempotentCommand):
             return self.results_by_key.get(scoped_key)
         client = self.clients.get(scoped_key)
         return None if client is None else client.results.get(command.seq)
 
-    def store_result(self, scoped_key: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
+    def store_result(
+        self, scoped_key: str, command: IdempotentCommand | SequencedCommand, time_ms: int, result: Any
+    ) -> None:
         stored = ModelStoredResult(time_ms, command.fingerprint, result)
-        if isinstance(command, Once):
+        if isinstance(command, IdempotentCommand):
             self.results_by_key[scoped_key] = stored
             return
         client = self.clients.get(scoped_key, ModelClientRecord(time_ms, command.low, results={}))

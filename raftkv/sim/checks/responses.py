@@ -16,7 +16,12 @@ from raftkv.sim.checks.commands import REUSED_LEASE_ID, CommandGenerator, Genera
 from raftkv.sim.checks.reference import ReferenceChecker
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
-from raftkv.state_machine.commands.commands import Batch, Once, OnceForClient, RequestCommand
+from raftkv.state_machine.commands.commands import (
+    BatchCommand,
+    IdempotentCommand,
+    RequestCommand,
+    SequencedCommand,
+)
 from raftkv.state_machine.commands.operations import Increment, Operation, Put, Txn
 from raftkv.state_machine.commands.results import (
     BatchResult,
@@ -83,7 +88,7 @@ class ResponseChecker:
                 raise InvariantViolation(f"the first result for the same idempotency key was {first_result}")
         sent = command.data
         # These two types wrap a command with an idempotency key.
-        if isinstance(sent, Once | OnceForClient):
+        if isinstance(sent, IdempotentCommand | SequencedCommand):
             # ``command.idempotency_key`` is None if the generator deliberately reused another request's key.
             if command.idempotency_key is None:
                 if not isinstance(result, RejectedResult) or result.reason is not RejectionCode.KEY_REUSED:
@@ -96,7 +101,7 @@ class ResponseChecker:
         # Linearizability: ``min_revision`` is the highest revision acknowledged before the command was sent.
         if not isinstance(result, LeaseResult) and revision < command.min_revision:
             raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
-        if not isinstance(sent, Batch):
+        if not isinstance(sent, BatchCommand):
             self._check_revision_contains_writes(command, sent, result)
         # A batch's ``results`` are None if this is a retry, and they were too large to store.
         elif result.results is not None:

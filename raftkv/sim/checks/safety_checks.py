@@ -150,8 +150,8 @@ class SafetyChecker:
     def check_restart(self, name: NodeId, startup: StartupState, snapshot: SnapshotMeta | None) -> None:
         """Check that a node has recovered all durable state, plus at most its unsynced writes.
 
-        The recovered state then becomes the node's ``ExpectedDiskState``. ``snapshot`` is the snapshot from which
-        the node started, if any.
+        The recovered state then becomes the node's ``ExpectedDiskState``. ``snapshot`` is the snapshot from
+        which the node started, if any.
         """
         durable = self._durable_states[name]
         log = startup.log

@@ -31,7 +31,7 @@ from raftkv.sim.programs.host import HostLoop, ProgramLoop
 from raftkv.sim.programs.run import get_program_run
 from raftkv.sim.programs.sandbox import patch
 from raftkv.sim.world.internals import running_loop
-from raftkv.state_machine.commands.commands import OnceForClient
+from raftkv.state_machine.commands.commands import SequencedCommand
 from raftkv.state_machine.commands.results import RejectedResult
 from raftkv.state_machine.engine import machine
 from raftkv.state_machine.idempotency.numbered_keys import NumberedKey, parse_numbered_key
@@ -177,7 +177,7 @@ def _observe_idempotent_command(
 
 
 def _observe_bulk_writes(
-    execute: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any
+    execute: Method, state: Any, client: str, writes: Iterable[SequencedCommand], *args: Any
 ) -> Any:
     """Execute writes through the state machine's bulk path, and record those that weren't rejected."""
     writes, writes_copy = tee(writes)

@@ -25,7 +25,7 @@ from raftkv.sim.checks.reference import decode_row
 from raftkv.sim.checks.responses import ResponseChecker
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.server import SimServer
-from raftkv.state_machine.commands.commands import Once, OnceForClient, RequestCommand, encode
+from raftkv.state_machine.commands.commands import IdempotentCommand, RequestCommand, SequencedCommand, encode
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult, PutResult
 from raftkv.state_machine.store.history import CompactedError
@@ -211,7 +211,7 @@ class KeyValueWorkload:
         if revision > self._highest_acknowledged_revision:
             self._acknowledgments.append(_AcknowledgedRevision(self._world.now_ms, revision))
 
-    def _draw_write(self, request: ClientRequest) -> RequestCommand | Once | OnceForClient:
+    def _draw_write(self, request: ClientRequest) -> RequestCommand | IdempotentCommand | SequencedCommand:
         """Return a random write command, and record in ``request`` what it writes."""
         random = self._world.random
         key = request.key

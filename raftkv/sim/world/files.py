@@ -73,8 +73,8 @@ class Inode:
     # The size of ``durable`` after the last successful sync.
     synced_bytes: int = 0
 
-    # The number of zeros written ahead of the data (``create(preallocate_bytes=...)``). Only recovery needs to see
-    # them, so they are appended to the contents when the process dies.
+    # The number of zeros written ahead of the data (``create(preallocate_bytes=...)``). Only recovery needs
+    # to see them, so they are appended to the contents when the process dies.
     preallocated_bytes: int = 0
 
     # The file size in bytes set by ``resize``, as with ftruncate. Shorter contents are padded to this size

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import asdict, astuple, fields
 
-from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
+from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL, ORIGINAL_NAMES
 
 
 class KeySpan(NamedTuple):
@@ -77,8 +77,10 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
     @property
     def op(self) -> str:
-        """The name of the class in snake case, such as ``delete_range``."""
-        return "".join(f"_{char.lower()}" if char.isupper() else char for char in type(self).__name__)[1:]
+        """The command's stable name in ``raftkv wal dump`` and in errors, such as ``delete_range``."""
+        class_name = type(self).__name__
+        original_name = ORIGINAL_NAMES.get(class_name, class_name)
+        return "".join(f"_{char.lower()}" if char.isupper() else char for char in original_name)[1:]
 
     def describe(self) -> dict[str, Any]:
         """Return the struct's fields, plus its name under the key ``op``, for ``raftkv wal dump``.
@@ -93,7 +95,7 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
         return {"op": self.op, **{name: _describe_value(value) for name, value in non_default.items()}}
 
 
-class Keyless(CommandStruct, frozen=True):
+class KeylessCommand(CommandStruct, frozen=True):
     """Base class for commands that declare no key spans.
 
     Such a command can still name a key. The key of ``GrantLease`` only selects a shard, and isn't accessed.

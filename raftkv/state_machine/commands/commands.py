@@ -29,7 +29,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 from msgspec import DecodeError, Meta, Raw, Struct
 from msgspec.msgpack import Decoder, Encoder
 
-from raftkv.state_machine.commands.base import CommandStruct, Keyless, KeySpan
+from raftkv.state_machine.commands.base import CommandStruct, KeylessCommand, KeySpan
 from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.commands.etcd import EtcdCommand, EtcdImport
 from raftkv.state_machine.commands.operations import Delete, Operation, Put
@@ -47,7 +47,7 @@ _MAX_WALL_MS = 1 << 47
 T = TypeVar("T")
 
 
-class Grant(Keyless, frozen=True, tag=12):
+class GrantLease(KeylessCommand, frozen=True, tag=12):
     """Create a lease with the id ``lease``, or with the next free id if ``lease`` is 0.
 
     In a sharded store, ``key`` is one of the keys that will use the lease, and selects the lease's shard. The
@@ -59,25 +59,25 @@ class Grant(Keyless, frozen=True, tag=12):
     key: bytes | None = None
 
 
-class KeepAlive(Keyless, frozen=True, tag=13):
+class KeepAlive(KeylessCommand, frozen=True, tag=13):
     """Renew a lease, which restarts its TTL."""
 
     lease: int
 
 
-class Revoke(Keyless, frozen=True, tag=14):
+class RevokeLease(KeylessCommand, frozen=True, tag=14):
     """Revoke a lease, and delete its keys."""
 
     lease: int
 
 
-class Compact(Keyless, frozen=True, tag=15):
+class Compact(KeylessCommand, frozen=True, tag=15):
     """Discard the history before ``revision``, which itself stays readable."""
 
     revision: int
 
 
-class Trim(Keyless, frozen=True, tag=21):
+class TrimHistory(KeylessCommand, frozen=True, tag=21):
     """Discard old history like ``Compact``, but only from memory.
 
     Each node's *archive*, its on-disk history, still serves the discarded revisions.
@@ -86,7 +86,7 @@ class Trim(Keyless, frozen=True, tag=21):
     revision: int
 
 
-class Purge(Keyless, frozen=True, tag=22):
+class PurgeKeyHistory(KeylessCommand, frozen=True, tag=22):
     """Erase the old versions of a key from the nodes' archives, and trim all in-memory history.
 
     The command has no key span, because it needs an administrator rather than a permission for ``key``.
@@ -100,21 +100,21 @@ class Purge(Keyless, frozen=True, tag=22):
     prefix: bytes = b""
 
 
-class Tick(Keyless, frozen=True, tag=4):
+class Tick(KeylessCommand, frozen=True, tag=4):
     """Do nothing but advance the cluster time, the replicated clock by which leases expire."""
 
 
-class Custom(Keyless, frozen=True, tag=64):
+class CustomCommand(KeylessCommand, frozen=True, tag=64):
     """An opaque command for the custom state machine."""
 
     data: bytes
 
 
-BatchableCommand = Operation | Grant | KeepAlive | Revoke | Compact | Tick | Custom
+BatchableCommand = Operation | GrantLease | KeepAlive | RevokeLease | Compact | Tick | CustomCommand
 """The commands allowed in a ``BatchCommand``."""
 
 
-class Batch(CommandStruct, frozen=True, tag=10):
+class BatchCommand(CommandStruct, frozen=True, tag=10):
     """Independent commands from one client request, executed in order with a shared work budget."""
 
     commands: Sequence[BatchableCommand]
@@ -124,7 +124,7 @@ class Batch(CommandStruct, frozen=True, tag=10):
             yield from command.spans()
 
 
-class Etcd(CommandStruct, frozen=True, tag=18):
+class EtcdEnvelope(CommandStruct, frozen=True, tag=18):
     """Wrapper for an etcd API command."""
 
     command: EtcdCommand
@@ -136,11 +136,11 @@ class Etcd(CommandStruct, frozen=True, tag=18):
         return self.command.describe()
 
 
-RequestCommand = BatchableCommand | Batch | Etcd | Purge
+RequestCommand = BatchableCommand | BatchCommand | EtcdEnvelope | PurgeKeyHistory
 """The commands that a client request can produce."""
 
 
-class Once(Keyless, frozen=True, tag=11):
+class IdempotentCommand(KeylessCommand, frozen=True, tag=11):
     """Apply ``command`` at most once per user-supplied idempotency key.
 
     ``fingerprint`` identifies the request, to detect reuse of the idempotency key for a different request.
@@ -152,7 +152,7 @@ class Once(Keyless, frozen=True, tag=11):
     command: RequestCommand
 
 
-class OnceForClient(Keyless, frozen=True, tag=16):
+class SequencedCommand(KeylessCommand, frozen=True, tag=16):
     """Apply ``command`` at most once, as write number ``seq`` of ``client``.
 
     This is a *numbered write*. ``low`` is the client's low watermark: the sequence number of its oldest
@@ -175,7 +175,7 @@ def is_seq_in_window(seq: int, oldest_pending_seq: int) -> bool:
     return 0 < oldest_pending_seq <= seq < oldest_pending_seq + MAX_SEQ_WINDOW
 
 
-class AsUser(Keyless, frozen=True, tag=19):
+class UserCommand(KeylessCommand, frozen=True, tag=19):
     """Execute ``command`` on behalf of ``user``. The state machine doesn't check permissions.
 
     The command's changes, idempotency key and new leases are attributed to that user
@@ -183,16 +183,16 @@ class AsUser(Keyless, frozen=True, tag=19):
     """
 
     user: str
-    command: RequestCommand | Once | OnceForClient
+    command: RequestCommand | IdempotentCommand | SequencedCommand
 
 
-class Level(Keyless, frozen=True, tag=3):
+class RaiseFeatureLevel(KeylessCommand, frozen=True, tag=3):
     """Raise the cluster's feature level to ``level``, which all members now support."""
 
     level: Annotated[int, Meta(gt=0)]
 
 
-class FromHome(Keyless, frozen=True, tag=17):
+class ShardingCommand(KeylessCommand, frozen=True, tag=17):
     """Wrapper for a sharding step, sent by the *home cluster*, which coordinates a sharded store.
 
     ``home`` is the sender's cluster id.
@@ -206,7 +206,15 @@ class FromHome(Keyless, frozen=True, tag=17):
         return {**step_fields, "op": f"shards_{self.step.op}", "home": self.home}
 
 
-Command = RequestCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
+Command = (
+    RequestCommand
+    | IdempotentCommand
+    | SequencedCommand
+    | UserCommand
+    | RaiseFeatureLevel
+    | TrimHistory
+    | ShardingCommand
+)
 
 
 def is_unleased_write(command: Command) -> bool:
@@ -223,7 +231,9 @@ _import_decoder = Decoder(EtcdImport)
 _raw_fields_decoder = Decoder(list[Raw])
 
 KEEP_ALIVE_TAG = KeepAlive.__struct_config__.tag
-_USER_AND_IDEMPOTENCY_TAGS = {wrapper.__struct_config__.tag for wrapper in (AsUser, Once, OnceForClient)}
+_USER_AND_IDEMPOTENCY_TAGS = {
+    wrapper.__struct_config__.tag for wrapper in (UserCommand, IdempotentCommand, SequencedCommand)
+}
 
 
 def encode(command: Command | ShardingStep | EtcdImport) -> bytes:

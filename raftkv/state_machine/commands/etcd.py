@@ -18,7 +18,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from raftkv.state_machine.commands.base import CommandStruct, Keyless, KeySpan
+from raftkv.state_machine.commands.base import CommandStruct, KeylessCommand, KeySpan
 from raftkv.state_machine.commands.cost import CHANGE_COST, OPERATION_COST, RANGE_COST, write_cost
 from raftkv.state_machine.commands.operations import Compare
 from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MIN_TTL_MS
@@ -205,18 +205,18 @@ ImportPart = BeginImport | ImportLeases | ImportChanges | CompactImport | Follow
 # -- other commands: see ``state_machine/engine/etcd/execution.py`` ----------------------------------------
 
 
-class EtcdStart(Keyless, frozen=True, tag=5):
+class EtcdStart(KeylessCommand, frozen=True, tag=5):
     """Prepare the store for the etcd API, in which an empty store is at revision 1 instead of 0."""
 
 
-class EtcdGrant(Keyless, frozen=True, tag=6):
+class EtcdGrant(KeylessCommand, frozen=True, tag=6):
     """Create a lease whose id is any 64-bit number except 0."""
 
     lease: _LeaseId
     ttl_ms: _TtlMs
 
 
-class EtcdAlarm(Keyless, frozen=True, tag=7):
+class EtcdAlarm(KeylessCommand, frozen=True, tag=7):
     """Raise or clear an alarm. ``alarm`` is etcd's numeric alarm type, and must not be 0."""
 
     member: int
@@ -224,7 +224,7 @@ class EtcdAlarm(Keyless, frozen=True, tag=7):
     is_raised: bool
 
 
-class EtcdLogin(Keyless, frozen=True, tag=8):
+class EtcdLogin(KeylessCommand, frozen=True, tag=8):
     """Register an access token on all nodes, using digests of the token and of the user's stored password."""
 
     token_digest: bytes
@@ -235,7 +235,7 @@ class EtcdLogin(Keyless, frozen=True, tag=8):
         return {"op": self.op, "user": self.user}
 
 
-class EtcdImport(Keyless, frozen=True, tag=9):
+class EtcdImport(KeylessCommand, frozen=True, tag=9):
     """Wrapper for one part of an import. ``id`` identifies the import, and ``number`` orders its parts."""
 
     id: int

@@ -20,14 +20,49 @@ FEATURE_LEVEL = 1
 
 # The structs that the first release understands. Never add to this list.
 _OLDEST_COMMANDS = """
-    Activate AsUser Batch Begin BeginImport Claim Compact CompactImport Compare Condition Confirm Custom
-    Delete DeleteRange Drop Etcd EtcdAlarm EtcdDelete EtcdGrant EtcdImport EtcdLogin EtcdPut EtcdRange
-    EtcdStart EtcdTxn Fence FinishImport Follow FollowImport Freeze FromHome Get GetRange Grant Import
-    ImportChanges ImportLeases Increment Join KeepAlive Keyless Leave Level OfMove Once OnceForClient
-    Prepare Purge Put Refuse Revoke Sweep TakeOver Thaw Tick Trim Txn
+    AbortMove ActivateShard BatchCommand BecomeHomeCluster BeginImport BeginSharding Claim Compact
+    CompactImport Compare Condition ConfirmGroup CustomCommand Delete DeleteRange DropShard EtcdAlarm
+    EtcdDelete EtcdEnvelope EtcdGrant EtcdImport EtcdLogin EtcdPut EtcdRange EtcdStart EtcdTxn FenceGroup
+    FinishImport FollowImport FreezeShard Get GetRange GrantLease IdempotentCommand ImportChanges
+    ImportLeases ImportShardChunk Increment JoinStore KeepAlive KeylessCommand LeaveStore MoveStep
+    PrepareShard PurgeKeyHistory Put RaiseFeatureLevel RevokeLease SequencedCommand ShardingCommand
+    SweepShard SwitchHomeCluster Tick TrimHistory Txn UnfreezeShard UserCommand
 """
 
 COMMAND_LEVELS: Mapping[str, int] = {
     **dict.fromkeys(_OLDEST_COMMANDS.split(), OLDEST_LEVEL),
 }
 """The level that introduced each ``CommandStruct``, by class name. Defining an unlisted subclass fails."""
+
+ORIGINAL_NAMES: Mapping[str, str] = {
+    "AbortMove": "Refuse",
+    "ActivateShard": "Activate",
+    "BatchCommand": "Batch",
+    "BecomeHomeCluster": "TakeOver",
+    "BeginSharding": "Begin",
+    "ConfirmGroup": "Confirm",
+    "CustomCommand": "Custom",
+    "DropShard": "Drop",
+    "EtcdEnvelope": "Etcd",
+    "FenceGroup": "Fence",
+    "FreezeShard": "Freeze",
+    "GrantLease": "Grant",
+    "IdempotentCommand": "Once",
+    "ImportShardChunk": "Import",
+    "JoinStore": "Join",
+    "KeylessCommand": "Keyless",
+    "LeaveStore": "Leave",
+    "MoveStep": "OfMove",
+    "PrepareShard": "Prepare",
+    "PurgeKeyHistory": "Purge",
+    "RaiseFeatureLevel": "Level",
+    "RevokeLease": "Revoke",
+    "SequencedCommand": "OnceForClient",
+    "ShardingCommand": "FromHome",
+    "SweepShard": "Sweep",
+    "SwitchHomeCluster": "Follow",
+    "TrimHistory": "Trim",
+    "UnfreezeShard": "Thaw",
+    "UserCommand": "AsUser",
+}
+"""The names under which renamed classes were first released. ``CommandStruct.op`` still uses them."""

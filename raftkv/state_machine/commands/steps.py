@@ -47,7 +47,7 @@ MovedClient = tuple[str, int, int, bytes]
 # -- group membership: see ``state_machine/engine/sharding/group_membership.py`` ---------------------------
 
 
-class Begin(CommandStruct, frozen=True, tag=1):
+class BeginSharding(CommandStruct, frozen=True, tag=1):
     """Make this cluster the home cluster, which stores the shard table and initially owns all shards."""
 
     # The home cluster's group name, and the URLs of its nodes.
@@ -55,7 +55,7 @@ class Begin(CommandStruct, frozen=True, tag=1):
     urls: Sequence[str]
 
 
-class Join(CommandStruct, frozen=True, tag=2):
+class JoinStore(CommandStruct, frozen=True, tag=2):
     """Join a sharded store as a group that owns no shards yet. The cluster must not contain any keys.
 
     The group serves nothing until it has applied ``ConfirmGroup``.
@@ -70,7 +70,7 @@ class Join(CommandStruct, frozen=True, tag=2):
     revision: _UnusedRevision
 
 
-class Confirm(CommandStruct, frozen=True, tag=11):
+class ConfirmGroup(CommandStruct, frozen=True, tag=11):
     """Let a group that has joined or was restored start serving, with the given state for each shard.
 
     ``epochs`` and ``stages`` are indexed by shard, with one ``ShardStage`` per byte. The step is rejected as
@@ -82,7 +82,7 @@ class Confirm(CommandStruct, frozen=True, tag=11):
     stages: Annotated[bytes, Meta(min_length=SHARDS, max_length=SHARDS)]
 
 
-class Follow(CommandStruct, frozen=True, tag=12):
+class SwitchHomeCluster(CommandStruct, frozen=True, tag=12):
     """Switch this group's home cluster from ``former`` to the sender.
 
     ``former`` is a cluster id, or "" if this group was restored and has no home cluster yet.
@@ -93,7 +93,7 @@ class Follow(CommandStruct, frozen=True, tag=12):
     revision: _UnusedRevision
 
 
-class Leave(CommandStruct, frozen=True, tag=13):
+class LeaveStore(CommandStruct, frozen=True, tag=13):
     """Record that this group was removed from its store.
 
     ``changed_at`` is a revision, and is checked as in ``ConfirmGroup``.
@@ -102,35 +102,37 @@ class Leave(CommandStruct, frozen=True, tag=13):
     changed_at: int
 
 
-class Fence(CommandStruct, frozen=True, tag=14):
+class FenceGroup(CommandStruct, frozen=True, tag=14):
     """Mark this incarnation of the group as replaced by another. Accepted from any cluster."""
 
 
-class TakeOver(CommandStruct, frozen=True, tag=15):
+class BecomeHomeCluster(CommandStruct, frozen=True, tag=15):
     """Make this cluster the home cluster, after it was restored from a backup that predates sharding."""
 
     # An encoded ``ShardOwnerTable``.
     table: bytes
 
 
-AnyMembershipStep = Begin | Join | Confirm | Follow | Leave | Fence | TakeOver
+AnyMembershipStep = (
+    BeginSharding | JoinStore | ConfirmGroup | SwitchHomeCluster | LeaveStore | FenceGroup | BecomeHomeCluster
+)
 
 
 # -- shard moves: see ``state_machine/engine/sharding/moves.py`` -------------------------------------------
 
 
-class OfMove(CommandStruct, frozen=True):
+class MoveStep(CommandStruct, frozen=True):
     """Base class for the steps of a shard move. ``shard`` and ``epoch`` together identify the move."""
 
     shard: Annotated[int, Meta(ge=0, lt=SHARDS)]
     epoch: Annotated[int, Meta(gt=0)]
 
 
-class Prepare(OfMove, frozen=True, tag=3):
+class PrepareShard(MoveStep, frozen=True, tag=3):
     """On the target: prepare to receive a copy of the shard."""
 
 
-class Import(OfMove, frozen=True, tag=4):
+class ImportShardChunk(MoveStep, frozen=True, tag=4):
     """On the target: store one chunk of the shard, which was read at the source's ``revision``.
 
     ``number`` identifies the copy of the shard, and this chunk's position in it
@@ -153,11 +155,11 @@ class Import(OfMove, frozen=True, tag=4):
         return sum(len(key) + len(row) for key, row in self.rows or () if row is not None)
 
 
-class Freeze(OfMove, frozen=True, tag=5):
+class FreezeShard(MoveStep, frozen=True, tag=5):
     """On the source: stop serving the shard."""
 
 
-class Activate(OfMove, frozen=True, tag=6):
+class ActivateShard(MoveStep, frozen=True, tag=6):
     """On the target: start serving the shard, if all of its chunks were imported."""
 
     # The ``ImportShardChunk.number`` that the last imported chunk must have.
@@ -169,23 +171,32 @@ class Activate(OfMove, frozen=True, tag=6):
     next_lease: _LeaseId
 
 
-class Refuse(OfMove, frozen=True, tag=7):
+class AbortMove(MoveStep, frozen=True, tag=7):
     """On the target: abort this move, so that it can never be activated."""
 
 
-class Thaw(OfMove, frozen=True, tag=8):
+class UnfreezeShard(MoveStep, frozen=True, tag=8):
     """On the source: resume serving the shard, because the target has applied ``AbortMove``."""
 
 
-class Drop(OfMove, frozen=True, tag=9):
+class DropShard(MoveStep, frozen=True, tag=9):
     """On the source: release the shard, because the target now serves it."""
 
 
-class Sweep(OfMove, frozen=True, tag=10):
+class SweepShard(MoveStep, frozen=True, tag=10):
     """Delete leftover rows of the shard. Once none remain, a sweep with empty ``keys`` deletes its leases."""
 
     keys: Annotated[Sequence[bytes], Meta(max_length=MAX_SWEEP_ITEMS)] = ()
 
 
-AnyMoveStep = Prepare | Import | Freeze | Activate | Refuse | Thaw | Drop | Sweep
+AnyMoveStep = (
+    PrepareShard
+    | ImportShardChunk
+    | FreezeShard
+    | ActivateShard
+    | AbortMove
+    | UnfreezeShard
+    | DropShard
+    | SweepShard
+)
 ShardingStep = AnyMembershipStep | AnyMoveStep

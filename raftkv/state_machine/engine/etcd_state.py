@@ -11,7 +11,15 @@ from dataclasses import astuple, dataclass, fields
 from enum import IntEnum
 from typing import Any
 
-from raftkv.state_machine.commands.commands import AsUser, Command, Compact, Etcd, Level, Tick, Trim
+from raftkv.state_machine.commands.commands import (
+    Command,
+    Compact,
+    EtcdEnvelope,
+    RaiseFeatureLevel,
+    Tick,
+    TrimHistory,
+    UserCommand,
+)
 from raftkv.state_machine.commands.etcd import EtcdAlarm, EtcdImport, EtcdLogin
 from raftkv.state_machine.commands.operations import Operation, Put, Txn
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
@@ -62,9 +70,15 @@ class ImportState:
         During an import, only the source etcd cluster may assign revisions.
         """
         match command:
-            case AsUser():
+            case UserCommand():
                 return self.rejection_reason(command.command)
-            case Level() | Tick() | Compact() | Trim() | Etcd(EtcdImport() | EtcdLogin() | EtcdAlarm()):
+            case (
+                RaiseFeatureLevel()
+                | Tick()
+                | Compact()
+                | TrimHistory()
+                | EtcdEnvelope(EtcdImport() | EtcdLogin() | EtcdAlarm())
+            ):
                 return None
             case Txn(then=then, otherwise=[]) if then and all(map(_only_changes_accounts, then)):
                 # Account changes don't consume a revision.

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
-from raftkv.state_machine.commands.commands import Batch, OnceForClient, RequestCommand
+from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand, SequencedCommand
 from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.commands.results import (
     BatchResult,
@@ -38,7 +38,7 @@ _FALLBACK_BATCH_SHARD = 0
 def execute_new_numbered_writes(
     state: MachineState,
     client: str,
-    writes: Iterable[OnceForClient],
+    writes: Iterable[SequencedCommand],
     put_all: Callable[[list[PlainWrite]], list[Result]],
 ) -> list[Result]:
     """Execute one client's leading ``writes`` in bulk, and return one result per executed write.
@@ -102,7 +102,7 @@ def execute_once(
     shard = None if state.shards is None else state.shards.shard_of_command(command)
     # Set only for a ``BatchCommand`` in a sharded store.
     batch_shard: int | None = None
-    if state.shards is not None and isinstance(command, Batch):
+    if state.shards is not None and isinstance(command, BatchCommand):
         batch_shard = _FALLBACK_BATCH_SHARD if shard is None else shard
 
     if stored is not None:

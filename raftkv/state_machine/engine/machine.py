@@ -31,24 +31,24 @@ from typing import Protocol, assert_never, cast
 from raftkv.base.addresses import EXIT_CONFIG
 from raftkv.errors import FatalNodeError, UpgradeUnfinished
 from raftkv.state_machine.commands.commands import (
-    AsUser,
-    Batch,
     BatchableCommand,
+    BatchCommand,
     BatchId,
     Command,
     Compact,
-    Custom,
-    Etcd,
-    FromHome,
-    Grant,
+    CustomCommand,
+    EtcdEnvelope,
+    GrantLease,
+    IdempotentCommand,
     KeepAlive,
-    Level,
-    Once,
-    OnceForClient,
-    Purge,
-    Revoke,
+    PurgeKeyHistory,
+    RaiseFeatureLevel,
+    RevokeLease,
+    SequencedCommand,
+    ShardingCommand,
     Tick,
-    Trim,
+    TrimHistory,
+    UserCommand,
     decode,
     decode_batch,
     encode_batch,
@@ -106,7 +106,7 @@ _BUCKETS_FREED_PER_ENTRY = 8
 
 # Predefined because a union written inside an ``isinstance`` call would be rebuilt for every command.
 _PutOrDelete = Put | Delete
-_AtomicCommand = Operation | Grant
+_AtomicCommand = Operation | GrantLease
 
 _Commands = Sequence[Command | MalformedResult]
 
@@ -322,7 +322,7 @@ class KvMachine(MachineState):
 
             unwrapped: Command = command
             self.current_user = outer_user
-            if type(command) is AsUser:
+            if type(command) is UserCommand:
                 unwrapped = command.command
                 self.current_user = command.user
 
@@ -334,7 +334,7 @@ class KvMachine(MachineState):
             elif (write := as_plain_write(unwrapped)) is not None:
                 run = self._collect_adjacent_plain_writes(write, commands, position, outer_user)
                 results += self._apply_plain_writes(run)
-            elif type(unwrapped) is OnceForClient and (
+            elif type(unwrapped) is SequencedCommand and (
                 run_results := self._try_execute_numbered_writes(unwrapped, commands, position)
             ):
                 results += run_results
@@ -359,7 +359,7 @@ class KvMachine(MachineState):
         for position in range(start + 1, len(commands)):
             command = commands[position]
             user = outer_user
-            if type(command) is AsUser:
+            if type(command) is UserCommand:
                 user = command.user
                 command = command.command
             write = as_plain_write(command)
@@ -374,7 +374,7 @@ class KvMachine(MachineState):
         return run
 
     def _try_execute_numbered_writes(
-        self, first: OnceForClient, commands: _Commands, start: int
+        self, first: SequencedCommand, commands: _Commands, start: int
     ) -> list[Result]:
         """Execute the run of numbered writes that starts with ``first``, at position ``start``.
 
@@ -390,18 +390,18 @@ class KvMachine(MachineState):
         )
 
     def _iter_adjacent_numbered_writes(
-        self, first: OnceForClient, commands: _Commands, start: int
-    ) -> Iterator[OnceForClient]:
+        self, first: SequencedCommand, commands: _Commands, start: int
+    ) -> Iterator[SequencedCommand]:
         """Lazily yield the run that starts with ``first``. The caller stops iterating at the first retry."""
         yield first
         for position in range(start + 1, len(commands)):
             command = commands[position]
             # Numbered writes never occur inside a ``BatchCommand``, so there is no outer user to inherit.
             user = NO_USER
-            if type(command) is AsUser:
+            if type(command) is UserCommand:
                 user = command.user
                 command = command.command
-            if type(command) is not OnceForClient or as_plain_write(command.command) is None:
+            if type(command) is not SequencedCommand or as_plain_write(command.command) is None:
                 return
             if command.client != first.client or user != self.current_user:
                 return
@@ -499,50 +499,50 @@ class KvMachine(MachineState):
 
     def _dispatch(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
         """Call the handler for the command's type."""
-        if isinstance(command, Etcd):
+        if isinstance(command, EtcdEnvelope):
             return (yield from self._execute_etcd(command, budget))
         if isinstance(command, _AtomicCommand):
             return (yield from self._execute_atomically(command, budget))
         match command:
-            case OnceForClient():
+            case SequencedCommand():
                 key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
                 return (
                     yield from execute_once(
                         self, key, command.fingerprint, command.command, self._execute_command
                     )
                 )
-            case Once():
+            case IdempotentCommand():
                 key = command.idempotency_key
                 return (
                     yield from execute_once(
                         self, key, command.fingerprint, command.command, self._execute_command
                     )
                 )
-            case AsUser():
+            case UserCommand():
                 self.current_user = command.user
                 result = yield from self._execute_command(command.command)
                 self.current_user = NO_USER
                 return result
-            case Batch():
+            case BatchCommand():
                 return (yield from self._execute_batch_command(command.commands, budget))
             case KeepAlive():
                 renewed = self.leases.keep_alive(command.lease, self.time_ms)
                 if renewed is None:
                     return make_no_such_lease_result(command.lease, self.store.revision)
                 return LeaseResult(command.lease, renewed.ttl_ms, renewed.expires_at_ms)
-            case Revoke():
+            case RevokeLease():
                 return (yield from self._revoke_lease(command.lease))
             case Tick():
                 return EmptyResult(self.store.revision)
-            case Compact() | Trim():
+            case Compact() | TrimHistory():
                 return self._compact(command)
-            case Purge():
+            case PurgeKeyHistory():
                 return self._purge(command.key, command.prefix)
-            case Level():
+            case RaiseFeatureLevel():
                 return self._raise_feature_level(command.level)
-            case FromHome():
+            case ShardingCommand():
                 return moves.execute(self, command.home, command.step)
-            case Custom():
+            case CustomCommand():
                 return self._execute_custom(command.data)
             case _:
                 assert_never(command)
@@ -586,7 +586,7 @@ class KvMachine(MachineState):
         self.feature_level = max(self.feature_level, level)
         return EmptyResult(self.store.revision)
 
-    def _execute_etcd(self, command: Etcd, budget: WorkBudget) -> Sliced[Result]:
+    def _execute_etcd(self, command: EtcdEnvelope, budget: WorkBudget) -> Sliced[Result]:
         try:
             return (yield from execution.execute(self, command.command, budget))
         except TxnFailed as failure:
@@ -598,7 +598,7 @@ class KvMachine(MachineState):
         """Execute a command atomically: commit all of its effects, or roll them back on failure."""
         txn = TxnExecutor(self.store, self.leases, self.time_ms, budget, self.current_user)
         try:
-            if isinstance(command, Grant):
+            if isinstance(command, GrantLease):
                 return txn.grant_lease(command.ttl_ms, command.lease, command.key)
             result = yield from txn.execute(command)
             # The only transactions allowed during an import are account changes (users, roles, tokens).
@@ -631,7 +631,7 @@ class KvMachine(MachineState):
             RejectionCode.TOO_COSTLY, format_over_budget_message(self._command_work_limit)
         )
 
-    def _compact(self, command: Compact | Trim) -> Result:
+    def _compact(self, command: Compact | TrimHistory) -> Result:
         """Discard old in-memory history. Only ``Compact`` also covers the on-disk history."""
         history = self.store.history
         current_revision = self.store.revision

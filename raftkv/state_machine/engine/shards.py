@@ -38,14 +38,14 @@ import msgpack
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.base import KeylessCommandError, KeySpan
 from raftkv.state_machine.commands.commands import (
-    AsUser,
-    Batch,
+    BatchCommand,
     Command,
-    Grant,
+    GrantLease,
+    IdempotentCommand,
     KeepAlive,
-    Once,
-    OnceForClient,
-    Revoke,
+    RevokeLease,
+    SequencedCommand,
+    UserCommand,
 )
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
@@ -123,7 +123,7 @@ class LocalShardState(NamedTuple):
 
 
 def apply_move_step(
-    shard_state: LocalShardState, step: type[steps.OfMove], epoch: int
+    shard_state: LocalShardState, step: type[steps.MoveStep], epoch: int
 ) -> LocalShardState | None:
     """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed."""
     is_same_move = epoch == shard_state.epoch
@@ -134,21 +134,21 @@ def apply_move_step(
     # ``PrepareShard`` and ``AbortMove`` abandon any unfinished copy, whose chunks become leftover rows.
     has_leftover_rows = shard_state.may_have_rows or shard_state.last_chunk_number > 0
     match step:
-        case steps.Prepare if is_newer_move and not is_serving:
+        case steps.PrepareShard if is_newer_move and not is_serving:
             return LocalShardState(ShardStage.STAGING, epoch, may_have_rows=has_leftover_rows)
-        case steps.Freeze if is_newer_move and is_serving:
+        case steps.FreezeShard if is_newer_move and is_serving:
             return shard_state._replace(stage=ShardStage.FROZEN, epoch=epoch)
-        case steps.Activate if is_same_move and is_staging and not shard_state.may_have_rows:
+        case steps.ActivateShard if is_same_move and is_staging and not shard_state.may_have_rows:
             return LocalShardState(ShardStage.SERVING, epoch, may_have_rows=True)
-        case steps.Refuse if (is_same_move and is_staging) or (is_newer_move and not is_serving):
+        case steps.AbortMove if (is_same_move and is_staging) or (is_newer_move and not is_serving):
             return LocalShardState(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_rows)
-        case steps.Thaw if (is_same_move and is_frozen) or (is_newer_move and is_serving):
+        case steps.UnfreezeShard if (is_same_move and is_frozen) or (is_newer_move and is_serving):
             # If the epoch is newer, the move was aborted before ``FreezeShard`` arrived. Adopting the epoch
             # ensures that a delayed ``FreezeShard`` is rejected.
             return shard_state._replace(
                 stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_at_ms=0
             )
-        case steps.Drop if (is_same_move or is_newer_move) and is_frozen:
+        case steps.DropShard if (is_same_move or is_newer_move) and is_frozen:
             return shard_state._replace(stage=ShardStage.NONE, may_have_rows=True)
         case _:
             return None
@@ -247,12 +247,12 @@ class GroupShardState:
             if key[:1] != b"\0" and self.serves_shard[shard_of_key(key)]:
                 return None
         match command:
-            case Batch() if not has_idempotency_key:
+            case BatchCommand() if not has_idempotency_key:
                 # Each command of the batch is checked separately.
                 return None
-            case AsUser():
+            case UserCommand():
                 return self.rejection_reason(command.command)
-            case Once() | OnceForClient():
+            case IdempotentCommand() | SequencedCommand():
                 return self.rejection_reason(command.command, has_idempotency_key=True)
         try:
             shard = self.shard_of_command(command)
@@ -268,20 +268,20 @@ class GroupShardState:
         Raises ``CrossShardError`` if the command isn't confined to one shard.
         """
         match command:
-            case Grant(lease=0):
+            case GrantLease(lease=0):
                 # A new lease with an automatic id belongs to the shard of the key that the client names.
                 if command.key is None:
                     raise CrossShardError(
                         "in a sharded store, a lease is for the keys of one shard: name one of them (--key)"
                     )
                 return shard_of_stored_key(command.key)
-            case Grant():
+            case GrantLease():
                 if command.lease < self.first_sharded_lease_id:
                     raise CrossShardError(
                         f"in a sharded store, a lease's id must be at least {self.first_sharded_lease_id}"
                     )
                 return command.lease % SHARDS
-            case KeepAlive() | Revoke():
+            case KeepAlive() | RevokeLease():
                 return self.shard_of_lease(command.lease)
             case _:
                 try:

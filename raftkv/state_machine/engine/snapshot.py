@@ -10,7 +10,8 @@ metadata, packed into bytes (``state_machine/store/row.py``). The sections and t
 - Sessions, which detect duplicate log entries: ``node, incarnation, low_watermark, applied_seqs`` (see
   ``AppliedBatches``). One chunk per session, sorted by ``node``. ``applied_seqs`` holds sorted, 8-byte
   little-endian numbers.
-- Leases, sorted by id: ``id, ttl_ms, expires_at_ms, origin``. ``origin`` says how the lease was created, and by
+- Leases, sorted by id: ``id, ttl_ms, expires_at_ms, origin``. ``origin`` says how the lease was created, and
+  by
   which user.
 - User-supplied idempotency keys, oldest first: ``idempotency_key, time_ms, fingerprint, result``.
 - Clients that use sequence numbers as idempotency keys, least recently used first:

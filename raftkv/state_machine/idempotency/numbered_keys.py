@@ -27,9 +27,9 @@ import msgpack
 
 from raftkv.state_machine.commands.commands import (
     MAX_SEQ_WINDOW,
-    Once,
-    OnceForClient,
+    IdempotentCommand,
     RequestCommand,
+    SequencedCommand,
     is_seq_in_window,
 )
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
@@ -82,11 +82,13 @@ def parse_numbered_key(key: str) -> NumberedKey | None:
             return None
 
 
-def make_idempotent(key: str, fingerprint: bytes, command: RequestCommand) -> Once | OnceForClient:
+def make_idempotent(
+    key: str, fingerprint: bytes, command: RequestCommand
+) -> IdempotentCommand | SequencedCommand:
     """Wrap ``command`` so that it is applied only once for a numbered or user-supplied ``key``."""
     if (numbered_key := parse_numbered_key(key)) is None:
-        return Once(key, fingerprint, command)
-    return OnceForClient(*numbered_key, fingerprint, command)
+        return IdempotentCommand(key, fingerprint, command)
+    return SequencedCommand(*numbered_key, fingerprint, command)
 
 
 def _parse_number_or_zero(text: str) -> int:
@@ -172,8 +174,8 @@ class NumberedKeyTable:
         return RejectionReason(RejectionCode.TOO_MANY_CLIENTS, detail)
 
     def admit_writes_in_bulk(
-        self, scoped_client: str, writes: Iterable[OnceForClient], time_ms: int
-    ) -> list[OnceForClient]:
+        self, scoped_client: str, writes: Iterable[SequencedCommand], time_ms: int
+    ) -> list[SequencedCommand]:
         """Admit one client's plain puts and deletes in bulk, and return the admitted prefix of ``writes``.
 
         This is a fast path for ``admit_write``, with the same side effects. It stops at the first write that
@@ -181,7 +183,7 @@ class NumberedKeyTable:
         writes, and then call ``add_results_in_bulk``.
         """
         self._evict_idle_clients(time_ms)
-        new_writes: dict[int, OnceForClient] = {}
+        new_writes: dict[int, SequencedCommand] = {}
         if (session := self._sessions.get(scoped_client)) is None:
             return []
 

@@ -15,7 +15,7 @@ from raftkv.archive.watchdog import ThreadExecutorProtocol
 from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
-from raftkv.state_machine.commands.commands import Command, Trim, encode
+from raftkv.state_machine.commands.commands import Command, TrimHistory, encode
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.watch import WatchHub
 from tests.support.state_machine.driven import Driven
@@ -71,7 +71,7 @@ class Archived(Driven):
         return self.store.revision
 
     def trim(self) -> None:
-        self.run(Trim(self.store.revision))
+        self.run(TrimHistory(self.store.revision))
 
     def view(self, revision: int, start: bytes = b"\x01", end: bytes | None = None) -> RangeView:
         return RangeView(self.store, revision, start, end, archive=self.archive)

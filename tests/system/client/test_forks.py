@@ -717,7 +717,9 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
         from raftkv.client.http import attempts, limits
         from raftkv.client.runtime import threads
 
-        attempts._INITIAL_HEDGE_DELAY_S, limits.MAX_HEDGED_CALLS, limits.MAX_REQUESTS_PER_ENDPOINT["ordinary"] = 0.5, 2, 4
+        attempts._INITIAL_HEDGE_DELAY_S = 0.5
+        limits.MAX_HEDGED_CALLS = 2
+        limits.MAX_REQUESTS_PER_ENDPOINT["ordinary"] = 4
         CALLS, start, tasks, done = 60, threads.ThreadRuntime.ensure_task_started, [], []
 
         def count_tasks(runtime, task):

@@ -187,7 +187,7 @@ def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:
 
 
 def test_sharded_stores_are_rejected(node: RestNode, gateway: Server, rpc: Grpc) -> None:
-    begin, lease = encode_step("home", steps.Begin, "g1", []), rpc("LeaseGrant").ID
+    begin, lease = encode_step("home", steps.BeginSharding, "g1", []), rpc("LeaseGrant").ID
     with pytest.raises(RaftkvError, match="have leases here"):
         node.run(node.service.propose(begin))
     rpc("LeaseRevoke", ID=lease)

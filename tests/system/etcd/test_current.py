@@ -44,7 +44,7 @@ def test_health_needs_no_credentials_no_quorum_and_no_single_group(node: RestNod
     rpc("UserAdd", name="root", options={"no_password": True})
     rpc("UserGrantRole", user="root", role="root")
     rpc("AuthEnable")
-    execute(node.service.machine, "its id", steps.Begin("g1", []))
+    execute(node.service.machine, "its id", steps.BeginSharding("g1", []))
     node.service.barrier_error = NoQuorum("there is none")
     assert list(health(rpc, "Check")) == [SERVING]
     with fails("NOT_FOUND", "unknown service"):

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 
 from raftkv.config import MAX_KEY_BYTES
-from raftkv.state_machine.commands.commands import Trim, encode
+from raftkv.state_machine.commands.commands import TrimHistory, encode
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server
@@ -28,7 +28,7 @@ def test_what_needs_the_history_in_memory(tmp_path: Path) -> None:
         (rpc := Grpc(node.port)).channel,
     ):
         old = {"key": b"k", "revision": rpc("Put", key=b"k", value=b"old").header.revision}
-        node.run(node.service.propose(encode(Trim(rpc("Put", key=b"k").header.revision))))
+        node.run(node.service.propose(encode(TrimHistory(rpc("Put", key=b"k").header.revision))))
         (read,) = rpc("Txn", success=[{"request_range": old}]).responses
         assert read.response_range.kvs[0].value == b"old"
         with fails("OUT_OF_RANGE", "compacted"):

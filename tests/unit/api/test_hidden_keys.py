@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.state_machine.commands.commands import Grant
+from raftkv.state_machine.commands.commands import GrantLease
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import RestNode
@@ -88,7 +88,7 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 async def fill(node: RestNode) -> None:
     database = node.service.database
-    await database.execute(Grant(LEASE, 3_600_000), deadline=inf)
+    await database.execute(GrantLease(LEASE, 3_600_000), deadline=inf)
     for key in (*HIDDEN, "own/a"):
         lease = LEASE if key == "z" else 0
         await node.service.propose(

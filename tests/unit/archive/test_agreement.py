@@ -15,7 +15,7 @@ from raftkv.database.history.point_in_time import PointInTime
 from raftkv.database.history.reading import HistoryPage, HistoryPageQuery, HistoryReader
 from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import RevisionCompacted
-from raftkv.state_machine.commands.commands import Compact, Purge
+from raftkv.state_machine.commands.commands import Compact, PurgeKeyHistory
 from raftkv.state_machine.commands.operations import Put
 from tests.support.api.node import FakeService
 from tests.support.archive.archived import NEVER, START_MS, Archived, fetching
@@ -112,7 +112,7 @@ async def test_a_skipped_purge_counts_although_no_member_remembers_its_key(
     node.run(Put(b"key", SECRET), Put(b"key", b"new"), Put(b"other", b"1"))
     away = member()
     await away.archive.flush()
-    node.run(Purge(b"key"), Put(b"other", b"2"))
+    node.run(PurgeKeyHistory(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
     node.file.delete_oldest_changes(node.time_ms - 1000)
     install(node, away)
@@ -127,7 +127,7 @@ async def test_a_purge_of_an_earlier_release_erases_its_prefix(node: Archived) -
     before = node.run(Put(b"key/1", SECRET), Put(b"other", b"1"))
     node.run(Put(b"key/1", b"new"), Put(b"other", b"2"))
     await node.archive.flush()
-    node.run(Purge(b"key", b"key/"))
+    node.run(PurgeKeyHistory(b"key", b"key/"))
     await node.archive.flush()
     assert SECRET not in node.file.path.read_bytes()
     assert await node.values(before, b"other") == {b"other": b"1"}
@@ -136,7 +136,7 @@ async def test_a_purge_of_an_earlier_release_erases_its_prefix(node: Archived) -
 async def test_a_snapshot_without_a_new_purge_erases_nothing(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
-    before = node.run(Purge(b"key"), Put(b"k", b"1"))
+    before = node.run(PurgeKeyHistory(b"key"), Put(b"k", b"1"))
     node.run(Put(b"k", b"2"))
     node.trim()
     away = member()
@@ -149,7 +149,7 @@ async def test_a_member_that_is_behind_gives_nothing_purged_back(
 ) -> None:
     node.run(Put(b"key", SECRET), Put(b"key", b"new"), Put(b"other", b"1"))
     behind = member()
-    node.run(Purge(b"key"), Put(b"other", b"2"))
+    node.run(PurgeKeyHistory(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
     node.file.delete_oldest_changes(node.time_ms - 1000)
     new = member(is_new=True)
@@ -167,7 +167,7 @@ async def test_a_page_that_a_purge_has_overtaken_is_dropped(
     async def ask(_: NodeId, question: bytes) -> bytes:
         answer = await backfill.handle_backfill_request(node.archive, question) or b""
         if SECRET in answer:
-            node.run(Purge(b"key"))
+            node.run(PurgeKeyHistory(b"key"))
             new.machine.apply(*node.log[-1])
             await new.archive.flush()
         return answer
@@ -188,7 +188,7 @@ async def test_a_page_is_dropped_if_a_purge_comes_while_room_is_made(
     new = member(is_new=True)
 
     async def make_room() -> None:
-        node.run(Purge(b"key"))
+        node.run(PurgeKeyHistory(b"key"))
         new.machine.apply(*node.log[-1])
         await new.archive.flush()
         new.archive.free_disk_bytes = NEVER
@@ -209,7 +209,7 @@ async def test_a_watch_drops_what_it_has_loaded_before_a_purge(node: Archived) -
     node.trim()
     with Watch(node.hub, b"a", None, 0, node.archive) as watch:
         await watch.prefetch_from_archive()
-        node.run(Purge(b"key"))
+        node.run(PurgeKeyHistory(b"key"))
         assert watch.pull_changes().changes == []
         await watch.prefetch_from_archive()
         with pytest.raises(CompactedError):

@@ -16,7 +16,14 @@ from raftkv.database import listing
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import Overloaded, RevisionCompacted, TimedOut
-from raftkv.state_machine.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
+from raftkv.state_machine.commands.commands import (
+    BatchCommand,
+    Command,
+    Compact,
+    PurgeKeyHistory,
+    Tick,
+    UserCommand,
+)
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.support.api.node import FakeService
 from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived, fetching
@@ -48,7 +55,12 @@ def random_command(rng: random.Random) -> Command:
         return b"%c/%d" % (rng.choice(b"abc"), rng.randrange(12)) if rng.random() < 0.8 else b"b"
 
     puts = [Put(key(), rng.randbytes(rng.randrange(30)), ttl_ms=rng.choice((0, 0, 9000))) for _ in range(5)]
-    together = [Txn([], [*puts, Delete(key())], []), Batch(puts), Delete(key()), DeleteRange(key(), b"b/5")]
+    together = [
+        Txn([], [*puts, Delete(key())], []),
+        BatchCommand(puts),
+        Delete(key()),
+        DeleteRange(key(), b"b/5"),
+    ]
     return rng.choice([*puts, *together])
 
 
@@ -93,7 +105,9 @@ async def test_it_answers_as_memory_does(node: Archived, seed: int) -> None:
 
 
 async def test_a_change_has_its_time_and_user(node: Archived) -> None:
-    node.run(AsUser("ada", Put(b"k", b"1")), Put(b"k", b"2"), AsUser("bob", Batch([Delete(b"k")])))
+    node.run(
+        UserCommand("ada", Put(b"k", b"1")), Put(b"k", b"2"), UserCommand("bob", BatchCommand([Delete(b"k")]))
+    )
     records, gap = await node.archive.read_key_history(b"k", 99, 10, NEVER)
     assert [(each.revision, each.user, each.wall_ms - START_MS, each.is_deletion) for each in records] == [
         (3, "bob", 3000, True),
@@ -168,7 +182,7 @@ async def test_a_purged_value_is_in_no_file(node: Archived) -> None:
     node.run(Put(b"key", secret), Put(b"key", b"hunter2"), Put(b"key", b"new"), Put(b"other", b"1"))
     await node.archive.flush()
     assert any(b"hunter2" in each.read_bytes() for each in node.file.path.parent.iterdir())
-    node.run(Purge(b"key"))
+    node.run(PurgeKeyHistory(b"key"))
     await node.archive.flush()
     assert not any(b"hunter2" in each.read_bytes() for each in node.file.path.parent.iterdir())
     with pytest.raises(RevisionCompacted, match="purged"):
@@ -202,7 +216,7 @@ async def test_a_member_fetches_what_it_has_missed(
         for time_ms, data in node.log:
             early.machine.apply(time_ms, data)
         await early.archive.close()
-    node.run(Purge(b"secret"), *(random_command(rng) for _ in range(40)), Compact(3))
+    node.run(PurgeKeyHistory(b"secret"), *(random_command(rng) for _ in range(40)), Compact(3))
     node.trim()
     late = Archived(path, restored(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
@@ -359,7 +373,7 @@ async def test_a_member_that_has_skipped_only_a_purge_erases_the_secret(
     for time_ms, data in node.log:
         early.machine.apply(time_ms, data)
     await early.archive.close()
-    node.run(Purge(b"secret"))
+    node.run(PurgeKeyHistory(b"secret"))
     late = Archived(path, restored(node.machine))
     await late.archive.flush()
     task = fetching(late, *[node] * has_donor)

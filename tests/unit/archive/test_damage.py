@@ -18,7 +18,7 @@ from raftkv.archive import sqlite
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.sqlite import PAGE_BYTES
 from raftkv.errors import RevisionCompacted, TimedOut
-from raftkv.state_machine.commands.commands import AsUser, Batch, Compact, Purge
+from raftkv.state_machine.commands.commands import BatchCommand, Compact, PurgeKeyHistory, UserCommand
 from raftkv.state_machine.commands.operations import Delete, Put
 from tests.support.archive.archived import START_MS, Archived
 from tests.support.scale import SCALE
@@ -40,9 +40,13 @@ class Sample:
         node = self.node
         for turn in range(4):
             puts = [Put(b"app/%03d" % number, b"value %d" % turn) for number in range(turn, 120)]
-            node.run(AsUser("ada", Batch(puts)), Put(b"large", bytes([turn + 1]) * 9000), Put(LONG_KEY, b"v"))
+            node.run(
+                UserCommand("ada", BatchCommand(puts)),
+                Put(b"large", bytes([turn + 1]) * 9000),
+                Put(LONG_KEY, b"v"),
+            )
             node.run(Delete(b"app/%03d" % turn))
-        node.run(Put(b"secret", b"1"), Put(b"secret", b"2"), Purge(b"secret"), Compact(2))
+        node.run(Put(b"secret", b"1"), Put(b"secret", b"2"), PurgeKeyHistory(b"secret"), Compact(2))
         await node.archive.close()
         self.data = node.file.path.read_bytes()
         self.answers = await self.ask(self.start(self.data))
@@ -152,7 +156,7 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
     node = Archived(tmp_path / "archive")
     changed, deleted, purged = keys = [name.rjust(key_bytes, b"k") for name in (b"1", b"2", b"3")]
     node.run(*(Put(key, b"v" * value_bytes) for key in keys))
-    node.run(Put(changed, b"new"), Delete(deleted), Put(purged, b"new"), Purge(purged))
+    node.run(Put(changed, b"new"), Delete(deleted), Put(purged, b"new"), PurgeKeyHistory(purged))
     await node.archive.close()
     file, pages, end = node.file, pages_of(node.file.path.read_bytes()), purged + b"\0"
     lookups: list[Callable[[], Any]] = [

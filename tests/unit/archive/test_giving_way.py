@@ -16,7 +16,7 @@ from raftkv.archive.records import RangeGap
 from raftkv.consensus.types import NodeId
 from raftkv.database.watching import CompactedError
 from raftkv.errors import RevisionCompacted
-from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Delete, Put
 from tests.support.api.statuses import warnings_with
 from tests.support.archive.archived import DAY_MS, NEVER, Archived
@@ -43,7 +43,10 @@ async def traffic(node: Archived, prefix: bytes, *, ttl_ms: int = 0, rounds: int
     for _ in range(rounds):
         rng = random.Random(node.store.revision)
         keys = [prefix + rng.randbytes(8).hex().encode() for _ in range(150)]
-        node.run(Batch([Put(key, bytes(400), ttl_ms=ttl_ms) for key in keys]), Batch(list(map(Delete, keys))))
+        node.run(
+            BatchCommand([Put(key, bytes(400), ttl_ms=ttl_ms) for key in keys]),
+            BatchCommand(list(map(Delete, keys))),
+        )
         node.trim()
         await node.archive.flush()
         await node.archive.prune()

@@ -19,7 +19,7 @@ from raftkv.archive.file import ArchiveFile, ArchiveState
 from raftkv.archive.records import LossCause
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RevisionCompacted, TimedOut
-from raftkv.state_machine.commands.commands import Purge
+from raftkv.state_machine.commands.commands import PurgeKeyHistory
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from tests.support.api.statuses import warnings_with
 from tests.support.archive.archived import DAY_MS, NEVER, Archived, fetching
@@ -128,7 +128,7 @@ async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, 
 
 @pytest.mark.parametrize("kind", [apsw.SQLError, TypeError, msgspec.DecodeError])
 async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Exception]) -> None:
-    node.run(Put(b"k", b"1"), Put(b"secret", b"hunter2"), Put(b"secret", b"new"), Purge(b"other"))
+    node.run(Put(b"k", b"1"), Put(b"secret", b"hunter2"), Put(b"secret", b"new"), PurgeKeyHistory(b"other"))
     await node.archive.flush()
     tasks = [
         asyncio.create_task(each())
@@ -142,7 +142,7 @@ async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Except
             each in warning for each in (kind.__name__, "No purge is pending", "delete archive.sqlite")
         )
         assert "hunter2" not in warning
-        node.run(Purge(b"secret"))
+        node.run(PurgeKeyHistory(b"secret"))
         assert "A purge is pending" in warnings(node)["n1/archive_blocked"]
     node.trim()
     await advance(15_000)
@@ -199,7 +199,7 @@ async def test_a_node_starts_while_a_tool_has_the_file_open(node: Archived, begi
 async def test_an_unwritten_purge_is_served_to_no_client_and_no_member(node: Archived) -> None:
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
     await node.archive.flush()
-    purged = node.run(Purge(b"k"))
+    purged = node.run(PurgeKeyHistory(b"k"))
     question = msgspec.msgpack.encode(backfill._BackfillRequest("cluster", 0, 2, 0, purged))
     with failing_commits(node, apsw.FullError()):
         with pytest.raises(TimedOut):
@@ -215,7 +215,7 @@ async def test_a_blocked_archive_takes_limited_memory(node: Archived, member: Me
     await node.archive.flush()
     node.archive._guard._max_pending_bytes = 10_000
     with failing_commits(node, apsw.BusyError()):
-        node.run(Purge(b"secret"))
+        node.run(PurgeKeyHistory(b"secret"))
         for _ in range(50):
             node.run(Put(b"k", bytes(1000)))
             await node.archive.flush()
@@ -302,7 +302,7 @@ def write_a_mix(node: Archived, rng: random.Random) -> None:
     for _ in range(80):
         leased = Put(b"s/%d" % rng.randrange(5), rng.randbytes(2000), ttl_ms=DAY_MS)
         several = Txn([], list({each.key: each for each in (put() for _ in range(9))}.values()), [])
-        node.run(Purge(put().key) if rng.random() < 0.03 else rng.choice((put(), leased, several)))
+        node.run(PurgeKeyHistory(put().key) if rng.random() < 0.03 else rng.choice((put(), leased, several)))
 
 
 @pytest.mark.parametrize("share", [0.0, 0.5, 0.65, 0.9])
@@ -476,7 +476,7 @@ async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) 
 
 def purge_and_overwrite(node: Archived) -> int:
     """Returns the revision of the purge. Thinning the key out then makes its gap longer."""
-    purged = node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), Purge(b"k"))
+    purged = node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), PurgeKeyHistory(b"k"))
     node.run(*[Put(b"k", b"%3000d" % number) for number in range(60)])
     return purged
 
@@ -537,7 +537,7 @@ async def test_a_purge_that_is_applied_again_hides_no_later_loss(node: Archived)
 async def test_what_is_purged_after_it_was_thinned_out_is_not_lost(node: Archived) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
     await shortage(node, 0.6)
-    node.run(Purge(b"k"))
+    node.run(PurgeKeyHistory(b"k"))
     await node.archive.flush()
     task = fetching(node)
     await advance(1000)
@@ -551,7 +551,7 @@ async def test_a_member_keeps_the_versions_of_a_purged_key_that_another_has_thin
     """Its snapshot ends with the last change before the purge."""
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
     new, known = Archived(tmp_path / "new", restored(node.machine)), len(node.log)
-    node.run(Purge(b"k"), *[Put(b"k", b"%3000d" % number) for number in range(60)])
+    node.run(PurgeKeyHistory(b"k"), *[Put(b"k", b"%3000d" % number) for number in range(60)])
     for time_ms, data in node.log[known:]:
         new.machine.apply(time_ms, data)
     await shortage(thinned := member(), 0.6)
@@ -574,7 +574,7 @@ async def test_a_skipped_purge_is_named_until_the_history_is_back(
 ) -> None:
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), Put(b"other", b"1"), Put(b"other", b"2"))
     await node.archive.close()
-    node.run(Purge(b"k"))
+    node.run(PurgeKeyHistory(b"k"))
     again = Archived(node.file.path, restored(node.machine))
     if is_disk_full:
         with failing_commits(again, apsw.FullError()):
@@ -686,7 +686,7 @@ async def test_a_purge_of_what_is_missing_ends_the_warning(
     task = fetching(node)
     await advance(1000)
     assert list(warnings(node)) == [warning]
-    node.run(Purge(b"k"))
+    node.run(PurgeKeyHistory(b"k"))
     await node.archive.flush()
     await advance(1000)
     task.cancel()

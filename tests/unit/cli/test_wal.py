@@ -25,7 +25,14 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.commands.commands import BatchId, Command, Purge, Trim, encode, encode_batch
+from raftkv.state_machine.commands.commands import (
+    BatchId,
+    Command,
+    PurgeKeyHistory,
+    TrimHistory,
+    encode,
+    encode_batch,
+)
 from raftkv.state_machine.commands.operations import (
     Compare,
     CompareOperator,
@@ -173,9 +180,9 @@ def test_every_command_is_shown() -> None:
         encode_keep_alive(7): "keep alive lease=7",
         encode_revoke(7): "revoke lease=7",
         encode_compact(9): "compact revision=9",
-        encode(Trim(9)): "trim revision=9",
-        encode(Purge(b"a")): "purge a",
-        encode_step("home", steps.Freeze, 17, 3): "shards freeze shard=17 epoch=3",
+        encode(TrimHistory(9)): "trim revision=9",
+        encode(PurgeKeyHistory(b"a")): "purge a",
+        encode_step("home", steps.FreezeShard, 17, 3): "shards freeze shard=17 epoch=3",
         msgpack.packb(
             [18, [4, [], [[1, b"a", b"x", 7, False]], []]]
         ): "etcd txn if 0 comparisons then [etcd put a lease=7]",

@@ -6,7 +6,7 @@ from cProfile import Profile
 from itertools import count
 
 from raftkv.state_machine.commands import etcd, steps
-from raftkv.state_machine.commands.commands import Etcd, encode
+from raftkv.state_machine.commands.commands import EtcdEnvelope, encode
 from raftkv.state_machine.commands.results import EtcdResult
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.sharding.copying import read_metadata_page
@@ -38,7 +38,7 @@ def _importing(driven: Driven) -> bytes:
     numbers = count(1)
 
     def part(content: etcd.ImportPart) -> bytes:
-        return encode(Etcd(etcd.EtcdImport(7, next(numbers), content)))
+        return encode(EtcdEnvelope(etcd.EtcdImport(7, next(numbers), content)))
 
     leases = [(lease, TTL_MS) for lease in LEASES]
     for command in (part(etcd.BeginImport()), part(etcd.ImportLeases(leases)), part(etcd.FollowImport())):
@@ -62,16 +62,16 @@ def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
 
 def test_the_steps_of_a_move() -> None:
     driven, shard = Driven(), shard_of_key(b"{tag}")
-    driven.do(encode_step("home", steps.Begin, "g1", []))
+    driven.do(encode_step("home", steps.BeginSharding, "g1", []))
     for number in LEASES:
         driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
     most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
-    assert _calls(driven, encode_step("home", steps.Freeze, shard, 2)) < most
+    assert _calls(driven, encode_step("home", steps.FreezeShard, shard, 2)) < most
     assert not read_metadata_page(driven.machine, {shard: 2}, driven.time_ms + 1).chunks, (
         "they go with their keys"
     )
     driven.time_ms += TTL_MS // 2
-    assert _calls(driven, encode_step("home", steps.Thaw, shard, 2)) < most
+    assert _calls(driven, encode_step("home", steps.UnfreezeShard, shard, 2)) < most
     driven.time_ms += TTL_MS - 1
     driven.do(encode_tick())
     assert (len(driven.machine.leases), driven.machine.next_expiry_ms) == (len(LEASES), driven.time_ms + 1)

@@ -17,13 +17,13 @@ from raftkv.database.batches import (
     apply_batch,
     apply_sharded_batch,
 )
-from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Get, Increment, Put
 from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from tests.support.api.node import FakeService
 from tests.support.virtual_time import advance
 
-PARTS = [BatchPart(Batch([Get(b"large"), Increment(b"n", 1)]), MAX_PART_OPERATIONS)] * 5
+PARTS = [BatchPart(BatchCommand([Get(b"large"), Increment(b"n", 1)]), MAX_PART_OPERATIONS)] * 5
 
 
 class AtNode:

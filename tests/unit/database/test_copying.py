@@ -11,7 +11,7 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.commands.commands import Grant, KeepAlive
+from raftkv.state_machine.commands.commands import GrantLease, KeepAlive
 from raftkv.state_machine.commands.operations import DeleteRange, Put, Txn
 from raftkv.state_machine.engine.sharding import copying
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
@@ -116,7 +116,7 @@ async def test_many_idempotency_keys(pattern: str) -> None:
 @pytest.mark.usefixtures("small_pieces")
 async def test_many_leases_without_keys() -> None:
     store = await begun()
-    leases = [(await store.execute(Grant(0, 3_600_000, key=KEY))).lease for _ in range(1_500)]
+    leases = [(await store.execute(GrantLease(0, 3_600_000, key=KEY))).lease for _ in range(1_500)]
     await move_in_pieces(store)
     assert store.services["g2"].machine.leases.list_ids_in_shard(SHARD) == leases
 
@@ -205,7 +205,7 @@ async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]
     store = await begun()
     for name, ms in zip((HOME_GROUP_NAME, "g2"), clocks_ms, strict=True):
         await pass_time(store, name, ms)
-    leases = [(await store.execute(Grant(0, 10_000, key=KEY))).lease for _ in range(3)]
+    leases = [(await store.execute(GrantLease(0, 10_000, key=KEY))).lease for _ in range(3)]
     _without_keys, with_key, renewed = leases
     await store.execute(Put(b"{job}a", b"", lease=with_key))
     await store.execute(Put(b"{job}b", b"", lease=renewed))
@@ -298,7 +298,7 @@ async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytes
     home = store.services[HOME_GROUP_NAME]
     polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, deadline=store.deadline))
     await settle()
-    await home.propose(encode_step(home.cluster_id, steps.Freeze, SHARD, 2))
+    await home.propose(encode_step(home.cluster_id, steps.FreezeShard, SHARD, 2))
     await settle()
     assert polling.done()
     assert isinstance(polling.exception(), ShardMoved)

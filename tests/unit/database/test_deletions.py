@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.database.database import find_unconditional_range_deletes
-from raftkv.state_machine.commands.commands import Batch, RequestCommand
+from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, DeleteRange, Txn
 
 ALL = DeleteRange(b"a", b"b")
@@ -20,7 +20,7 @@ EXISTS = Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
         (Txn([], [Txn([], [ALL], [])], []), True),
         (Txn([], [], [ALL]), False),
         (Txn([], [Txn([EXISTS], [ALL], [ALL])], []), False),
-        (Batch([ALL]), False),
+        (BatchCommand([ALL]), False),
     ],
     ids=["range", "limited", "nested", "never run", "conditional", "its operations fail one by one"],
 )

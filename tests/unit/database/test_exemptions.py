@@ -13,7 +13,7 @@ from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.quota_exemptions import QuotaExemptionKind
 from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES
 from raftkv.errors import QuotaExceeded
-from raftkv.state_machine.commands.commands import Batch, Etcd, Grant, RequestCommand
+from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope, GrantLease, RequestCommand
 from raftkv.state_machine.commands.etcd import EtcdGrant
 from raftkv.state_machine.commands.operations import Claim, Delete, Operation, Put, Txn
 from tests.support.api.node import FakeService
@@ -27,7 +27,7 @@ class FullService(FakeService):
     """Its quota follows from memory, and is far below its size. Its writes take some time."""
 
     async def fill(self) -> FullService:
-        await self.database.execute(Grant(LEASE, 60_000), deadline=inf)
+        await self.database.execute(GrantLease(LEASE, 60_000), deadline=inf)
         for key in (b"a", b"b"):
             await self.database.execute(Put(key, b"v" * 500_000), deadline=inf)
         self.database.quota.limit_bytes, self.database.quota.limiting_member = 1000, "n1"
@@ -67,10 +67,10 @@ def txn(*operations: Operation) -> Txn:
 
 GROWING: dict[str, Callable[[int], RequestCommand]] = {
     "waiter": waiting,
-    "in a batch": lambda number: Batch([waiting(number)]),
+    "in a batch": lambda number: BatchCommand([waiting(number)]),
     "nested": lambda number: txn(txn(waiting(number))),
-    "lease": lambda _: Grant(0, 60_000),
-    "lease of etcd": lambda number: Etcd(EtcdGrant(100 + number, 60_000)),
+    "lease": lambda _: GrantLease(0, 60_000),
+    "lease of etcd": lambda number: EtcdEnvelope(EtcdGrant(100 + number, 60_000)),
 }
 
 

@@ -19,17 +19,17 @@ RELEASED = {
     "state": "",
     "table": "",
     "is_empty": "",
-    "steps": "home encoded_steps",
+    "steps": "home_incarnation encoded_steps",
     "pinned": "shards",
     "rows": "shards after",
     "changes": "shards since",
-    "freeze": "home shard_epochs since copy_started_ms",
-    "rest": "shard_epochs copy_started_ms after",
+    "freeze": "home_incarnation shard_epochs since copy_started_at_ms",
+    "rest": "shard_epochs copy_started_at_ms after",
     "left": "shards after",
     "accounts": "",
     "accounts_version": "",
     "keep": "table accounts",
-    "report": "incarnation home urls",
+    "report": "incarnation home_incarnation urls",
     "fence": "incarnation",
 }
 
@@ -68,7 +68,7 @@ def test_results_have_the_released_fields() -> None:
 
 async def test_a_client_sends_the_name_and_the_arguments() -> None:
     api = Recorder(1)
-    status = await GroupClient(api).report("incarnation", "home", ["http://a"], deadline=inf)
+    status = await GroupClient(api).report_incarnation("incarnation", "home", ["http://a"], deadline=inf)
     assert api.calls == [("report", "incarnation", "home", ["http://a"])]
     assert status is GroupStatus.MEMBER
 

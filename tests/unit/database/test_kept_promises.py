@@ -11,7 +11,7 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke, encode
+from raftkv.state_machine.commands.commands import GrantLease, KeepAlive, RevokeLease, encode
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.ring import shard_of_key
@@ -28,7 +28,7 @@ async def test_a_snapshot_after_any_command_can_be_restored(monkeypatch: pytest.
     store = ShardedStore()
     await store.begin()
     for _ in range(2):
-        lease = (await store.execute(Grant(0, 10_000, key=KEY))).lease
+        lease = (await store.execute(GrantLease(0, 10_000, key=KEY))).lease
     await store.execute(Put(KEY, b"1", lease=lease), idempotency_key="once")
     for service in store.services.values():
 
@@ -66,11 +66,11 @@ async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
     """Otherwise, the former holder of a lock could renew its lease."""
     store = ShardedStore()
     await store.begin()
-    lease = (await store.execute(Grant(0, 10_000, key=KEY))).lease
+    lease = (await store.execute(GrantLease(0, 10_000, key=KEY))).lease
     await store.execute(Put(KEY, b"", lease=lease))
 
     async def revoke(*_: Any) -> None:
-        await store.execute(Revoke(lease))
+        await store.execute(RevokeLease(lease))
 
     before_each(store, HOME_GROUP_NAME, "freeze", revoke)
     await move(store, "g2")
@@ -81,7 +81,7 @@ async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
 async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     store = ShardedStore()
     old = (
-        await store.services[HOME_GROUP_NAME].database.execute(Grant(0, 5_000), deadline=store.deadline)
+        await store.services[HOME_GROUP_NAME].database.execute(GrantLease(0, 5_000), deadline=store.deadline)
     ).lease
     await store.begin()
     await store.execute(Put(KEY, b"", ttl_ms=5_000))
@@ -102,7 +102,7 @@ async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
 async def test_keys_with_older_leases_stay_and_others_move() -> None:
     store = ShardedStore()
     database = store.services[HOME_GROUP_NAME].database
-    lease = (await database.execute(Grant(0, 10_000), deadline=store.deadline)).lease
+    lease = (await database.execute(GrantLease(0, 10_000), deadline=store.deadline)).lease
     await database.execute(Put(KEY, b"", lease=lease), deadline=store.deadline)
     await store.begin()
     await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
@@ -110,10 +110,10 @@ async def test_keys_with_older_leases_stay_and_others_move() -> None:
     await store.settle()
     assert (store.owners(SHARD), store.owners(SHARD - 1)) == ([HOME_GROUP_NAME], ["g2"])
     assert "leases from before" in store.table.owners[SHARD].rejection_reason
-    await store.execute(Revoke(lease))
+    await store.execute(RevokeLease(lease))
     await move(store, "g2")
     with pytest.raises(CrossShard, match="at least"):  # nobody can make such leases later
-        await store.execute(Grant(lease, 10_000))
+        await store.execute(GrantLease(lease, 10_000))
 
 
 async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None:
@@ -184,10 +184,19 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
         await service.database.execute(Put(b"{job}%d" % number, b""), deadline=store.deadline)
     layout = service.database.sharding.visibility
     row = pack_row(b"", 1, 1, 1, None)
-    await service.propose(encode_step(store.table.home_incarnation, steps.Prepare, OTHER, 9))
+    await service.propose(encode_step(store.table.home_incarnation, steps.PrepareShard, OTHER, 9))
     await service.propose(
         encode_step(
-            store.table.home_incarnation, steps.Import, OTHER, 9, 1, 1, [(b"{%d}" % TAG, row)], [], [], []
+            store.table.home_incarnation,
+            steps.ImportShardChunk,
+            OTHER,
+            9,
+            1,
+            1,
+            [(b"{%d}" % TAG, row)],
+            [],
+            [],
+            [],
         )
     )
     assert service.database.sharding.visibility != layout, "a list that has begun is read again"
@@ -207,7 +216,7 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
         lambda: database.get(b"{job}", deadline=store.deadline),
         lambda: database.execute(Put(b"{job}", b""), deadline=store.deadline),
         lambda: database.execute(DeleteRange(b"{job}", b"{job}~"), deadline=store.deadline),
-        lambda: database.execute(Grant(0, 1000, key=b"job"), deadline=store.deadline),
+        lambda: database.execute(GrantLease(0, 1000, key=b"job"), deadline=store.deadline),
     ):
         with pytest.raises(ShardMoved) as refused:
             await operation()
@@ -245,7 +254,7 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     await store.admins["g3"].rpc_handler.call(
         "steps",
         store.table.home_incarnation,
-        [encode(steps.Refuse(SHARD, forgotten))],
+        [encode(steps.AbortMove(SHARD, forgotten))],
         deadline=store.deadline,
     )
     store.restore(HOME_GROUP_NAME, backup)
@@ -260,7 +269,10 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     own = store.admins["g2"].rpc_handler
     row = store.services[HOME_GROUP_NAME].machine.store.get_row(KEY)
     revision = store.services[HOME_GROUP_NAME].machine.store.revision
-    sent = [steps.Prepare(SHARD, 2), steps.Import(SHARD, 2, 1, revision, [(KEY, row)], [], [], [])]
+    sent = [
+        steps.PrepareShard(SHARD, 2),
+        steps.ImportShardChunk(SHARD, 2, 1, revision, [(KEY, row)], [], [], []),
+    ]
     assert await own.call(
         "steps", store.table.home_incarnation, list(map(encode, sent)), deadline=store.deadline
     ) == [
@@ -268,7 +280,7 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
         "",
     ]
     await own.call(
-        "steps", store.table.home_incarnation, [encode(steps.Prepare(SHARD, 3))], deadline=store.deadline
+        "steps", store.table.home_incarnation, [encode(steps.PrepareShard(SHARD, 3))], deadline=store.deadline
     )
     shards = store.services["g2"].machine.shards
     assert shards is not None
@@ -285,7 +297,7 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
         await store.admins[HOME_GROUP_NAME].move_shard(shard, "g2", store.deadline)
 
     async def refuse_first(*_: Any) -> None:
-        refusal = encode(steps.Refuse(first, 2))
+        refusal = encode(steps.AbortMove(first, 2))
         await store.admins["g2"].rpc_handler.call(
             "steps", store.table.home_incarnation, [refusal], deadline=store.deadline
         )

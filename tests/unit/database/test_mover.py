@@ -12,7 +12,7 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.commands.commands import Grant, encode
+from raftkv.state_machine.commands.commands import GrantLease, encode
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, DeleteRange, Put
 from raftkv.state_machine.engine.sharding.owners import GroupEntry
 from raftkv.state_machine.store.locks import LOCK, LockId
@@ -65,7 +65,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     await store.begin()
     home, shard = store.services[HOME_GROUP_NAME], shard_of_key(b"job")
     home.time_ms = 1_000
-    lease = (await store.execute(Grant(0, 10_000, key=b"job"))).lease
+    lease = (await store.execute(GrantLease(0, 10_000, key=b"job"))).lease
     token = (await store.execute(Put(b"job", b"1", lease=lease))).revision
     added = await store.execute(Put(b"job", b"2", lease=lease), idempotency_key="once")
     by_client = f"client:{'0' * 32}:5:5"
@@ -176,7 +176,7 @@ async def test_a_group_may_be_asked_to_join_again() -> None:
     """... because the response was lost."""
     own = ShardedStore().admins["g2"].rpc_handler
     for group, answer in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
-        step = encode(steps.Join(group, "store", "group", 0, 0))
+        step = encode(steps.JoinStore(group, "store", "group", 0, 0))
         assert await own.call("steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60) == [
             answer
         ]
@@ -212,7 +212,7 @@ async def test_a_store_never_has_shards_without_a_table() -> None:
     """Its leader may die between any two commands."""
     store = ShardedStore()
     home = store.services[HOME_GROUP_NAME]
-    await home.propose(encode_step(home.cluster_id, steps.Begin, HOME_GROUP_NAME, ["http://n1:8001"]))
+    await home.propose(encode_step(home.cluster_id, steps.BeginSharding, HOME_GROUP_NAME, ["http://n1:8001"]))
     assert store.table.groups[HOME_GROUP_NAME] == GroupEntry(
         home.cluster_id, home.cluster_id, ("http://n1:8001",)
     )

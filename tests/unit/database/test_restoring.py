@@ -10,7 +10,7 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import ChangeRefused, GroupNotInStore, RaftkvError, ShardMoved
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.commands.commands import Grant, encode
+from raftkv.state_machine.commands.commands import GrantLease, encode
 from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.engine.shards import GroupStatus, ShardStage
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
@@ -122,7 +122,7 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
     store = await started()
     saved = backups(store)
     store.restore("g2", saved["g2"])
-    claim = encode_step(store.table.home_incarnation, steps.Follow, store.table.store_id, "", 0)
+    claim = encode_step(store.table.home_incarnation, steps.SwitchHomeCluster, store.table.store_id, "", 0)
     await store.services["g2"].propose(claim)
     store.restore(COPY, saved[HOME_GROUP_NAME])
     store.restore("copy of g3", saved["g3"])
@@ -310,25 +310,25 @@ async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_repl
         await mover.run_round()
     for _ in range(100):
         token = (await store.execute(Put(b"g3", b"lost"))).revision
-    lease = (await store.execute(Grant(0, 60_000, key=b"g3"))).lease
+    lease = (await store.execute(GrantLease(0, 60_000, key=b"g3"))).lease
     store.restore(name, backup)
     await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     await store.admins[HOME_GROUP_NAME].abort_move(shard_of_key(b"g3"), store.deadline)
     await store.settle()
     assert await value(store, "g3", b"g3") == b"in the backup"
     assert (await store.execute(Put(b"g3", b"new"))).revision > token
-    assert (await store.execute(Grant(0, 60_000, key=b"g3"))).lease > lease
+    assert (await store.execute(GrantLease(0, 60_000, key=b"g3"))).lease > lease
 
 
 async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
     store = await started()
-    lease = (await store.execute(Grant(0, 60_000, key=b"g2"))).lease
+    lease = (await store.execute(GrantLease(0, 60_000, key=b"g2"))).lease
     token = (await store.execute(Put(b"g2", b"lost"))).revision
     store.start("g2", FakeService(cluster_id="empty"))
     confirmed = await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     assert confirmed.incomplete_shards == [shard_of_key(b"g2")]
     assert (await store.execute(Put(b"g2", b"new"))).revision > token + 1_000_000
-    assert (await store.execute(Grant(0, 60_000, key=b"g2"))).lease > lease + 1_000_000
+    assert (await store.execute(GrantLease(0, 60_000, key=b"g2"))).lease > lease + 1_000_000
 
 
 # -- the home cluster is replaced --------------------------------------------------------------------------
@@ -401,7 +401,7 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     store.restore(HOME_GROUP_NAME, store.backup(HOME_GROUP_NAME))
     await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     (why,) = await g2.call(
-        "steps", old, [encode(steps.Freeze(shard_of_key(b"g2"), 9))], deadline=store.deadline
+        "steps", old, [encode(steps.FreezeShard(shard_of_key(b"g2"), 9))], deadline=store.deadline
     )
     assert "isn't a member of a store with that home cluster" in why
     assert store.owners(shard_of_key(b"g2")) == ["g2"]

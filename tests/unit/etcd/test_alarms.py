@@ -12,5 +12,5 @@ def test_sharding_ends_alarms(node: RestNode, gateway: Server) -> None:
     """They couldn't be disarmed without etcd's API."""
     gateway.call("maintenance/alarm", action="ACTIVATE", alarm="CORRUPT")
     assert not gateway.is_healthy()
-    execute(node.service.machine, "its id", steps.Begin("g1", []))
+    execute(node.service.machine, "its id", steps.BeginSharding("g1", []))
     assert gateway.is_healthy()

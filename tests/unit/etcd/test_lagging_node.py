@@ -15,7 +15,7 @@ def test_call_is_rejected_after_catching_up(
     node: RestNode, gateway: Server, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     async def catch_up(deadline: float) -> None:
-        execute(node.service.machine, "its id", steps.Begin("g1", []))
+        execute(node.service.machine, "its id", steps.BeginSharding("g1", []))
 
     monkeypatch.setattr(node.service, "read_barrier", catch_up)
     assert "shard" in gateway.call(path).get("message", "")

@@ -42,25 +42,31 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
     leases, results = [[LEASE, 1_000, 500, False]], [["once", 9, b"f" * 17, b"r"]]
     step: list[Any] = rng.choice(
         [
-            [steps.Begin, "g1", []],
-            [steps.Join, "g2", "store", "group", SHARDS, rng.choice([0, 9])],
-            [steps.TakeOver, TABLE.encode()],
-            [steps.Follow, "another store", "home", 9],
-            [steps.Leave, changed_at],
-            [steps.Confirm, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
-            [steps.Import, SHARD, epoch, piece, 5, [[KEY, ROW]], leases, results, [list(CLIENT)]],
-            [steps.Import, SHARD, epoch, piece, 5, None, leases, [], []],
-            [steps.Activate, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
-            [steps.Sweep, SHARD, epoch, rng.choice([[], [KEY]])],
-            [steps.Confirm, changed_at, [1] * SHARDS, b"\x02" * SHARDS],
+            [steps.BeginSharding, "g1", []],
+            [steps.JoinStore, "g2", "store", "group", SHARDS, rng.choice([0, 9])],
+            [steps.BecomeHomeCluster, TABLE.encode()],
+            [steps.SwitchHomeCluster, "another store", "home", 9],
+            [steps.LeaveStore, changed_at],
+            [steps.ConfirmGroup, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
+            [steps.ImportShardChunk, SHARD, epoch, piece, 5, [[KEY, ROW]], leases, results, [list(CLIENT)]],
+            [steps.ImportShardChunk, SHARD, epoch, piece, 5, None, leases, [], []],
+            [steps.ActivateShard, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
+            [steps.SweepShard, SHARD, epoch, rng.choice([[], [KEY]])],
+            [steps.ConfirmGroup, changed_at, [1] * SHARDS, b"\x02" * SHARDS],
             *(
                 [each, SHARD, epoch]
-                for each in (steps.Prepare, steps.Freeze, steps.Refuse, steps.Thaw, steps.Drop)
+                for each in (
+                    steps.PrepareShard,
+                    steps.FreezeShard,
+                    steps.AbortMove,
+                    steps.UnfreezeShard,
+                    steps.DropShard,
+                )
             ),
         ]
     )
     if rng.random() < 0.01:
-        return [steps.Fence]
+        return [steps.FenceGroup]
     if rng.random() < 0.5:
         values, at = step, rng.randrange(1, len(step))
         while isinstance(values[at], list) and values[at] and rng.random() < 0.8:

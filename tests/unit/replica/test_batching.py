@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftkv.replica.pending import ReplicaLimits
-from raftkv.state_machine.commands.commands import AsUser, Command, KeepAlive, Once, OnceForClient, encode
+from raftkv.state_machine.commands.commands import (
+    Command,
+    IdempotentCommand,
+    KeepAlive,
+    SequencedCommand,
+    UserCommand,
+    encode,
+)
 from raftkv.state_machine.commands.operations import DeleteRange, Increment, Put, Txn
 from raftkv.state_machine.commands.results import LeaseResult
 from tests.support.replica.work import ask, costly, upgraded
@@ -16,9 +23,9 @@ SMALL_EXPENSIVE = encode(Txn([], [DeleteRange(b"a", b"b")] * 5, []))
 LARGE = encode(Put(b"large", bytes(300_000)))
 RENEWALS = {
     "bare": KeepAlive(7),
-    "user": AsUser("alice", KeepAlive(7)),
-    "idempotency key": Once("k" * 255, bytes(16), KeepAlive(7)),
-    "user and numbered": AsUser("alice", OnceForClient("client", 1, 1, bytes(16), KeepAlive(7))),
+    "user": UserCommand("alice", KeepAlive(7)),
+    "idempotency key": IdempotentCommand("k" * 255, bytes(16), KeepAlive(7)),
+    "user and numbered": UserCommand("alice", SequencedCommand("client", 1, 1, bytes(16), KeepAlive(7))),
 }
 
 

@@ -13,7 +13,7 @@ from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import TaskIntervals
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
-from raftkv.state_machine.commands.commands import Level, Tick, Trim
+from raftkv.state_machine.commands.commands import RaiseFeatureLevel, Tick, TrimHistory
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.database.table import Table
 from tests.support.state_machine.encoded import encode_compact, encode_put, encode_tick
@@ -46,7 +46,7 @@ async def test_the_level_rises_when_all_members_understand_it(level: int | None,
     peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
     with next_release():
         command = housekeeping(table, peer)._next_command()
-    assert command == (Level(NEXT_LEVEL) if raised else None)
+    assert command == (RaiseFeatureLevel(NEXT_LEVEL) if raised else None)
 
 
 async def test_leases_expire_during_an_upgrade() -> None:
@@ -145,7 +145,7 @@ async def test_old_revisions_go_where_disks_are_full_but_not_for_a_restart(
         assert looks._next_command() is None
         await advance(1)
         looks.on_disk_space_measured(is_cluster_low=True)
-    assert looks._next_command() == Trim(1)
+    assert looks._next_command() == TrimHistory(1)
     looks.on_disk_space_measured(is_cluster_low=False)
     assert looks._next_command() is None
     looks.on_disk_space_measured(is_cluster_low=True)

@@ -102,9 +102,11 @@ async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> Non
     (config,) = configs(tmp_path, 1)
     async with Node(config) as node:
         database, own = node._started_runtime.database, node._started_runtime.database.shard_admin.rpc_handler
-        await own.call("steps", "home", [encode(steps.Begin("g1", []))], deadline=after(60_000))
+        await own.call("steps", "home", [encode(steps.BeginSharding("g1", []))], deadline=after(60_000))
         fresh = Consistency("stale", min_revision=1_000)
         reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))
-        await own.call("steps", "home", [encode(steps.Freeze(shard_of_key(b"k"), 2))], deadline=after(60_000))
+        await own.call(
+            "steps", "home", [encode(steps.FreezeShard(shard_of_key(b"k"), 2))], deadline=after(60_000)
+        )
         with pytest.raises(ShardMoved):
             await reading

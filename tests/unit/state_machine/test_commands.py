@@ -75,9 +75,10 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
     [
         (
             Command,
-            "Put=1 Delete=2 Level=3 Tick=4 Get=5 GetRange=6 DeleteRange=7 Increment=8 Txn=9 Batch=10 "
-            "Once=11 Grant=12 KeepAlive=13 Revoke=14 Compact=15 OnceForClient=16 FromHome=17 Etcd=18 "
-            "AsUser=19 Claim=20 Trim=21 Purge=22 Custom=64",
+            "Put=1 Delete=2 RaiseFeatureLevel=3 Tick=4 Get=5 GetRange=6 DeleteRange=7 Increment=8 Txn=9 "
+            "BatchCommand=10 IdempotentCommand=11 GrantLease=12 KeepAlive=13 RevokeLease=14 Compact=15 "
+            "SequencedCommand=16 ShardingCommand=17 EtcdEnvelope=18 UserCommand=19 Claim=20 TrimHistory=21 "
+            "PurgeKeyHistory=22 CustomCommand=64",
         ),
         (
             EtcdCommand,
@@ -90,8 +91,9 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
         ),
         (
             ShardingStep,
-            "Begin=1 Join=2 Prepare=3 Import=4 Freeze=5 Activate=6 Refuse=7 Thaw=8 Drop=9 Sweep=10 "
-            "Confirm=11 Follow=12 Leave=13 Fence=14 TakeOver=15",
+            "BeginSharding=1 JoinStore=2 PrepareShard=3 ImportShardChunk=4 FreezeShard=5 ActivateShard=6 "
+            "AbortMove=7 UnfreezeShard=8 DropShard=9 SweepShard=10 ConfirmGroup=11 SwitchHomeCluster=12 "
+            "LeaveStore=13 FenceGroup=14 BecomeHomeCluster=15",
         ),
         (
             Result,

@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.state_machine.commands.commands import BatchId, Etcd, encode
+from raftkv.state_machine.commands.commands import BatchId, EtcdEnvelope, encode
 from raftkv.state_machine.commands.etcd import (
     WILDCARD_IMPORT_ID,
     BeginImport,
@@ -51,7 +51,7 @@ ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" *
 
 
 def encoded(command: EtcdCommand) -> bytes:
-    return encode(Etcd(command))
+    return encode(EtcdEnvelope(command))
 
 
 def part(driven: Driven, content: ImportPart) -> EtcdImport:

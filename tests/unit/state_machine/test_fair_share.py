@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.state_machine.commands import etcd
-from raftkv.state_machine.commands.commands import Etcd, encode
+from raftkv.state_machine.commands.commands import EtcdEnvelope, encode
 from raftkv.state_machine.commands.results import BatchResult, MalformedResult, RejectedResult
 from raftkv.state_machine.engine import txn
 from raftkv.state_machine.engine.machine import KvMachine
@@ -43,7 +43,7 @@ WAYS: dict[str, Callable[[int], bytes]] = {
         format_numbered_key("0" * 32, number, 1), b"print", COUNT
     ),
     "leases": lambda number: encode_grant(1000),
-    "leases of etcd": lambda number: encode(Etcd(etcd.EtcdGrant(-number, 1000))),
+    "leases of etcd": lambda number: encode(EtcdEnvelope(etcd.EtcdGrant(-number, 1000))),
     "TTLs": lambda number: encode_put(b"%d" % number, b"", ttl_ms=1000),
     "TTLs in batches": lambda number: encode_batch_of([encode_put(b"%d" % number, b"", ttl_ms=1000)]),
     "TTLs with keys": lambda number: encode_once(

@@ -12,19 +12,19 @@ from msgspec import defstruct
 from raftkv.errors import Outcome, UpgradeUnfinished
 from raftkv.state_machine.commands.base import CommandStruct
 from raftkv.state_machine.commands.commands import (
-    AsUser,
-    Batch,
+    BatchCommand,
     Command,
-    Etcd,
-    FromHome,
-    Once,
-    OnceForClient,
+    EtcdEnvelope,
+    IdempotentCommand,
+    SequencedCommand,
+    ShardingCommand,
+    UserCommand,
     encode,
 )
 from raftkv.state_machine.commands.etcd import EtcdPut, EtcdTxn
-from raftkv.state_machine.commands.features import COMMAND_LEVELS
+from raftkv.state_machine.commands.features import COMMAND_LEVELS, ORIGINAL_NAMES
 from raftkv.state_machine.commands.operations import Increment, Put, Txn
-from raftkv.state_machine.commands.steps import Fence
+from raftkv.state_machine.commands.steps import FenceGroup
 from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import encode_level
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
@@ -41,17 +41,17 @@ NESTED = Txn([], [OLD], [Txn([], [OLD, NEW], [])])
     [
         NEW,
         NESTED,
-        Batch([OLD, NESTED]),
-        Once("key", b"", NESTED),
-        AsUser("user", OnceForClient("client", 1, 1, b"", Batch([NESTED]))),
-        Etcd(EtcdTxn([], [], [EtcdTxn([], [EtcdPut(b"k", b"v")], [])])),
-        FromHome("home", Fence()),
+        BatchCommand([OLD, NESTED]),
+        IdempotentCommand("key", b"", NESTED),
+        UserCommand("user", SequencedCommand("client", 1, 1, b"", BatchCommand([NESTED]))),
+        EtcdEnvelope(EtcdTxn([], [], [EtcdTxn([], [EtcdPut(b"k", b"v")], [])])),
+        ShardingCommand("home", FenceGroup()),
     ],
     ids=lambda command: command.op,
 )
 def test_a_new_command_is_refused_until_its_level_is_reached(command: Command) -> None:
     driven = Driven()
-    with next_release(Increment, EtcdPut, Fence):
+    with next_release(Increment, EtcdPut, FenceGroup):
         with pytest.raises(UpgradeUnfinished, match=f"needs feature level {NEXT_LEVEL}") as raised:
             driven.machine.check_supported(encode(command))
         assert raised.value.outcome == Outcome.NOT_APPLIED
@@ -59,7 +59,9 @@ def test_a_new_command_is_refused_until_its_level_is_reached(command: Command) -
         driven.machine.check_supported(encode(command))
 
 
-@pytest.mark.parametrize("command", [encode(Batch([Txn([], [OLD], [])])), encode_level(NEXT_LEVEL), b"?"])
+@pytest.mark.parametrize(
+    "command", [encode(BatchCommand([Txn([], [OLD], [])])), encode_level(NEXT_LEVEL), b"?"]
+)
 def test_other_commands_pass_during_an_upgrade(command: bytes) -> None:
     machine = Driven().machine
     with next_release(Increment):
@@ -87,7 +89,9 @@ def subclasses(kind: type[CommandStruct]) -> Iterator[type[CommandStruct]]:
 @pytest.mark.parametrize("level", RELEASED_LEVELS)
 def test_a_released_level_gains_no_command_and_no_field(level: int) -> None:
     kinds = [each for each in subclasses(CommandStruct) if COMMAND_LEVELS.get(each.__name__) == level]
-    shapes = sorted(f"{each.__name__}/{len(each.__struct_fields__)}" for each in kinds)
+    shapes = sorted(
+        f"{ORIGINAL_NAMES.get(each.__name__, each.__name__)}/{len(each.__struct_fields__)}" for each in kinds
+    )
     assert f"{crc32(' '.join(shapes).encode()):08x}" == RELEASED_LEVELS[level], (
         f"The commands of level {level} differ from those that were released. Give a new command a higher "
         "level, and define a new command instead of adding a field."

@@ -157,7 +157,7 @@ def test_malformed(command: Any) -> None:
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
 def test_malformed_in_a_store_with_several_groups(command: Any) -> None:
     machine = started()
-    begin = encode_step("home", steps.Begin, "g1", [])
+    begin = encode_step("home", steps.BeginSharding, "g1", [])
     *_, result = apply(machine, 2, begin, msgpack.packb(command))
     assert isinstance(result, MalformedResult)
 

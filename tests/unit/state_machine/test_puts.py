@@ -119,8 +119,8 @@ def test_a_run_ends_where_the_client_changes() -> None:
 @pytest.mark.parametrize("is_numbered", [False, True])
 def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> None:
     driven = Driven()
-    driven.do(encode_step("home", steps.Begin, "g1", []))
-    driven.do(encode_step("home", steps.Freeze, shard_of_key(b"b"), 9))
+    driven.do(encode_step("home", steps.BeginSharding, "g1", []))
+    driven.do(encode_step("home", steps.FreezeShard, shard_of_key(b"b"), 9))
     driven.do(put_of(b"a", 1))
     puts = [put_of(key, seq, is_numbered=is_numbered) for seq, key in enumerate([b"a", b"b", b"c"], 2)]
     assert list(map(type, driven.do_all(puts))) == [PutResult, RejectedResult, PutResult]

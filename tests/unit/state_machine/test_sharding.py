@@ -98,7 +98,7 @@ def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str,
     if isinstance(action, ShardOwner):
         yield f"{action}", world._replace(owner=action)
     elif isinstance(action, SendStepAction):
-        copied = world.writes(owner.group) if action.step_type is steps.Activate else 0
+        copied = world.writes(owner.group) if action.step_type is steps.ActivateShard else 0
         sent = Message(action.group, action.step_type, owner.epoch, copied)
         yield f"send {sent}", world._replace(sent=world.sent | {sent})
     for message in world.sent:
@@ -127,14 +127,14 @@ def after_backups(world: World) -> Iterator[tuple[str, World]]:
         if owner != world.owner:
             yield f"{owner}", world._replace(owner=owner)
         else:
-            sent = Message(name, steps.Confirm, owner.epoch, stage=stage)
+            sent = Message(name, steps.ConfirmGroup, owner.epoch, stage=stage)
             yield f"send {sent}", world._replace(sent=world.sent | {sent})
 
 
 def arrive(world: World, message: Message, advance: Advance) -> World | None:
     name, step, epoch, copied, stage = message
     held, writes = world.held(name), world.writes(name)
-    if step is steps.Confirm:
+    if step is steps.ConfirmGroup:
         if world.is_confirmed(name):
             return None
         return world.with_group(name, LocalShardState(stage, epoch, may_have_rows=True), writes)._replace(
@@ -142,7 +142,7 @@ def arrive(world: World, message: Message, advance: Advance) -> World | None:
         )
     if not world.is_confirmed(name):
         return None
-    if step is steps.Sweep:
+    if step is steps.SweepShard:
         is_left = (
             held.may_have_rows
             and held.epoch == epoch
@@ -152,7 +152,7 @@ def arrive(world: World, message: Message, advance: Advance) -> World | None:
     after = advance(held, step, epoch)
     if after is None:
         return None
-    return world.with_group(name, after, copied if step is steps.Activate else writes)
+    return world.with_group(name, after, copied if step is steps.ActivateShard else writes)
 
 
 def fault(world: World) -> str | None:
@@ -227,7 +227,7 @@ def test_a_restored_group_must_be_confirmed(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_epochs_are_needed() -> None:
     def careless(held: LocalShardState, step: ShardingStep, epoch: int) -> LocalShardState | None:
-        return apply_move_step(held, step, held.epoch if step is steps.Activate else epoch)
+        return apply_move_step(held, step, held.epoch if step is steps.ActivateShard else epoch)
 
     assert search(2, 3, careless).fault
 
@@ -240,7 +240,7 @@ def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     ) -> SendStepAction | ShardOwner | None:
         here = held(owner.group)
         if owner.is_aborting and here.stage is ShardStage.FROZEN:
-            return SendStepAction(owner.group, steps.Thaw)
+            return SendStepAction(owner.group, steps.UnfreezeShard)
         return owners.next_action(owner, held)
 
     monkeypatch.setattr(f"{__name__}.next_action", careless)

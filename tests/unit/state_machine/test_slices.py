@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from raftkv.state_machine.commands.commands import (
-    Batch,
+    BatchCommand,
     BatchId,
     Command,
-    Etcd,
-    Grant,
-    Once,
-    Revoke,
+    EtcdEnvelope,
+    GrantLease,
+    IdempotentCommand,
+    RevokeLease,
     Tick,
     encode,
 )
@@ -43,7 +43,7 @@ LEASE, TTL_MS, QUEUE = 1_000_000, 1_000, LockId(LOCK, b"lock")
 UNCHANGED = Compare(b"k", CompareTarget.VERSION, CompareOperator.EQUAL, 1, b"l")
 COMMANDS: dict[str, Command] = {
     "deletion": DeleteRange(b"k", b"l"),
-    "revocation": Revoke(LEASE),
+    "revocation": RevokeLease(LEASE),
     "expiry": Tick(),
     "transaction": Txn(
         [UNCHANGED],
@@ -58,7 +58,7 @@ COMMANDS: dict[str, Command] = {
     "failure": Txn(
         [], [Put(b"new", b"", ttl_ms=10**6), DeleteRange(b"k", b"l"), Put(b"x", b"", lease=10**9)], []
     ),
-    "etcd": Etcd(
+    "etcd": EtcdEnvelope(
         EtcdTxn(
             [UNCHANGED],
             [
@@ -70,14 +70,14 @@ COMMANDS: dict[str, Command] = {
             [],
         )
     ),
-    "stored result": Once("key", b"", Etcd(EtcdDelete(b"k", b"l", True))),
+    "stored result": IdempotentCommand("key", b"", EtcdEnvelope(EtcdDelete(b"k", b"l", True))),
 }
 
 
 def filled(keys: int, slice_rows: int = SLICE_ROWS) -> Driven:
     """A third of the keys is attached to ``LEASE``, and a third has TTLs."""
     driven = Driven()
-    driven.do(encode(Grant(LEASE, TTL_MS)))
+    driven.do(encode(GrantLease(LEASE, TTL_MS)))
     puts = [
         Put(b"k%06d" % n, b"v", lease=LEASE * (n % 3 == 1), ttl_ms=10**6 * (n % 3 == 2)) for n in range(keys)
     ]
@@ -200,7 +200,9 @@ def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
     """Else one batch could hold up all nodes for hours."""
     machine = filled(3_000, 100).machine
     machine.work_limit = 30_000
-    data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(Batch([DeleteRange(b"k", b"l")] * 60))])
+    data = machine.encode_batch(
+        BatchId("n2", 1, 1, 1), [encode(BatchCommand([DeleteRange(b"k", b"l")] * 60))]
+    )
     assert len(list(machine.apply_in_slices(0, data))) <= machine.work_limit // (PLAIN_COST * 100)
     assert machine.store.count(b"k", b"l") == 3_000
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftkv.state_machine.commands.commands import Compact, Purge, Tick, encode
+from raftkv.state_machine.commands.commands import Compact, PurgeKeyHistory, Tick, encode
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.timeline import MAX_REWINDS, ClockRewind, Timeline
@@ -113,7 +113,7 @@ def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
         assert clocks.timeline.to_wall_ms(times[-1]) == clocks.wall_ms
     assert (times, len(clocks.timeline.rewinds)) == (sorted(times), MAX_REWINDS)
     node.machine.timeline = clocks.timeline
-    for command in (Put(b"k", b"1"), Compact(1), Purge(b"k")):
+    for command in (Put(b"k", b"1"), Compact(1), PurgeKeyHistory(b"k")):
         node.do(encode(command))
     assert restored(node.machine).timeline == clocks.timeline
     assert (clocks.timeline.compacted_revision, clocks.timeline.purged_revision) == (1, 2)

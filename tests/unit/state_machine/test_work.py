@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.state_machine.commands import etcd
-from raftkv.state_machine.commands.commands import BatchId, Etcd, encode
+from raftkv.state_machine.commands.commands import BatchId, EtcdEnvelope, encode
 from raftkv.state_machine.commands.cost import (
     DELETE_PAGE_KEYS,
     OPERATION_COST,
@@ -183,7 +183,7 @@ def test_long_keys_shorten_a_page() -> None:
 )
 def test_etcds_operations_cost_as_much(own: bytes, of_etcd: etcd.EtcdOperation) -> None:
     steps = []
-    for txn in (encode_txn([], [own], []), encode(Etcd(etcd.EtcdTxn([], [of_etcd], [])))):
+    for txn in (encode_txn([], [own], []), encode(EtcdEnvelope(etcd.EtcdTxn([], [of_etcd], [])))):
         driven = Costed()
         fill(driven, 500)
         assert isinstance(driven.do(txn), TxnResult)

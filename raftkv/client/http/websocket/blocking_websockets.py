@@ -31,9 +31,9 @@ from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
 
-# Limits per endpoint. There must be a socket for each of the ``MAX_HTTP_CALLS`` concurrent calls that the client
-# may make. Falling back to REST takes several times the CPU time, which would make the client slowest when it
-# has a backlog.
+# Limits per endpoint. There must be a socket for each of the ``MAX_HTTP_CALLS`` concurrent calls that the
+# client may make. Falling back to REST takes several times the CPU time, which would make the client slowest
+# when it has a backlog.
 MAX_SOCKETS = MAX_HTTP_CALLS
 _MAX_OPENING_SOCKETS = 8
 

@@ -43,12 +43,14 @@ def execute(state: MachineState, home_incarnation: str, step: steps.AnyMembershi
     step is malformed.
     """
     # Anyone may send ``FenceGroup``. For the other two, ``_reject_if_outdated`` checks the sender.
-    if not home_incarnation and not isinstance(step, steps.Fence | steps.Confirm | steps.Leave):
+    if not home_incarnation and not isinstance(
+        step, steps.FenceGroup | steps.ConfirmGroup | steps.LeaveStore
+    ):
         raise ValueError("the step doesn't name a home cluster")
     match step:
-        case steps.Begin():
+        case steps.BeginSharding():
             return _initialize_home_cluster(state, home_incarnation, step.group, tuple(step.urls))
-        case steps.Join():
+        case steps.JoinStore():
             membership = GroupMembership(
                 step.group,
                 step.store_id,
@@ -58,27 +60,27 @@ def execute(state: MachineState, home_incarnation: str, step: steps.AnyMembershi
                 step.first_lease,
             )
             return _join_store(state, membership, step.revision)
-        case steps.TakeOver():
+        case steps.BecomeHomeCluster():
             return _take_over_as_home(state, home_incarnation, step.table)
     # The remaining steps require the cluster to be a group already.
     if (shards := state.shards) is None:
         return "this cluster isn't a group of a sharded store"
     match step:
-        case steps.Fence():
+        case steps.FenceGroup():
             _update_membership(state, shards.membership._replace(status=GroupStatus.REPLACED))
             return _ACCEPTED
-        case steps.Follow():
+        case steps.SwitchHomeCluster():
             if reason := _switch_home_cluster(
                 state, shards.membership, home_incarnation, step.store_id, step.former
             ):
                 return reason
             _advance_revision_and_lease_ids(state, step.revision)
             return _ACCEPTED
-        case steps.Confirm():
+        case steps.ConfirmGroup():
             if reason := _reject_if_outdated(shards, home_incarnation, step.changed_at):
                 return reason
             return _confirm_group(state, shards, step.epochs, step.stages)
-        case steps.Leave():
+        case steps.LeaveStore():
             if reason := _reject_if_outdated(shards, home_incarnation, step.changed_at):
                 return reason
             return _leave_store(state, shards)

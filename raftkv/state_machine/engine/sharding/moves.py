@@ -93,15 +93,15 @@ def load_shard_state(state: MachineState) -> None:
 
 
 def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps.AnyMoveStep) -> Result:
-    if isinstance(step, steps.Import):
+    if isinstance(step, steps.ImportShardChunk):
         return _import_chunk(state, shards, step)
-    if isinstance(step, steps.Sweep):
+    if isinstance(step, steps.SweepShard):
         return _sweep_leftovers(state, shards, step)
     shard = step.shard
     epoch = step.epoch
     shard_state = shards.local_shards[step.shard]
     # Only a complete copy may be activated: the last chunk sent (``pieces``) must be the last one imported.
-    if isinstance(step, steps.Activate) and step.pieces != shard_state.last_chunk_number:
+    if isinstance(step, steps.ActivateShard) and step.pieces != shard_state.last_chunk_number:
         return _reject_step(
             state,
             f"the last imported chunk of shard {shard} is {shard_state.last_chunk_number}, not {step.pieces}",
@@ -114,7 +114,7 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
             f"shard {shard} is {shard_state.stage.name} in move {shard_state.epoch}",
         )
     match step:
-        case steps.Activate():
+        case steps.ActivateShard():
             # ``frozen_at`` and ``frozen_ms`` are the source's revision and clock when it froze the shard.
             state.store.revision = max(state.store.revision, step.frozen_at)
             state.leases.next_id = max(state.leases.next_id, step.next_lease)
@@ -125,14 +125,14 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
             # clocks. If the source froze at 900 and this group is at 5,000, a lease that was to expire at
             # 1,000 now expires at 5,100.
             state.leases.resume_shard(shard, state.time_ms - step.frozen_ms)
-        case steps.Freeze():
+        case steps.FreezeShard():
             new_shard_state = new_shard_state._replace(
                 frozen_revision=state.store.revision, frozen_at_ms=state.time_ms
             )
             state.leases.pause_shard(shard, state.time_ms)
-        case steps.Thaw():
+        case steps.UnfreezeShard():
             state.leases.resume_shard(shard, state.time_ms)
-        case steps.Prepare() | steps.Refuse() | steps.Drop():
+        case steps.PrepareShard() | steps.AbortMove() | steps.DropShard():
             pass
         case _:
             assert_never(step)
@@ -140,7 +140,7 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
     return EmptyResult(state.store.revision)
 
 
-def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Import) -> Result:
+def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.ImportShardChunk) -> Result:
     """Store a chunk in the target group. All chunks must come from the same copy, and arrive in order."""
     shard = chunk.shard
     number = chunk.number
@@ -175,7 +175,7 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     return EmptyResult(state.store.revision)
 
 
-def _expects_chunk(shard_state: LocalShardState, chunk: steps.Import) -> bool:
+def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) -> bool:
     """Return whether the target is ready for the chunk's move, and the chunk is the next in sequence."""
     if shard_state.stage is not ShardStage.STAGING or shard_state.epoch != chunk.epoch:
         return False
@@ -188,7 +188,7 @@ def _expects_chunk(shard_state: LocalShardState, chunk: steps.Import) -> bool:
     return position_in_copy == 1
 
 
-def _check_chunk(shards: GroupShardState, chunk: steps.Import) -> None:
+def _check_chunk(shards: GroupShardState, chunk: steps.ImportShardChunk) -> None:
     """Raise ValueError if the chunk has invalid rows or leases, which would make snapshots unreadable."""
     lease_ids = {lease for lease, _, _, _ in chunk.leases}
     if any(shards.shard_of_lease(lease) != chunk.shard for lease in lease_ids):
@@ -202,7 +202,7 @@ def _check_chunk(shards: GroupShardState, chunk: steps.Import) -> None:
                 raise ValueError("a key's lease is missing from the chunk")
 
 
-def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.Sweep) -> Result:
+def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.SweepShard) -> Result:
     """Delete a batch of a shard's leftover rows, or of its leftover leases if the step lists no keys."""
     shard = step.shard
     shard_state = shards.local_shards[step.shard]

@@ -195,7 +195,7 @@ class SendStepAction(NamedTuple):
     """An instruction for the mover to send a step to ``group``, with the epoch from the ``ShardOwner``."""
 
     group: str
-    step_type: type[steps.OfMove]
+    step_type: type[steps.MoveStep]
 
 
 def next_action(
@@ -218,7 +218,7 @@ def next_action(
         # The move was aborted. Once the source serves the shard again, record that in the table.
         is_unfrozen = source_state.stage is ShardStage.SERVING and source_state.epoch == epoch
         if not is_unfrozen:
-            return SendStepAction(source, steps.Thaw)
+            return SendStepAction(source, steps.UnfreezeShard)
         return ShardOwner(
             source,
             epoch,
@@ -227,25 +227,29 @@ def next_action(
             rejection_reason=owner.rejection_reason,
         )
     if is_aborting:
-        return SendStepAction(target, steps.Refuse)
+        return SendStepAction(target, steps.AbortMove)
     if target_state.epoch != epoch:
-        return SendStepAction(target, steps.Prepare)
+        return SendStepAction(target, steps.PrepareShard)
     if target_state.may_have_rows:
         # Leftovers from an earlier move must be deleted before the copy starts.
-        return SendStepAction(target, steps.Sweep)
+        return SendStepAction(target, steps.SweepShard)
     is_frozen = source_state.stage is ShardStage.FROZEN and source_state.epoch == epoch
-    return SendStepAction(target, steps.Activate) if is_frozen else SendStepAction(source, steps.Freeze)
+    return (
+        SendStepAction(target, steps.ActivateShard)
+        if is_frozen
+        else SendStepAction(source, steps.FreezeShard)
+    )
 
 
 def _next_cleanup_action(owner: ShardOwner, former_state: LocalShardState) -> SendStepAction | ShardOwner:
     """Return the next action for removing the shard's leftover data from ``owner.former_group``."""
     if former_state.stage is ShardStage.FROZEN and former_state.epoch <= owner.epoch:
-        return SendStepAction(owner.former_group, steps.Drop)
+        return SendStepAction(owner.former_group, steps.DropShard)
     # A home cluster that has since been replaced may have left a copy unfinished.
     if former_state.stage is ShardStage.STAGING and former_state.epoch <= owner.epoch:
-        return SendStepAction(owner.former_group, steps.Refuse)
+        return SendStepAction(owner.former_group, steps.AbortMove)
     if former_state.may_have_rows and former_state.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
-        return SendStepAction(owner.former_group, steps.Sweep)
+        return SendStepAction(owner.former_group, steps.SweepShard)
     return owner._replace(former_group=_NO_GROUP)
 
 

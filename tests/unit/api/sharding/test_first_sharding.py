@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.database.batches import MAX_PART_OPERATIONS
 from raftkv.errors import ShardMoved
-from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Increment
 from tests.support.api.groups import KEY, Groups
 from tests.support.api.lagging import Behind
@@ -131,7 +131,7 @@ def test_grant_is_retried_at_lagging_node(groups: Groups) -> None:
 
 def test_partly_applied_batch_is_not_applied_again(groups: Groups) -> None:
     half = MAX_PART_OPERATIONS // 2
-    part = Batch([Increment(key.encode(), 1) for key in KEYS] * half)
+    part = BatchCommand([Increment(key.encode(), 1) for key in KEYS] * half)
     groups.home.run(groups.home.service.database.execute(part, deadline=inf, idempotency_key="once"))
     shard(groups)
     for node in (groups.home, groups.other):

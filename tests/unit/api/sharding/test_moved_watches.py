@@ -54,7 +54,7 @@ def test_a_watch_ends_after_the_last_change_before_the_move(
     async def write_and_freeze() -> None:  # before the stream can send anything
         for number in range(20):
             await service.database.execute(Put(KEY.encode(), b"%d" % number), deadline=inf)
-        await service.propose(encode_step(service.cluster_id, steps.Freeze, SHARD, 9))
+        await service.propose(encode_step(service.cluster_id, steps.FreezeShard, SHARD, 9))
 
     groups.home.run(write_and_freeze())
     seen = []
@@ -149,7 +149,7 @@ def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
 def test_a_move_that_is_aborted_keeps_the_history(groups: Groups) -> None:
     first, _ = put(groups, "1"), put(groups, "2")
     service = groups.home.service
-    for step in (steps.Freeze, steps.Thaw):
+    for step in (steps.FreezeShard, steps.UnfreezeShard):
         groups.home.run(service.propose(encode_step(service.cluster_id, step, SHARD, 9)))
     assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?revision={first}").body == b"1"
     with closing(Stream(groups.home, f"?key={KEY}&from={first}")) as stream:
@@ -181,7 +181,7 @@ def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop: Memor
     node = RestNode(loop)
 
     async def begin() -> None:
-        await node.service.propose(encode_step("home", steps.Begin, "g1", []))
+        await node.service.propose(encode_step("home", steps.BeginSharding, "g1", []))
         node.service.hub.send_heartbeat()
 
     try:

@@ -70,11 +70,11 @@ def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
     author, epoch = home.service.cluster_id, 9
     with join_queue(groups, node, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
-        home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
+        home.run(home.service.propose(encode_step(author, steps.FreezeShard, SHARD, epoch)))
         home.wait(lambda: home.service.hub.send_heartbeat() or not len(home.service.hub))
         home.wait(lambda: node is home or home.service.metrics.errors["moved"] > 1)  # it asks again
     node.wait(lambda: node.is_idle)
-    home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
+    home.run(home.service.propose(encode_step(author, steps.UnfreezeShard, SHARD, epoch)))
     home.wait(lambda: places(home, "locks") == 1)
 
 
@@ -134,9 +134,9 @@ def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(groups: Groups,
     with join_queue(groups, home, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
         loop.skip(30)  # more than its timeout
-        home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
+        home.run(home.service.propose(encode_step(author, steps.FreezeShard, SHARD, epoch)))
         home.wait(lambda: home.service.hub.send_heartbeat() or not len(home.service.hub))
-        home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
+        home.run(home.service.propose(encode_step(author, steps.UnfreezeShard, SHARD, epoch)))
         home.wait(lambda: len(home.service.hub) == 2 or home.is_idle)
         assert (home.is_idle, places(home, "locks")) == (False, 2)
 
@@ -311,7 +311,7 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
     batch(groups, groups.home, *({"put": {"key": key, "value": ""}} for key in keys))
     shard, home = shard_of_key(b"~"), groups.home.service.cluster_id
     rows = [(b"{~}deleted", pack_row(b"", 1, 1, 1, None))]
-    unsent = [(steps.Prepare, shard, 9), (steps.Import, shard, 9, 1, 1, rows, [], [], [])]
+    unsent = [(steps.PrepareShard, shard, 9), (steps.ImportShardChunk, shard, 9, 1, 1, rows, [], [], [])]
 
     async def copy() -> None:
         while unsent:

@@ -10,7 +10,7 @@ import pytest
 from raftkv.database import large_requests
 from raftkv.database.fingerprint import compute_fingerprint
 from raftkv.database.locks import AcquireRequest
-from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Increment
 from raftkv.state_machine.engine import txn
 from raftkv.state_machine.idempotency import keys as idempotency_keys
@@ -84,7 +84,7 @@ def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key:
     """The target has applied a part, or gets one that the source has applied."""
     whole = encode_batch_of([encode_increment(each.encode(), 1) for each in (KEY, "0")])
     part = groups.home.service.database.execute(
-        Batch([Increment(done.encode(), 1)]),
+        BatchCommand([Increment(done.encode(), 1)]),
         deadline=float("inf"),
         idempotency_key=key,
         fingerprint=compute_fingerprint(whole),
