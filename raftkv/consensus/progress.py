@@ -82,6 +82,8 @@ class Progress:
     # The index of the next entry to send.
     next_index: Index
 
+    # -- reachability and health ---------------------------------------------------------------------------
+
     # When the follower's last message in this term arrived. A leader without recent contact with a majority
     # steps down (CheckQuorum).
     last_contact_at_ms: float
@@ -101,6 +103,8 @@ class Progress:
     # The end of the backoff after a failed leadership transfer to this follower.
     transfer_backoff_until_ms: float = float("-inf")
 
+    # -- replication and flow control ----------------------------------------------------------------------
+
     # The index up to which the follower's log is known to be durable and to match the leader's.
     match_index: Index = Index(0)
 
@@ -119,6 +123,8 @@ class Progress:
     # The index of the last entry sent on the urgent connection since the last probe.
     last_urgent_index: Index = Index(0)
 
+    # -- pacing --------------------------------------------------------------------------------------------
+
     # The pacer for AppendEntries.
     entry_pacer: SendPacer = field(default_factory=SendPacer)
 
@@ -135,6 +141,11 @@ class Progress:
     # When the leader last learned that an operation is waiting for this follower (``wake_from_idle``).
     last_woken_at_ms: float = float("-inf")
 
+    # -- heartbeats ----------------------------------------------------------------------------------------
+
+    # The baseline for ``check_stalled_since_last_call``.
+    match_index_at_last_heartbeat: Index = Index(0)
+
     # The round of the last heartbeat sent to the follower. Rounds are heartbeat sequence numbers.
     sent_round: int = 0
 
@@ -148,6 +159,8 @@ class Progress:
     # When the follower's guarantee not to vote for another leader expires, by the leader's clock (lease.py).
     vote_lease_expires_at_ms: float = float("-inf")
 
+    # -- reporting commits to the follower -----------------------------------------------------------------
+
     # The last commit index sent to the follower on the urgent connection.
     sent_commit_index: Index = Index(0)
 
@@ -156,9 +169,6 @@ class Progress:
 
     # The indexes of the entries that the follower forwarded, and may not know to be committed yet.
     forwarded_indexes: deque[Index] = field(default_factory=deque)
-
-    # The baseline for detecting a lack of progress.
-    match_index_at_last_heartbeat: Index = Index(0)
 
     def record_contact(self, now_ms: float) -> None:
         self.last_contact_at_ms = now_ms
@@ -181,6 +191,7 @@ class Progress:
         self.last_woken_at_ms = now_ms
         if self.is_idle:
             self.is_idle = False
+            # Treat the follower as part of the quorum, which exempts it from pacing.
             self.entry_pacer.is_needed_for_quorum = True
             self.heartbeat_pacer.is_needed_for_quorum = True
             self.awaited_commit_index = max(self.awaited_commit_index, commit_index)
@@ -218,16 +229,15 @@ class Progress:
         They could if they need the bulk connection while earlier entries are in flight on the urgent
         connection. They then stay assigned to the bulk connection (``last_bulk_index``).
         """
-        if self.match_index >= self.last_urgent_index:
-            # Nothing is in flight on the urgent connection, so nothing can be overtaken.
+        has_unacked_urgent = self.match_index < self.last_urgent_index
+        if not has_unacked_urgent:
             return False
         size_bytes = sum([len(entry.data) for entry in entries])
         has_unacked_bulk = self.match_index < self.last_bulk_index
-        if not has_unacked_bulk and self.inflight_bytes + size_bytes <= max_urgent_bytes:
-            # The entries can follow the earlier ones on the urgent connection.
-            return False
-        self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
-        return True
+        needs_bulk = has_unacked_bulk or self.inflight_bytes + size_bytes > max_urgent_bytes
+        if needs_bulk:
+            self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
+        return needs_bulk
 
     def route_and_record_append(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         """Record an outgoing AppendEntries, and return whether it must use the bulk connection.
@@ -238,9 +248,8 @@ class Progress:
         size_bytes = sum([len(entry.data) for entry in entries])
         has_unacked_urgent = self.match_index < self.last_urgent_index
         has_unacked_bulk = self.match_index < self.last_bulk_index
-        is_bulk = not has_unacked_urgent and (
-            has_unacked_bulk or self.inflight_bytes + size_bytes > max_urgent_bytes
-        )
+        needs_bulk = has_unacked_bulk or self.inflight_bytes + size_bytes > max_urgent_bytes
+        is_bulk = needs_bulk and not has_unacked_urgent
         if is_bulk and entries:
             self.last_bulk_index = max(self.last_bulk_index, entries[-1].index)
         if self.mode is ReplicationMode.PROBE:
@@ -267,7 +276,8 @@ class Progress:
         if self.mode is not ReplicationMode.REPLICATE and (
             has_advanced or match_index == self.next_index - 1
         ):
-            # The probe or snapshot succeeded, so pipelining can start.
+            # The probe or snapshot succeeded: the follower has new entries, or confirms that its log matches
+            # up to the next entry to send. Pipelining can start.
             self.mode = ReplicationMode.REPLICATE
             self.is_probe_inflight = False
             self.next_index = Index(self.match_index + 1)
