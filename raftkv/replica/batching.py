@@ -1,4 +1,4 @@
-"""The command queue, and the policy that selects the commands for each batch (decision 17).
+"""The command queue, and how it selects the commands for each batch (docs/decisions/17-work-budget.md).
 
 A *batch* is the list of commands in one log entry. The cost of applying a command is measured in *steps* of
 one to two microseconds (``state_machine/commands/cost.py``). Once a batch has cost more than
@@ -110,13 +110,18 @@ class CommandQueue:
         return sum([estimates.get(command.cost_class, 0) for command in commands]) if estimates else 0
 
     def is_batch_expensive(self, batch: Sequence[PendingCommand], size_bytes: int) -> bool:
-        """Return whether a batch is expected to be slow enough to count toward ``max_inflight_expensive``."""
+        """Return whether a batch is expected to be slow to apply.
+
+        Few such batches may be in flight (``max_inflight_expensive``), because lease renewals wait behind
+        them.
+        """
         steps = self._estimate_cost_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
-            # A full batch normally ends a little above ``_FULL_BATCH_STEPS`` (see ``_pop_regular_commands``).
+            # Allow a margin, because an ordinary full batch exceeds ``_FULL_BATCH_STEPS`` by its last
+            # command.
             return steps > 2 * _FULL_BATCH_STEPS
-        # Scale the threshold for oversized batches: a large value costs many steps merely because of its
-        # size, which ``max_inflight_bytes`` already limits.
+        # A larger batch is slower per step, so it gets no margin. Beyond ``max_batch_bytes``, the threshold
+        # grows with the size: a huge value costs many steps, but ``max_inflight_bytes`` already limits it.
         return steps >= _FULL_BATCH_STEPS * max(1, size_bytes / self._limits.max_batch_bytes)
 
     @property
@@ -130,9 +135,10 @@ class CommandQueue:
     def pop_batch(self) -> list[PendingCommand]:
         """Remove and return the commands for the next batch, in execution order.
 
-        Lease renewals go first, so that expensive commands can't get them postponed. (That could happen to
-        renewals that are authenticated or have an idempotency key.) Renewals and regular commands are each
-        guaranteed half of ``max_batch_commands``.
+        Lease renewals go first, so that expensive commands can't get them postponed. The state machine
+        exempts a renewal from postponement only if it has neither a user nor an idempotency key.
+
+        Renewals and regular commands are each guaranteed half of ``max_batch_commands``.
         """
         max_count = self._limits.max_batch_commands
         renewal_slots = min(len(self._lease_renewals), (max_count + 1) // 2)
@@ -189,7 +195,7 @@ class CommandQueue:
             # Move previously postponed commands to the front. Otherwise, new commands with underestimated
             # costs could keep overtaking the overflow command and postpone it indefinitely.
             if overflow.was_postponed:
-                selected.sort(key=lambda command: not command.was_postponed)
+                selected.sort(key=lambda command: command.was_postponed, reverse=True)
         return selected
 
     def list_commands(self) -> list[PendingCommand]:

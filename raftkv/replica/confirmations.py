@@ -1,18 +1,19 @@
 """Waiting for every member to apply a write (``?replicated=all``, decision 107).
 
-A *request* is a local client's wait for a log index. A *query* is the message that asks a member to confirm
-that index.
+For example, a client's write through n1 is applied at index 10, and the client requests confirmation:
 
-- The replica that received the request queries each member directly. A committed index identifies the same
-  entry in every term, so the protocol is independent of leaders and elections. Queries are sent only while a
-  request is pending.
-- The leader is queried too, which makes it send any entries that it has deferred for idle followers
-  (``wake_followers``).
-- A member confirms an index once the entry is both applied *and* durable on its own disk. After a restart, it
-  serves no stale (local) reads until it has reapplied that entry
+1. n1 sends a query (an ``AppliedIndexRequest``) for index 10 directly to n2 and n3. A committed index
+   identifies the same entry in every term, so the protocol is independent of leaders and elections.
+2. A leader that gets a query sends any entries that it has deferred for idle followers (``wake_followers``).
+3. n2 and n3 each confirm once entry 10 is both applied *and* durable on their own disk.
+4. n1 completes the client's request, and stops querying.
+
+From then on, even a stale (local) read on any member sees the write. Two cases need care:
+
+- A member restarts. It serves no stale reads until it has reapplied the entry
   (``FollowerHandler._maybe_mark_up_to_date``).
-- A request waits for all members of the latest committed membership and of any later membership in the log,
-  so it stops waiting for a member once that member's removal commits. A node that learns of its removal
+- The membership changes. A request waits for all members of the latest committed membership and of any later
+  one in the log, so it stops waiting for a member whose removal commits. A node that learns of its removal
   serves no stale reads until it applies an entry that adds it back (``Replica._update_is_member``).
 """
 
@@ -80,14 +81,18 @@ class PendingReplicationConfirmations:
         """Add a request. ``index`` must be applied locally, and must not decrease between calls."""
         self._requests.append(_ConfirmationRequest(index, ticket, deadline_ms))
         self._expiry_due_at_ms = min(self._expiry_due_at_ms, deadline_ms)
-        self._context.active_trackers[self] = None  # Add to the ordered set.
+        self._activate()
         self._node.wake_followers()
+
+    def _activate(self) -> None:
+        """Join the ordered set of trackers that the replica calls in each turn."""
+        self._context.active_trackers[self] = None
 
     def handle_message(self, sender: NodeId, message: AppliedIndexRequest | AppliedIndexReply) -> None:
         """Handle a query or a reply from a peer."""
         if isinstance(message, AppliedIndexRequest):
             self._peer_queries[sender] = message
-            self._context.active_trackers[self] = None
+            self._activate()
             self._node.wake_followers()
         elif self._requests:
             self._confirmed_index_by_member[sender] = max(
@@ -126,7 +131,7 @@ class PendingReplicationConfirmations:
 
         They report their unconfirmed members instead of an error, because the writes are already applied.
         """
-        self._context.completions += self.pop_expired()
+        self._context.completions += self.pop_expired(until_ms=inf)
 
     def pop_expired(self, until_ms: float = inf) -> list[Completion]:
         """Remove the requests whose deadline is at or before ``until_ms``, by default all of them.
