@@ -96,11 +96,13 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class KeylessCommand(CommandStruct, frozen=True):
-    """Base class for commands that declare no key spans.
+    """Base class for commands whose permissions don't depend on key spans of their own.
 
-    Such a command can still name a key. The key of ``GrantLease`` only selects a shard, and isn't accessed.
-    ``PurgeKeyHistory`` needs an administrator, whatever its key. The user and idempotency wrappers must be
-    unwrapped to get their command's spans.
+    Some of them do contain a key:
+
+    - ``GrantLease`` uses its key only to select a shard.
+    - ``PurgeKeyHistory`` needs an administrator, whatever its key.
+    - The user and idempotency wrappers must be unwrapped to get their command's spans.
     """
 
     def spans(self) -> Iterator[KeySpan]:

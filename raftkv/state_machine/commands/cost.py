@@ -1,16 +1,16 @@
-"""The cost model for commands, and the *work budget* that limits a command's cost.
+"""The cost model for commands, and the ``WorkBudget`` that limits a command's cost.
 
-Every cost and ``limit`` here is a number of *steps*, a unit of work that takes one to two microseconds. Steps
-are charged for operations, for *rows* (stored keys) visited or changed, and for bytes read or written. The
-cost depends only on the command and the store, so every node computes the same number.
+Costs are measured in *steps*, a unit of work that takes one to two microseconds. Steps are charged for
+operations, for rows (stored keys) visited or changed, and for bytes read or written. The cost depends only on
+the command and the store, so every node computes the same number. The costs below are thus part of the state
+machine's behavior: changing any of them requires a new feature level (``features.py``).
 
-The *work limit* is the size of each command's budget. A log entry carries the limit of the node that created
-it, so the limit may differ between releases. The costs below are part of the state machine's behavior:
-changing any of them requires a new feature level (``features.py``).
+Each command starts with a budget of ``work_limit`` steps. If it needs more, it is aborted immediately, and
+changes nothing. A log entry carries the limit of the node that created it, so the limit can safely differ
+between releases.
 
-A command that exceeds its budget is aborted immediately, and changes nothing. A long-running command is a
-generator that yields after each *slice* of a few milliseconds, so that it doesn't block the node
-(``state_machine/store/slices.py``).
+A long-running command is a generator that yields after each *slice* of a few milliseconds, so that it doesn't
+block the node (``state_machine/store/slices.py``).
 """
 
 from __future__ import annotations
@@ -43,10 +43,11 @@ ROW_FETCH_COST = 2
 ROW_DELETE_COST = 3
 # Writing one KiB of a value, which also passes through the network and the disk.
 WRITE_KIB_COST = 3
-# Reading costs one step per KiB, so this shift converts bytes to steps.
-_KIB_SHIFT = 10
-# Each range in a transaction also scans the transaction's uncommitted changes, at 8 keys per step.
-_OVERLAY_SHIFT = 3
+_KIB = 1024
+# Each range in a transaction also scans the transaction's uncommitted changes.
+_UNCOMMITTED_CHANGES_PER_STEP = 8
+# Slightly more than the ``revocation_cost`` of a short key.
+_STEPS_RESERVED_PER_LEASED_KEY = 4
 
 # Number of rows that a range scan visits between opportunities to yield.
 SCAN_PAGE_ROWS = 32
@@ -88,6 +89,7 @@ class WorkBudget:
         Steps passed to ``spend`` count toward the slice automatically. Pass any other work since the last
         call as ``uncharged_steps``: it shortens the slice, but doesn't reduce the budget.
         """
+        # ``remaining_steps`` counts down, so a higher threshold ends the slice sooner.
         self._yield_threshold += uncharged_steps
         if self.remaining_steps > self._yield_threshold:
             return _DONT_YIELD
@@ -106,68 +108,71 @@ class WorkBudget:
         return BudgetExceeded()
 
 
-def format_over_budget_message(limit: int, needed: int = 0) -> str:
-    """Return the error message for a command that exceeds ``limit``. ``needed`` is 0 if unknown.
+def format_over_budget_message(work_limit: int, needed_steps: int = 0) -> str:
+    """Return the error message for a command that exceeds ``work_limit``. ``needed_steps`` is 0 if unknown.
 
     Other operations in the same ``BatchCommand`` may still have been applied. The message is stored for
     retries, which makes it part of the replicated state (see ``results.py``).
     """
-    comparison_phrase = (
-        f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
+    work_exceeds_limit = (
+        f"at least {needed_steps} steps of work, and the limit is"
+        if needed_steps
+        else "more work than the limit of"
     )
+    deletable_keys = format_deletion_limits(work_limit)
     return (
-        f"the operation needs {comparison_phrase} {limit} steps, which is enough to delete "
-        f"{format_deletion_limits(limit)}; more can be deleted in pages. It was not applied. {BUDGET_ADVICE}"
+        f"the operation needs {work_exceeds_limit} {work_limit} steps, which is enough to delete "
+        f"{deletable_keys}; more can be deleted in pages. It was not applied. {BUDGET_ADVICE}"
     )
 
 
-def postpone_threshold_steps(limit: int) -> int:
+def postpone_threshold_steps(work_limit: int) -> int:
     """Return the cost above which a log entry's remaining commands are postponed to a later entry.
 
     This lets other clients' writes overtake expensive commands. The threshold is a quarter of
-    ``SHORT_COMMAND_STEPS``, or of ``limit`` if that is smaller.
+    ``SHORT_COMMAND_STEPS``, or of ``work_limit`` if that is smaller.
     """
-    return min(limit, SHORT_COMMAND_STEPS) // 4
+    return min(work_limit, SHORT_COMMAND_STEPS) // 4
 
 
-def max_keys_per_lease(limit: int) -> int:
+def max_keys_per_lease(work_limit: int) -> int:
     """Return the maximum number of keys that can be attached to one lease.
 
     When a lease expires or is revoked, all of its keys are deleted, regardless of the work limit at that
-    time. This cap bounds that work in advance. It allows 4 steps per key, slightly more than the
-    ``revocation_cost`` of a short key.
+    time. This cap bounds that work in advance.
     """
-    return max(limit, SHORT_COMMAND_STEPS) // 4
+    return max(work_limit, SHORT_COMMAND_STEPS) // _STEPS_RESERVED_PER_LEASED_KEY
 
 
-def max_deletable_keys(limit: int, *, with_leases: bool = False) -> int:
+def max_deletable_keys(work_limit: int, *, with_leases: bool = False) -> int:
     """Return how many keys under 1 KiB one range deletion can remove, rounded down to a multiple of 50."""
     cost_per_key = ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST
     if with_leases:
         cost_per_key += GRANT_COST
-    max_keys = (limit - OPERATION_COST - RANGE_COST) // cost_per_key
+    max_keys = (work_limit - OPERATION_COST - RANGE_COST) // cost_per_key
     return max_keys // 50 * 50
 
 
-def format_deletion_limits(limit: int) -> str:
+def format_deletion_limits(work_limit: int) -> str:
     """Format the ``max_deletable_keys`` limits for an error message."""
-    plain_keys = max_deletable_keys(limit)
-    leased_keys = max_deletable_keys(limit, with_leases=True)
+    plain_keys = max_deletable_keys(work_limit)
+    leased_keys = max_deletable_keys(work_limit, with_leases=True)
     return f"{plain_keys} short keys ({leased_keys} with leases or TTLs)"
 
 
 def read_cost(size_bytes: int) -> int:
-    """Return the cost of reading ``size_bytes``."""
-    return size_bytes >> _KIB_SHIFT
+    """Return the cost of reading ``size_bytes``: one step per KiB."""
+    return size_bytes // _KIB
 
 
 def write_cost(value: bytes) -> int:
     """Return the cost of writing ``value`` to a key, on top of the operation's base cost."""
-    return CHANGE_COST + WRITE_KIB_COST * (len(value) >> _KIB_SHIFT)
+    return CHANGE_COST + WRITE_KIB_COST * (len(value) // _KIB)
 
 
 def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
     """Return the cost of deleting ``rows`` in a range deletion."""
+    # Visiting and fetching the keys costs the same as when their lease is revoked.
     visit_and_fetch_cost = revocation_cost(rows)
     leased_row_count = sum(map(has_lease, rows.values()))
     return visit_and_fetch_cost + ROW_DELETE_COST * len(rows) + GRANT_COST * leased_row_count
@@ -175,9 +180,9 @@ def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
 
 def revocation_cost(keys: Collection[bytes]) -> int:
     """Return the cost of deleting ``keys`` when their lease expires or is revoked."""
-    return (ROW_VISIT_COST + ROW_FETCH_COST) * len(keys) + sum([len(key) >> _KIB_SHIFT for key in keys])
+    return (ROW_VISIT_COST + ROW_FETCH_COST) * len(keys) + sum([len(key) // _KIB for key in keys])
 
 
 def overlay_scan_cost(change_count: int) -> int:
     """Return the cost of merging a transaction's uncommitted changes into a range scan."""
-    return change_count >> _OVERLAY_SHIFT
+    return change_count // _UNCOMMITTED_CHANGES_PER_STEP

@@ -49,6 +49,7 @@ class EtcdPut(CommandStruct, frozen=True, tag=1):
     def spans(self) -> Iterator[KeySpan]:
         yield KeySpan.for_key(self.key, reads=self.with_previous, writes=True)
         if self.lease:
+            # This additional span stands for the use of the lease (see ``KeySpan``).
             yield KeySpan.for_key(self.key, writes=True, lease=self.lease)
 
     @property

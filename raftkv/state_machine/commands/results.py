@@ -233,12 +233,12 @@ Result = (
     | CustomResult
 )
 # Predefined because building a union is slower than the ``isinstance`` check that uses it.
-_ResultWithReads = OperationResult | BatchResult
+_OperationOrBatchResult = OperationResult | BatchResult
 
 
 def count_read_bytes(result: object) -> int:
     """Return the size of the keys and values read by an operation or ``BatchCommand``; otherwise 0."""
-    if not isinstance(result, _ResultWithReads):
+    if not isinstance(result, _OperationOrBatchResult):
         return 0
     match result:
         case PutResult() | DeleteResult() | IncrementResult():

@@ -181,6 +181,7 @@ class _KeysOnlyRestorer(StateRestorer[KvMachine]):
     def feed(self, chunk: bytes) -> None:
         if self._is_first_chunk and is_custom_chunk(chunk):
             raise CustomStateUnsupported
+        # An exporter may produce empty chunks, which don't count.
         if chunk:
             self._is_first_chunk = False
         super().feed(chunk)

@@ -93,7 +93,7 @@ def execute_once(
     # The two tables have the same methods, but different key types.
     table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
     scoped_key = table.scope_key(state.current_user, key)
-    # None means that the key is new, and was admitted.
+    # The table returns the key's stored result, a reason to reject the key, or None if the key is new.
     stored: StoredResult | RejectionReason | None = table.admit_write(scoped_key, state.time_ms)
     revision = state.store.revision
     if isinstance(stored, RejectionReason):

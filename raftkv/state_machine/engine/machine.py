@@ -6,21 +6,15 @@ raises an exception: a malformed entry is ignored, and a malformed command gets 
 
 ``_execute_all`` sends each command down one of three paths:
 
-- A *plain write*, which is a put or delete without a condition, lease or TTL, is applied in bulk with
-  adjacent plain writes. Together they form a *run* (``_apply_plain_writes``).
+- Adjacent ``PlainWrite`` commands (puts and deletes without a condition, lease or TTL) are applied in bulk
+  (``_apply_plain_writes``).
 - A put or delete with only a condition is applied on its own (``_apply_unleased_write``).
-- Any other command goes to its handler (``_dispatch``) with a ``WorkBudget``, and is rejected if it exceeds
-  that budget. Work is counted in *steps*. Once an entry has used too many steps, its remaining commands of
-  this kind are *postponed*: their node proposes them again.
+- Any other command goes to its handler (``_dispatch``) with a ``WorkBudget``, measured in steps, and is
+  rejected if it exceeds that budget. Once an entry has used too many steps, its remaining commands of this
+  kind are postponed: their node proposes them again.
 
-Other terms:
-
-- An entry's payload is a ``LoggedBatch``, identified by a ``BatchId``. A ``BatchCommand`` is unrelated: it
-  groups the operations of one client request.
-- A *numbered write* (``SequencedCommand``) has a client id and a sequence number as its idempotency key.
-- Methods that return ``Sliced`` are generators. They yield between *slices* of a few milliseconds, so that a
-  long command doesn't block the node (``state_machine/store/slices.py``).
-- ``time_ms`` is *cluster time*, the replicated clock by which leases expire. ``entry_wall_ms`` is Unix time.
+Methods that return ``Sliced`` are generators. They yield every few milliseconds, so that a long command
+doesn't block the node (``state_machine/store/slices.py``).
 """
 
 from __future__ import annotations
@@ -141,7 +135,7 @@ class KvMachine(MachineState):
         self.work_limit = DEFAULT_WORK_LIMIT
         # The source of the timestamps in those entries.
         self.wall_clock: Callable[[], int] = lambda: 0
-        # The timestamp of the entry being applied.
+        # The Unix timestamp of the entry being applied.
         self.entry_wall_ms = 0
         self.revision_times = RevisionTimeIndex()
         self.history_listener: HistoryListener | None = None
@@ -191,15 +185,16 @@ class KvMachine(MachineState):
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
         """Apply a log entry, or return None if it is malformed.
 
-        A duplicate entry only advances time and expires leases. Its ``ApplyResult.results`` is None.
+        ``time_ms`` is the entry's cluster time: the replicated clock by which leases expire. A duplicate
+        entry only advances that clock and expires leases. Its ``ApplyResult.results`` is None.
         """
         try:
-            logged = decode_batch(data)
+            entry = decode_batch(data)
         except ValueError:
             return None
-        batch_id = logged.id
-        self._command_work_limit = logged.work_limit
-        self.entry_wall_ms = logged.wall_ms
+        batch_id = entry.id
+        self._command_work_limit = entry.work_limit
+        self.entry_wall_ms = entry.wall_ms
         if self._buckets_to_free:
             del self._buckets_to_free[-_BUCKETS_FREED_PER_ENTRY:]
         # Reset these first, because a snapshot install may have interrupted the previous entry.
@@ -207,12 +202,13 @@ class KvMachine(MachineState):
         self._command_steps = {}
         self.current_user = NO_USER
         is_new = self._record_batch_if_new(batch_id)
-        self.revision_times.record(self.store.revision, logged.wall_ms)
-        self.timeline.advance(logged.wall_ms, time_ms)
+        self.revision_times.record(self.store.revision, entry.wall_ms)
+        # Advance the clock that timestamps changes in the history.
+        self.timeline.advance(entry.wall_ms, time_ms)
         yield from self._advance_time_and_expire_leases(time_ms)
         if not is_new:
             return ApplyResult(batch_id, None, self._entry_steps)
-        results = yield from self._execute_all([_decode_or_malformed(command) for command in logged.commands])
+        results = yield from self._execute_all([_decode_or_malformed(command) for command in entry.commands])
         return ApplyResult(batch_id, results, self._entry_steps, self._command_steps)
 
     # -- snapshots -----------------------------------------------------------------------------------------
@@ -254,7 +250,7 @@ class KvMachine(MachineState):
     def _advance_time_and_expire_leases(self, time_ms: int) -> Sliced[None]:
         """Advance cluster time, and remove expired leases together with their keys.
 
-        Expiry stops once it has used half of the steps after which the entry's commands are postponed. Later
+        Expiry stops at half of ``postpone_threshold_steps``, to leave room for the entry's commands. Later
         entries remove the remaining expired leases, which can still be renewed until then. A lease is always
         removed as a whole, so a lease with thousands of keys can overshoot enough to postpone this entry's
         expensive commands.
@@ -303,11 +299,12 @@ class KvMachine(MachineState):
     ) -> Sliced[list[Result]]:
         """Execute the commands of a log entry, or of a ``BatchCommand``, which passes its ``shared_budget``.
 
-        For speed, adjacent plain writes from one user are executed in bulk, as a run. The effect is the same
-        as executing them one by one. For example, ``[Put, Put, Delete, Txn, Put]`` takes three iterations: a
-        run of three writes, the transaction, and a run of one write.
+        For speed, adjacent plain writes from one user are executed in bulk. The effect is the same as
+        executing them one by one. For example, ``[Put, Put, Delete, Txn, Put]`` takes three iterations: the
+        first three writes, the transaction, and the last write.
 
-        The writes of a run either have no idempotency keys, or are all numbered writes from one client.
+        Writes that are executed together either have no idempotency keys, or are all numbered writes from one
+        client. A numbered write (``SequencedCommand``) uses a client id and a sequence number as its key.
         """
         results: list[Result] = []
         # The user of commands without a ``UserCommand`` wrapper: the user of the enclosing ``BatchCommand``,
@@ -331,14 +328,18 @@ class KvMachine(MachineState):
             rejection = None if guard is None else guard.rejection_reason(unwrapped)
             if rejection is not None:
                 results.append(self._build_rejection(*rejection))
-            elif (write := as_plain_write(unwrapped)) is not None:
-                run = self._collect_adjacent_plain_writes(write, commands, position, outer_user)
-                results += self._apply_plain_writes(run)
-            elif type(unwrapped) is SequencedCommand and (
-                run_results := self._try_execute_numbered_writes(unwrapped, commands, position)
-            ):
-                results += run_results
-            elif has_user_wrapper and is_unleased_write(unwrapped):
+                continue
+            if (write := as_plain_write(unwrapped)) is not None:
+                writes = self._collect_adjacent_plain_writes(write, commands, position, outer_user)
+                results += self._apply_plain_writes(writes)
+                continue
+            if type(unwrapped) is SequencedCommand:
+                bulk_results = self._try_execute_numbered_writes(unwrapped, commands, position)
+                if bulk_results:
+                    results += bulk_results
+                    continue
+
+            if has_user_wrapper and is_unleased_write(unwrapped):
                 # A conditional write inside ``UserCommand``. Execute it unwrapped, because the wrapper would
                 # need a budget, and could be postponed.
                 results.append((yield from self._execute_command(unwrapped, shared_budget)))
@@ -354,8 +355,8 @@ class KvMachine(MachineState):
     def _collect_adjacent_plain_writes(
         self, first: PlainWrite, commands: _Commands, start: int, outer_user: str
     ) -> list[PlainWrite]:
-        """Return the run of plain writes that starts with ``first``, which comes from ``commands[start]``."""
-        run = [first]
+        """Return ``first``, from ``commands[start]``, and the same user's plain writes that follow it."""
+        writes = [first]
         for position in range(start + 1, len(commands)):
             command = commands[position]
             user = outer_user
@@ -370,13 +371,13 @@ class KvMachine(MachineState):
                 and self._command_guard.rejection_reason(cast(Command, command)) is not None
             ):
                 break
-            run.append(write)
-        return run
+            writes.append(write)
+        return writes
 
     def _try_execute_numbered_writes(
         self, first: SequencedCommand, commands: _Commands, start: int
     ) -> list[Result]:
-        """Execute the run of numbered writes that starts with ``first``, at position ``start``.
+        """Execute ``first``, at position ``start``, in bulk with the numbered writes that follow it.
 
         Return an empty list if ``first`` isn't eligible for this fast path.
         """
@@ -392,7 +393,7 @@ class KvMachine(MachineState):
     def _iter_adjacent_numbered_writes(
         self, first: SequencedCommand, commands: _Commands, start: int
     ) -> Iterator[SequencedCommand]:
-        """Lazily yield the run that starts with ``first``. The caller stops iterating at the first retry."""
+        """Yield ``first`` and its client's following writes. Lazy, because the caller stops at a retry."""
         yield first
         for position in range(start + 1, len(commands)):
             command = commands[position]
@@ -410,7 +411,7 @@ class KvMachine(MachineState):
             yield command
 
     def _apply_plain_writes(self, writes: list[PlainWrite]) -> list[Result]:
-        """Apply a run of writes to the store, and return one result per write."""
+        """Apply writes to the store in bulk, and return one result per write."""
         results: list[Result] = []
         revision = self.store.revision
         for (_, value, _), version_or_count in zip(writes, self.store.put_all(writes), strict=True):
@@ -474,7 +475,7 @@ class KvMachine(MachineState):
         return (yield from self._dispatch(command, budget))
 
     def _apply_unleased_write(self, command: Put | Delete) -> Result:
-        """Execute a put or delete outside a run. It may have a condition, but no lease or TTL."""
+        """Execute a single put or delete. It may have a condition, but no lease or TTL."""
         store = self.store
         key = command.key
         if command.condition is not None and not command.condition.is_met(store.mod_revision(key)):
@@ -505,6 +506,7 @@ class KvMachine(MachineState):
             return (yield from self._execute_atomically(command, budget))
         match command:
             case SequencedCommand():
+                # ``low`` is the sequence number of the client's oldest pending write.
                 key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
                 return (
                     yield from execute_once(
@@ -555,7 +557,7 @@ class KvMachine(MachineState):
     def _execute_batch_command(
         self, commands: Sequence[BatchableCommand], budget: WorkBudget
     ) -> Sliced[Result]:
-        """Execute the commands of a ``BatchCommand``.
+        """Execute a ``BatchCommand``, which holds the operations of one client request.
 
         ``PLAIN_COST`` is charged up front for every command, so plain writes and small gets still execute
         even if other commands exhaust the budget.
@@ -622,7 +624,8 @@ class KvMachine(MachineState):
         - in a sharded store, where groups compare revisions to find the newer copy of the accounts;
         - at revision 0, because the first row needs revision 1, which is etcd's initial revision.
         """
-        # An account change is a transaction whose last operation is ``ACCOUNTS_CHANGED_MARKER``.
+        # An account change is a transaction whose ``then`` branch ends with ``ACCOUNTS_CHANGED_MARKER``. The
+        # slice allows for an empty branch.
         changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED_MARKER in command.then[-1:]
         return changes_accounts and self.shards is None and self.store.revision > 0
 
@@ -647,6 +650,8 @@ class KvMachine(MachineState):
     def _purge(self, key: bytes, prefix: bytes) -> Result:
         """Discard all in-memory history, and have the listener erase the keys' old versions from disk."""
         self.store.history.compact(self.store.revision)
+        # Each purge gets its own revision, so that readers of the history can detect it by a change of
+        # ``purged_revision``.
         self.store.revision += 1
         self.timeline.purged_revision = self.store.revision
         if self.history_listener is not None:

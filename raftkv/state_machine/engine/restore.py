@@ -28,7 +28,6 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
 from raftkv.state_machine.engine.snapshot import (
     CHUNK_VALUES,
-    VERSION,
     VERSION_WITHOUT_ETCD,
     decode_state_header,
     unpack_chunk,
@@ -65,12 +64,13 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     remaining_chunks = filter(None, chunks)  # skip empty chunks
     while is_custom_chunk(chunk := next(remaining_chunks, b"")):
         yield chunk
+    # The first chunk after the custom state is the header.
     old_header = decode_state_header(chunk)
     revision = max(old_header.revision, min_revision)
     skipped_revisions = revision - old_header.revision
     if revision > MAX_REVISION:
         raise ValueError(f"revision {old_header.revision} can't be raised by {skipped_revisions}")
-    # Lease ids skip no further than the largest id that a client may choose, so that they can't run out.
+    # Cap the skip at ``MAX_CHOSEN_ID``, which leaves plenty of ids for future leases.
     next_lease_after_skip = min(old_header.next_lease_id + skipped_revisions, MAX_CHOSEN_ID)
     new_header = old_header._replace(
         version=VERSION_WITHOUT_ETCD,
@@ -81,16 +81,17 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
         next_lease_id=max(1, old_header.next_lease_id, next_lease_after_skip),
         session_count=0,
         change_count=0,
+        # The checksum of the history starts over.
         checksum=0,
     )
     yield bytes(msgpack.packb(new_header))
 
-    # Drop the etcd state, which only the format ``VERSION`` has, and the sessions. The etcd state and each
-    # session occupy one chunk.
-    etcd_chunk_count = 1 if old_header.version == VERSION else 0
+    # Drop the etcd state, if any, and the sessions. The etcd state and each session occupy one chunk.
+    etcd_chunk_count = 0 if old_header.version == VERSION_WITHOUT_ETCD else 1
     _skip_chunks(islice(remaining_chunks, etcd_chunk_count + old_header.session_count))
 
-    # Keep the leases and the stored results.
+    # Keep the leases, and the results stored for retries: one record for each idempotency key, and one for
+    # each client that numbers its requests instead.
     kept_record_count = old_header.lease_count + old_header.idempotency_key_count + old_header.client_count
     yield from _take_chunks_for_records(remaining_chunks, kept_record_count)
 

@@ -76,11 +76,12 @@ class ShardStage(IntEnum):
     SERVING = 2
     # The shard is being copied from this group, and no group serves it.
     FROZEN = 3
-    # A move to this group was aborted.
+    # A move to this group was aborted, so the group refuses that move's remaining steps.
     REFUSED = 4
 
 
-_STAGES = tuple(ShardStage)
+# Indexing this is faster than calling ``ShardStage(value)``.
+_STAGES_BY_VALUE = tuple(ShardStage)
 
 
 class GroupStatus(IntEnum):
@@ -105,9 +106,8 @@ class LocalShardState(NamedTuple):
     departure_revision: int = 0
     # This group's revision when the shard arrived.
     arrival_revision: int = 0
-    # Whether the group may have keys from serving the shard, or from an abandoned copy. Keys of the copy in
-    # progress don't count. The old keys must be deleted (``steps.SweepShard``) before a new copy can be
-    # imported.
+    # Whether the group may hold keys of this shard, apart from those of an import in progress. After a move
+    # or an aborted import, ``steps.SweepShard`` must delete them before the next import can start.
     may_have_rows: bool = False
     # The number of the last imported chunk (``moves.make_chunk_number``), or 0 if none.
     last_chunk_number: int = 0
@@ -131,17 +131,17 @@ def apply_move_step(
     is_serving = shard_state.stage is ShardStage.SERVING
     is_staging = shard_state.stage is ShardStage.STAGING
     is_frozen = shard_state.stage is ShardStage.FROZEN
-    # ``PrepareShard`` and ``AbortMove`` abandon any unfinished copy, whose chunks become leftover rows.
-    has_leftover_rows = shard_state.may_have_rows or shard_state.last_chunk_number > 0
+    # ``PrepareShard`` and ``AbortMove`` abandon any unfinished import, which leaves its keys behind.
+    has_leftover_keys = shard_state.may_have_rows or shard_state.last_chunk_number > 0
     match step:
         case steps.PrepareShard if is_newer_move and not is_serving:
-            return LocalShardState(ShardStage.STAGING, epoch, may_have_rows=has_leftover_rows)
+            return LocalShardState(ShardStage.STAGING, epoch, may_have_rows=has_leftover_keys)
         case steps.FreezeShard if is_newer_move and is_serving:
             return shard_state._replace(stage=ShardStage.FROZEN, epoch=epoch)
         case steps.ActivateShard if is_same_move and is_staging and not shard_state.may_have_rows:
             return LocalShardState(ShardStage.SERVING, epoch, may_have_rows=True)
         case steps.AbortMove if (is_same_move and is_staging) or (is_newer_move and not is_serving):
-            return LocalShardState(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_rows)
+            return LocalShardState(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_keys)
         case steps.UnfreezeShard if (is_same_move and is_frozen) or (is_newer_move and is_serving):
             # If the epoch is newer, the move was aborted before ``FreezeShard`` arrived. Adopting the epoch
             # ensures that a delayed ``FreezeShard`` is rejected.
@@ -219,11 +219,12 @@ class GroupShardState:
         membership_fields, *shard_fields = unpacker
         membership = GroupMembership(*membership_fields)
         if membership.restored_revision == restored_revision:
+            # msgpack decodes the enum as a plain int.
             membership = membership._replace(status=GroupStatus(membership.status))
         else:
             membership = membership._replace(home_incarnation="", status=GroupStatus.WAITING)
         return GroupShardState(
-            membership, [LocalShardState(_STAGES[stage], *rest) for stage, *rest in shard_fields]
+            membership, [LocalShardState(_STAGES_BY_VALUE[stage], *rest) for stage, *rest in shard_fields]
         )
 
     def shard_of_lease(self, lease_id: int) -> int | None:
@@ -290,7 +291,7 @@ class GroupShardState:
                     return None
 
     def shard_of_spans(self, spans: Iterable[KeySpan]) -> int | None:
-        """Return the shard that contains all ``spans``, or None if they cover no client data.
+        """Return the one shard of the key ranges and leases in ``spans``, or None if none is client data.
 
         Raises ``CrossShardError`` if they aren't confined to one shard.
         """
@@ -384,27 +385,35 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     """
     # Locks, elections and services are stored under reserved keys, but sharded by their names. Convert a
     # range of such keys to a range of names.
-    effective_range = to_ordinary_key_range(start, end)
-    if effective_range is None:
-        # The range starts among the reserved keys, which begin with NUL and sort below ``FIRST_KEY``.
-        is_internal = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
-        is_single_key = end == start + b"\0"
-        if is_single_key or (is_internal and end is not None and end <= FIRST_KEY):
+    ordinary_range = to_ordinary_key_range(start, end)
+    if ordinary_range is None:
+        if _is_internal_range(start, end):
             return None
         raise _make_cross_shard_range_error(start)
-    start, end = effective_range
-    if end == start + b"\0":
-        # A single key. A leading NUL is stored in escaped form, so unescape it before hashing.
+
+    start, end = ordinary_range
+    is_single_key = end == start + b"\0"
+    if is_single_key:
+        # A client key with a leading NUL is stored in escaped form, so unescape it before hashing.
         is_escaped = start[0] == 0
         return shard_of_key(to_client_key(start) if is_escaped else start)
+
     tag = extract_hash_tag(start)
     has_braced_tag = tag != start
-    if has_braced_tag:
+    if has_braced_tag and end is not None:
         # The range lies in one shard if all of its keys share the prefix that ends with the tag.
         braced_tag = b"{" + tag + b"}"
         tagged_prefix = start[: start.index(braced_tag) + len(braced_tag)]
-        if end is not None:
-            tagged_prefix_end = prefix_end(tagged_prefix)
-            if not tagged_prefix_end or end <= tagged_prefix_end:
-                return shard_of_key(start)
+        tagged_prefix_end = prefix_end(tagged_prefix)
+        if tagged_prefix_end is None or end <= tagged_prefix_end:
+            return shard_of_key(start)
     raise _make_cross_shard_range_error(start)
+
+
+def _is_internal_range(start: bytes, end: bytes | None) -> bool:
+    """Return whether a range that maps to no ordinary keys is internal data, which belongs to no shard."""
+    is_single_key = end == start + b"\0"
+    # Reserved keys begin with NUL, and sort below ``FIRST_KEY``.
+    starts_at_internal_key = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
+    ends_before_ordinary_keys = end is not None and end <= FIRST_KEY
+    return is_single_key or (starts_at_internal_key and ends_before_ordinary_keys)

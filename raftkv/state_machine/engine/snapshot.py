@@ -1,20 +1,19 @@
 """Export and restore of the state machine as a stream of snapshot chunks (docs/internals/snapshots.md).
 
-A snapshot consists of *sections*. Every chunk is a flat msgpack array with *records* of one section, back to
+A snapshot consists of sections. Every chunk is a flat msgpack array with records of one section, back to
 back. For example, a chunk with two keys is ``[b"a", row_a, b"b", row_b]``. A *row* is a key's value and
 metadata, packed into bytes (``state_machine/store/row.py``). The sections and their records are, in order:
 
-- Header: ``StateHeader``, followed by ``Timeline.export_values``.
+- Header: ``StateHeader``, followed by the clock and bounds of the history (``Timeline.export_values``).
 - etcd API state: ``EtcdState.export_values``. If that is empty, the section is omitted, and the format
   version is 3 instead of 4.
-- Sessions, which detect duplicate log entries: ``node, incarnation, low_watermark, applied_seqs`` (see
+- Node sessions, which detect duplicate log entries: ``node, incarnation, low_watermark, applied_seqs`` (see
   ``AppliedBatches``). One chunk per session, sorted by ``node``. ``applied_seqs`` holds sorted, 8-byte
   little-endian numbers.
 - Leases, sorted by id: ``id, ttl_ms, expires_at_ms, origin``. ``origin`` says how the lease was created, and
-  by
-  which user.
+  by which user.
 - User-supplied idempotency keys, oldest first: ``idempotency_key, time_ms, fingerprint, result``.
-- Clients that use sequence numbers as idempotency keys, least recently used first:
+- Client sessions, which detect retried writes by their sequence numbers, least recently used first:
   ``client, used_ms, low_watermark, results``. ``results`` is an encoded msgpack array of the records
   ``seq, time_ms, fingerprint, result``.
 - History, oldest first: ``revision, key, new_row, old_row``, after a start time (see
@@ -30,9 +29,9 @@ allocate more memory than its contents need.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from operator import ge
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgpack
@@ -62,21 +61,31 @@ VERSION = 4
 # Written instead of ``VERSION`` if there is no etcd API state.
 VERSION_WITHOUT_ETCD = 3
 
-# More than a header needs, so that a later version's longer header can be distinguished from garbage.
-_MAX_HEADER_VALUES = 64
 # Section names appear in error messages.
 _ETCD_SECTION = "etcd API records"
+_NODE_SESSIONS_SECTION = "sessions"
+_LEASES_SECTION = "leases"
+_IDEMPOTENCY_KEYS_SECTION = "idempotency_keys"
+_CLIENT_SESSIONS_SECTION = "clients"
+_HISTORY_SECTION = "changes"
+_KEYS_SECTION = "keys"
+
 # In the metadata sections, a chunk is complete once it reaches either of these limits.
 CHUNK_VALUES = 1_024
 _CHUNK_BYTES = 64 << 10
-# The number of values in the record of a session, a lease, an idempotency key, a client or a change.
+
+# The number of values in the record of a session, a lease, an idempotency key or a change.
 _METADATA_RECORD_VALUES = 4
 # The number of values in the record of a key: the key and its row.
 _KEY_RECORD_VALUES = 2
-# Limits for decoding. A chunk's last record may overshoot ``CHUNK_VALUES``. A history chunk also has a start
-# time, for which its limit leaves ample margin.
-_MAX_TABLE_CHUNK_VALUES = CHUNK_VALUES + _METADATA_RECORD_VALUES
+
+# More than a header needs, so that a later version's longer header can be distinguished from garbage.
+_MAX_HEADER_VALUES = 64
+# A chunk's last record may overshoot ``CHUNK_VALUES``.
+_MAX_METADATA_CHUNK_VALUES = CHUNK_VALUES + _METADATA_RECORD_VALUES
+# A history chunk also has a start time, for which this leaves ample margin.
 _MAX_HISTORY_CHUNK_VALUES = CHUNK_VALUES * 2
+
 # Written in place of a change's old row, if that equals the new row of the key's previous change.
 _SAME_AS_PREVIOUS_ROW = False
 
@@ -127,16 +136,18 @@ class StateExporter(Iterator[bytes]):
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
         self.revision = self._snapshot.revision
         self.key_count = self._snapshot.key_count
-        session_chunks = machine.applied_batches.export_rows()
+        node_session_chunks = machine.applied_batches.export_rows()
         etcd_values = machine.etcd.export_values()
         header_fields, other_chunks = _export_metadata(machine, machine.store.history)
         version = VERSION if etcd_values else VERSION_WITHOUT_ETCD
         header = list(
-            StateHeader(version, self.revision, self.key_count, len(session_chunks), **header_fields)
+            StateHeader(version, self.revision, self.key_count, len(node_session_chunks), **header_fields)
         )
         header += machine.timeline.export_values()
         etcd_chunks = [etcd_values] if etcd_values else []
-        self._metadata_chunks = chain([header], etcd_chunks, session_chunks, other_chunks)
+        self._metadata_chunks: Iterator[list[Any]] = chain(
+            [header], etcd_chunks, node_session_chunks, other_chunks
+        )
         self._is_closed = False
 
     def __next__(self) -> bytes:
@@ -157,7 +168,7 @@ class StateExporter(Iterator[bytes]):
 
     def close(self) -> None:
         """Stop the export and free its memory. Safe to call repeatedly."""
-        self._metadata_chunks = chain()
+        self._metadata_chunks = iter(())
         self._is_closed = True
         self._store.release_snapshot(self._snapshot)
 
@@ -255,7 +266,7 @@ class StateRestorer(Generic[Machine]):
         self._expected_counts: dict[str, int] = {}
         # Records still to be read, per section.
         self._remaining_counts: dict[str, int] = {}
-        # None once the restore has failed or finished.
+        # The method that loads the next chunk, or None once the restore has failed or finished.
         self._next_loader: Callable[[bytes], None] | None = self._load_header
 
     def feed(self, chunk: bytes) -> None:
@@ -266,11 +277,12 @@ class StateRestorer(Generic[Machine]):
         loader(chunk)
         incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
         # Once all sections are complete, the loader for keys rejects any surplus chunk.
-        self._next_loader = self._loader_for_section(next(incomplete_sections, "keys"))
+        self._next_loader = self._loader_for_section(next(incomplete_sections, _KEYS_SECTION))
 
     def finish(self) -> Machine:
         """Install the state, which is fast, and return the machine. No chunks can be fed afterward."""
-        if self._pop_next_loader() == self._load_header:
+        is_before_header = self._pop_next_loader() == self._load_header
+        if is_before_header:
             raise ValueError("no chunk was fed")
         for section, expected in self._expected_counts.items():
             if self._remaining_counts[section]:
@@ -290,12 +302,12 @@ class StateRestorer(Generic[Machine]):
     def _loader_for_section(self, section: str) -> Callable[[bytes], None]:
         return {
             _ETCD_SECTION: self._load_etcd_state,
-            "sessions": self._load_dedup_session,
-            "leases": self._load_leases,
-            "idempotency_keys": self._load_idempotency_keys,
-            "clients": self._load_clients,
-            "changes": self._load_history_changes,
-            "keys": self._load_keys,
+            _NODE_SESSIONS_SECTION: self._load_dedup_session,
+            _LEASES_SECTION: self._load_leases,
+            _IDEMPOTENCY_KEYS_SECTION: self._load_idempotency_keys,
+            _CLIENT_SESSIONS_SECTION: self._load_clients,
+            _HISTORY_SECTION: self._load_history_changes,
+            _KEYS_SECTION: self._load_keys,
         }[section]
 
     def _load_header(self, chunk: bytes) -> None:
@@ -318,10 +330,12 @@ class StateRestorer(Generic[Machine]):
         timeline_values = unpack_chunk(chunk, _MAX_HEADER_VALUES)[len(header) :]
         timeline = Timeline.from_values(timeline_values)
         state.timeline = timeline
-        if (
-            max(timeline.start_after_revision, timeline.compacted_revision, timeline.purged_revision)
-            > header.revision
-        ):
+        timeline_revisions = (
+            timeline.start_after_revision,
+            timeline.compacted_revision,
+            timeline.purged_revision,
+        )
+        if max(timeline_revisions) > header.revision:
             raise ValueError("the first chunk has invalid numbers")
         if timeline.start_after_revision < header.restored_revision:
             # The history can't reach back beyond a restore from a backup.
@@ -329,12 +343,12 @@ class StateRestorer(Generic[Machine]):
 
         self._expected_counts = {
             _ETCD_SECTION: 1 if header.version == VERSION else 0,
-            "sessions": header.session_count,
-            "leases": header.lease_count,
-            "idempotency_keys": header.idempotency_key_count,
-            "clients": header.client_count,
-            "changes": header.change_count,
-            "keys": header.key_count,
+            _NODE_SESSIONS_SECTION: header.session_count,
+            _LEASES_SECTION: header.lease_count,
+            _IDEMPOTENCY_KEYS_SECTION: header.idempotency_key_count,
+            _CLIENT_SESSIONS_SECTION: header.client_count,
+            _HISTORY_SECTION: header.change_count,
+            _KEYS_SECTION: header.key_count,
         }
         self._remaining_counts = self._expected_counts.copy()
 
@@ -344,11 +358,11 @@ class StateRestorer(Generic[Machine]):
 
     def _load_dedup_session(self, chunk: bytes) -> None:
         self._state.applied_batches.restore_row(unpack_chunk(chunk, _METADATA_RECORD_VALUES))
-        self._remaining_counts["sessions"] -= 1
+        self._remaining_counts[_NODE_SESSIONS_SECTION] -= 1
 
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
-        for lease_id, ttl_ms, expires_ms, origin in self._decode_and_count_records(chunk, "leases"):
+        for lease_id, ttl_ms, expires_ms, origin in self._decode_and_count_records(chunk, _LEASES_SECTION):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
             # Ids from ``next_id`` onward can't be in use yet. The exception is ids above ``MAX_CHOSEN_ID``,
@@ -366,9 +380,8 @@ class StateRestorer(Generic[Machine]):
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
-        for idempotency_key, time_ms, fingerprint, result in self._decode_and_count_records(
-            chunk, "idempotency_keys"
-        ):
+        records = self._decode_and_count_records(chunk, _IDEMPOTENCY_KEYS_SECTION)
+        for idempotency_key, time_ms, fingerprint, result in records:
             if (
                 type(idempotency_key) is not str
                 or type(time_ms) is not int
@@ -381,7 +394,7 @@ class StateRestorer(Generic[Machine]):
             table.add(idempotency_key, StoredResult(time_ms, fingerprint, result).validate())
 
     def _load_clients(self, chunk: bytes) -> None:
-        for record in self._decode_and_count_records(chunk, "clients"):
+        for record in self._decode_and_count_records(chunk, _CLIENT_SESSIONS_SECTION):
             self._state.numbered_keys.restore_session(unpack_client_session(record))
 
     def _load_history_changes(self, chunk: bytes) -> None:
@@ -391,13 +404,17 @@ class StateRestorer(Generic[Machine]):
         values = unpack_chunk(chunk, _MAX_HISTORY_CHUNK_VALUES)
         block_start_ms = values[0] if values else None
         change_values = values[1:]
-        changes = []
+        has_earlier_changes = bool(latest_rows)
         starts_block = type(block_start_ms) is int
-        continues_block = block_start_ms is None and bool(latest_rows)
+        continues_block = block_start_ms is None and has_earlier_changes
         if not (starts_block or continues_block):
             raise ValueError("a history chunk has no valid start time")
-        records = self._split_and_count_records(change_values, _METADATA_RECORD_VALUES, "changes")
-        for revision, key, new_row, encoded_old_row in records:
+        self._deduct_from_remaining_count(change_values, _METADATA_RECORD_VALUES, _HISTORY_SECTION)
+
+        changes = []
+        for revision, key, new_row, encoded_old_row in _group_into_records(
+            change_values, _METADATA_RECORD_VALUES
+        ):
             if type(revision) is not int or not min_revision <= revision <= self._state.store.revision:
                 raise ValueError("the history's revisions are out of order")
             refers_to_previous = encoded_old_row is _SAME_AS_PREVIOUS_ROW
@@ -419,21 +436,22 @@ class StateRestorer(Generic[Machine]):
 
     def _load_keys(self, chunk: bytes) -> None:
         values = unpack_chunk(chunk, _KEY_RECORD_VALUES * MAX_CHUNK_ROWS)
-        self._deduct_from_remaining_count(values, _KEY_RECORD_VALUES, "keys")
+        self._deduct_from_remaining_count(values, _KEY_RECORD_VALUES, _KEYS_SECTION)
         value_types = set(map(type, values))
         if value_types != {bytes}:
             raise ValueError("a key or row is not bytes")
         keys = values[::2]
         rows = values[1::2]
-        # Keys must be strictly increasing, also across chunks.
+        # Keys must be strictly increasing, also across chunks. ``map`` keeps the per-key loops in C.
         keys_to_check = keys if self._last_key is None else [self._last_key, *keys]
         following_keys = keys_to_check[1:]
-        if any(map(ge, keys_to_check, following_keys)):
+        if any(map(operator.ge, keys_to_check, following_keys)):
             raise ValueError("keys are out of order")
         revision = self._state.store.revision
         for row in rows:
             check_row(row, revision)
-        lease_ids = set(map(unpack_lease_id, filter(has_lease, rows)))
+        leased_rows = filter(has_lease, rows)
+        lease_ids = set(map(unpack_lease_id, leased_rows))
         if not all(map(self._state.leases.get, lease_ids)):
             raise ValueError("a key is attached to a lease that doesn't exist")
         self._consume_validated_rows(keys, self._share_rows_with_history(keys, rows))
@@ -453,16 +471,9 @@ class StateRestorer(Generic[Machine]):
 
     def _decode_and_count_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
         """Decode a chunk of leases, idempotency keys or clients, and count its records toward ``section``."""
-        values = unpack_chunk(chunk, _MAX_TABLE_CHUNK_VALUES)
-        return self._split_and_count_records(values, _METADATA_RECORD_VALUES, section)
-
-    def _split_and_count_records(
-        self, values: list[Any], width: int, section: str
-    ) -> Iterator[tuple[Any, ...]]:
-        """Group ``values`` into records of ``width`` values, and count the records toward ``section``."""
-        self._deduct_from_remaining_count(values, width, section)
-        columns = [values[field_index::width] for field_index in range(width)]
-        return zip(*columns, strict=True)
+        values = unpack_chunk(chunk, _MAX_METADATA_CHUNK_VALUES)
+        self._deduct_from_remaining_count(values, _METADATA_RECORD_VALUES, section)
+        return _group_into_records(values, _METADATA_RECORD_VALUES)
 
     def _deduct_from_remaining_count(self, values: list[Any], width: int, section: str) -> None:
         """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
@@ -550,3 +561,9 @@ def unpack_chunk(chunk: bytes, max_values: int) -> list[Any]:
     if not isinstance(values, list):
         raise ValueError("a chunk is not an array")
     return values
+
+
+def _group_into_records(values: list[Any], width: int) -> Iterator[tuple[Any, ...]]:
+    """Group consecutive ``values`` into tuples of length ``width``."""
+    columns = [values[field_index::width] for field_index in range(width)]
+    return zip(*columns, strict=True)

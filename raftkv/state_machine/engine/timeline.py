@@ -1,24 +1,24 @@
-"""The timeline assigns times to changes, and records the history's start, last compaction and last purge.
+"""The clock that timestamps the history of changes, and the bounds of that history.
+
+Users can read the store as it was "at 10:30" or "5 minutes ago". That needs change times that never decrease,
+even after a *rewind*, when the nodes' clocks are set back. Changes therefore carry a *history time*: the wall
+time plus the sum of all rewinds so far. For example, the clocks wrongly jump an hour forward, and are
+corrected 20 minutes later::
+
+    true time   wall time   history time
+    09:50       09:50       09:50
+    10:00       11:00       11:00          <- forward jump
+    10:10       11:10       11:10
+    10:20       10:20       11:20          <- rewind by one hour
+    10:30       10:30       11:30
+
+To detect such jumps, the timeline compares two clocks that log entries carry: a wall-clock timestamp
+(``archive/clock.py``), and the *cluster time*, a monotonic clock that runs while the cluster has a leader.
+Between two entries, both are expected to advance equally. Timestamps that keep lagging behind the expected
+time indicate a rewind.
 
 The timeline is replicated state, so all members agree on it, no matter how much history each of them retains
-(docs/decisions/82-history-and-undo.md). It relates three kinds of time, all in milliseconds:
-
-- *Wall time* is what the nodes' clocks show. A log entry's *timestamp* is a wall time (``archive/clock.py``).
-  A *rewind* occurs when the clocks are set back. A timestamp *lags* if it is more than ``SKEW_TOLERANCE_MS``
-  behind the predicted time.
-- *History time* is wall time plus the sum of all rewinds so far. It never decreases, and changes are dated
-  with it.
-- *Cluster time* counts how long the cluster has had a leader. It predicts the next timestamp, which makes
-  clock jumps detectable.
-
-Example: at 10:00 the clocks wrongly jump an hour forward, and 20 minutes later they are corrected::
-
-    event          -       jump    -       rewind  -
-    true time      09:50   10:00   10:10   10:20   10:30
-    wall time      09:50   11:00   11:10   10:20   10:30
-    history time   09:50   11:00   11:10   11:20   11:30
-
-The timeline records this as ``ClockRewind(at_ms=11:20, amount_ms=1 hour, steady_since_ms=11:00)``.
+(docs/decisions/82-history-and-undo.md).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dataclasses import dataclass, fields
 from itertools import chain
 from typing import Any, NamedTuple
 
-# The maximum skew between the timestamps of two nodes with correct clocks.
+# The maximum skew between two correct clocks. A timestamp within this much of the expected time is on time.
 SKEW_TOLERANCE_MS = 2_000
 # Timestamps that lag for this long indicate a rewind, rather than a few delayed log entries.
 REWIND_CONFIRMATION_MS = 3_000
@@ -41,11 +41,11 @@ _START_OF_TIME_MS = 0
 class ClockRewind(NamedTuple):
     """A record of the clocks being set back."""
 
-    # The history time of the rewind.
+    # The history time of the rewind (11:20 in the module's example).
     at_ms: int
     # How far the clocks were set back.
     amount_ms: int
-    # The history time of the last forward jump before the rewind.
+    # The history time of the last forward jump before the rewind (11:00 in the example).
     steady_since_ms: int
 
 
@@ -86,15 +86,15 @@ class Timeline:
 
     # -- updates from the log ------------------------------------------------------------------------------
 
-    def advance(self, timestamp_ms: int, cluster_ms: int) -> None:
+    def advance(self, timestamp_ms: int, cluster_time_ms: int) -> None:
         """Advance the history time for the next log entry, and detect clock jumps.
 
-        ``timestamp_ms`` is the entry's wall time, or 0 if it has none. ``cluster_ms`` is its cluster time.
+        ``timestamp_ms`` is the entry's wall time, or 0 if it has none.
         """
         if not timestamp_ms:
             return
         history_ms = timestamp_ms + self._total_rewind_ms
-        expected_ms = self._expected_history_ms(cluster_ms)
+        expected_ms = self._expected_history_ms(cluster_time_ms)
         if history_ms >= expected_ms - SKEW_TOLERANCE_MS:
             # The timestamp is on time or ahead, so trust it.
             self.last_entry_history_ms = max(self.last_entry_history_ms, history_ms)
@@ -106,16 +106,16 @@ class Timeline:
             # The entry was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
             self.last_entry_history_ms = expected_ms
             if not self.lagging_since_cluster_ms:
-                self.lagging_since_cluster_ms = cluster_ms
-            if self._lag_confirms_rewind(cluster_ms):
+                self.lagging_since_cluster_ms = cluster_time_ms
+            if self._lag_confirms_rewind(cluster_time_ms):
                 self._record_rewind(expected_ms - history_ms)
-        self.last_entry_cluster_ms = cluster_ms
+        self.last_entry_cluster_ms = cluster_time_ms
         if self.is_start_time_unknown:
             self.start_history_ms = self.last_entry_history_ms
             self.is_start_time_unknown = False
 
-    def _lag_confirms_rewind(self, cluster_ms: int) -> bool:
-        return cluster_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
+    def _lag_confirms_rewind(self, cluster_time_ms: int) -> bool:
+        return cluster_time_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def _record_rewind(self, amount_ms: int) -> None:
         rewinds = (*self.rewinds, ClockRewind(self.last_entry_history_ms, amount_ms, self.steady_since_ms))
@@ -147,11 +147,11 @@ class Timeline:
         """The difference between history time and wall time: the sum of all recorded rewinds."""
         return sum([rewind.amount_ms for rewind in self.rewinds])
 
-    def _expected_history_ms(self, cluster_ms: int) -> int:
+    def _expected_history_ms(self, cluster_time_ms: int) -> int:
         """Extrapolate the history time from the elapsed cluster time. Return 0 before the first timestamp."""
         if not self.last_entry_history_ms:
             return 0
-        return self.last_entry_history_ms + max(0, cluster_ms - self.last_entry_cluster_ms)
+        return self.last_entry_history_ms + max(0, cluster_time_ms - self.last_entry_cluster_ms)
 
     @property
     def covers_all_times(self) -> bool:
@@ -166,23 +166,23 @@ class Timeline:
         """Convert a history time to the wall time that the clocks showed then."""
         return history_ms - sum(rewind.amount_ms for rewind in self.rewinds if rewind.at_ms <= history_ms)
 
-    def unrecorded_rewind_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
+    def unrecorded_rewind_ms(self, wall_now_ms: int, cluster_time_ms: int) -> int:
         """Return how far the clocks appear to be set back beyond the recorded rewinds. Usually 0."""
-        expected_wall_ms = self._expected_history_ms(cluster_ms) - self._total_rewind_ms
+        expected_wall_ms = self._expected_history_ms(cluster_time_ms) - self._total_rewind_ms
         behind_ms = expected_wall_ms - wall_now_ms
         return behind_ms if behind_ms > SKEW_TOLERANCE_MS else 0
 
-    def current_history_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
+    def current_history_ms(self, wall_now_ms: int, cluster_time_ms: int) -> int:
         """Return the history time that a log entry would be assigned now."""
         return max(
             self.last_entry_history_ms,
-            wall_now_ms + self._total_rewind_ms + self.unrecorded_rewind_ms(wall_now_ms, cluster_ms),
+            wall_now_ms + self._total_rewind_ms + self.unrecorded_rewind_ms(wall_now_ms, cluster_time_ms),
         )
 
-    def needs_timestamped_entry(self, wall_now_ms: int, cluster_ms: int) -> bool:
+    def needs_timestamped_entry(self, wall_now_ms: int, cluster_time_ms: int) -> bool:
         """Return whether the log needs a timestamped entry now, even if there are no writes.
 
-        Such an entry dates the start of the history, or helps to confirm or rule out a suspected rewind.
+        Such an entry sets the history's start time, or helps to confirm or rule out a suspected rewind.
         """
         if not wall_now_ms:
             # This node has no wall time to offer.
@@ -190,37 +190,32 @@ class Timeline:
         if self.is_start_time_unknown:
             return True
         is_log_lagging = self.lagging_since_cluster_ms > 0
-        is_local_clock_behind = self.unrecorded_rewind_ms(wall_now_ms, cluster_ms) > 0
+        is_local_clock_behind = self.unrecorded_rewind_ms(wall_now_ms, cluster_time_ms) > 0
         if is_local_clock_behind:
             # Recording a rewind takes two lagging entries: the first starts the lag, the second confirms it.
-            return not is_log_lagging or self._lag_confirms_rewind(cluster_ms)
+            return not is_log_lagging or self._lag_confirms_rewind(cluster_time_ms)
         # The clock is right, so any lag comes from a delayed entry. End the lag with a fresh timestamp,
         # before a second delayed entry falsely confirms a rewind.
         return is_log_lagging
 
     def resolve_wall_time(
-        self, wall_ms: int, wall_now_ms: int, cluster_ms: int, *, is_age: bool
+        self, wall_ms: int, wall_now_ms: int, cluster_time_ms: int, *, is_age: bool
     ) -> HistoryTimeRange:
         """Return the range of history times that the wall time ``wall_ms`` may refer to.
 
         ``is_age`` means that the user gave a relative time, such as "5 minutes ago", which was subtracted
-        from ``wall_now_ms`` to get ``wall_ms``. ``cluster_ms`` is the current cluster time.
+        from ``wall_now_ms`` to get ``wall_ms``.
 
-        After the rewind in the module's example:
-
-        - "10:30" gives exactly 11:30.
-        - "11:10" gives 11:10 to 12:10, because the clocks showed 11:10 twice.
-        - At 10:30, "20 minutes ago" gives exactly 11:10.
-        - At 10:30, "40 minutes ago" gives 09:50 to 10:50, because it reaches back across the jump. The
-          timeline can't tell whether that hour really passed (without a leader) or was a clock error.
+        After the rewind in the module's example, "10:30" gives exactly 11:30. But "11:10" gives 11:10 to
+        12:10, because the clocks show 11:10 twice.
         """
         rewinds = self.rewinds
-        if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_ms):
+        if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_time_ms):
             # This node's clock is behind the log. Treat that as a rewind that happens now.
-            rewind = ClockRewind(self._expected_history_ms(cluster_ms), behind_ms, self.steady_since_ms)
+            rewind = ClockRewind(self._expected_history_ms(cluster_time_ms), behind_ms, self.steady_since_ms)
             if not is_age:
-                # Only this node's clock may be wrong. Make the rewind ambiguous for every past time, so that
-                # the range covers both cases: that it happened, and that it didn't.
+                # The other nodes' clocks may be fine, in which case there was no rewind. To cover both cases,
+                # assume that the clocks may have been ahead at any time in the past.
                 rewind = rewind._replace(steady_since_ms=_START_OF_TIME_MS)
             rewinds += (rewind,)
         latest_ms = wall_ms + self._total_rewind_ms + behind_ms
@@ -230,13 +225,16 @@ class Timeline:
 
     def export_values(self) -> list[int]:
         """Flatten the timeline into integers for a snapshot. An unused timeline gives an empty list."""
-        # All fields are scalars, except the last: ``rewinds``.
-        values = [int(getattr(self, field.name)) for field in fields(self)[:-1]]
+        *scalar_fields, _rewinds_field = fields(self)
+        values = [int(getattr(self, field.name)) for field in scalar_fields]
         return [*values, *chain(*self.rewinds)] if any(values) else []
 
     @staticmethod
     def from_values(values: Sequence[int]) -> Timeline:
-        """Rebuild a timeline from the output of ``export_values``. Raises ValueError if it is invalid."""
+        """Rebuild a timeline from the output of ``export_values``, as stored in a snapshot's first chunk.
+
+        Raises ValueError if the values are invalid.
+        """
         scalar_count = len(fields(Timeline)) - 1
         rewind_width = len(ClockRewind._fields)
         if not values:
@@ -255,21 +253,30 @@ class Timeline:
 def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *, is_age: bool) -> int:
     """Return the lower bound for ``Timeline.resolve_wall_time``, given the upper bound ``latest_ms``.
 
-    The upper bound is the requested wall time plus all rewinds. A rewind is *ambiguous* if adding it may be
-    wrong for the time that the user means. The lower bound leaves out the ambiguous rewinds.
+    The upper bound is the requested wall time plus all rewinds. This subtracts each rewind that may not apply
+    to the time that the user means.
     """
+    may_not_apply = _is_age_ambiguous if is_age else _is_absolute_time_ambiguous
     earliest_ms = latest_ms
     for rewind in reversed(rewinds):
-        without_rewind_ms = earliest_ms - rewind.amount_ms
-        if is_age:
-            # The age reaches back across a forward jump, which may be when the clocks went wrong.
-            is_ambiguous = earliest_ms < rewind.steady_since_ms
-        else:
-            # Before the rewind, the clocks may or may not have been ahead already.
-            precedes_rewind = earliest_ms < rewind.at_ms
-            # The user may have read the time from the clocks while they were ahead.
-            was_shown_before_rewind = rewind.steady_since_ms <= without_rewind_ms < rewind.at_ms
-            is_ambiguous = precedes_rewind or was_shown_before_rewind
-        if is_ambiguous:
-            earliest_ms = without_rewind_ms
+        if may_not_apply(earliest_ms, rewind):
+            earliest_ms -= rewind.amount_ms
     return max(_START_OF_TIME_MS, earliest_ms)
+
+
+def _is_age_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
+    """Return whether an age reaches back across the forward jump that preceded ``rewind``.
+
+    At 10:30 in the module's example, "20 minutes ago" is exactly history time 11:10. But "40 minutes ago" is
+    09:50 if the jump was a clock error, and 10:50 if that hour really passed without a leader.
+    """
+    return history_ms < rewind.steady_since_ms
+
+
+def _is_absolute_time_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
+    """Return whether a wall time has a second meaning besides ``history_ms``, which includes ``rewind``."""
+    # In the module's example, "10:10" is history time 11:10 if the clocks were already ahead, or else 10:10.
+    precedes_rewind = history_ms < rewind.at_ms
+    # "11:10" is history time 12:10, or 11:10 if the user read it from the clocks while they were ahead.
+    was_shown_before_rewind = rewind.steady_since_ms <= history_ms - rewind.amount_ms < rewind.at_ms
+    return precedes_rewind or was_shown_before_rewind

@@ -9,7 +9,7 @@ means no lease.
 
 Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node responsive.
 All work is charged to the command's *work budget*, in units called *steps*, which is also the unit of the
-``*_COST`` constants (``state_machine/commands/cost.py``).
+``*_COST`` constants (``state_machine/commands/cost.py``). The budget also limits the bytes that are returned.
 
 Error messages can be stored for retries. That makes them replicated state, so they must not be reworded.
 """
@@ -89,8 +89,8 @@ from raftkv.state_machine.store.store import OptionalRow, Store, prefix_end
 # The maximum length of a value that can be incremented, including its sign.
 MAX_DIGITS = 20
 # Stands in for a missing key: it has no content type and no lease.
-_NO_ITEM = Item(b"", 0, 0, 0, None)
-# The lowest version of a key that was ever claimed: keys start at version 1, and each claim adds 1.
+_NO_ITEM = Item(value=b"", create_revision=0, mod_revision=0, version=0, content_type=None)
+# The lowest version of a key that a ``Claim`` has ever taken: keys start at version 1, and each claim adds 1.
 _MIN_CLAIMED_VERSION = 2
 # The minimum cost of each row that a range operation returns or deletes.
 _COST_PER_READ_ROW = ROW_VISIT_COST + ROW_FETCH_COST
@@ -150,10 +150,10 @@ class TxnExecutor:
             yield from self._check_lease_key_limits()
         if self._granted_leases:
             leases_in_use = {unpack_lease_id(row) for row in self._overlay.written_rows.values()}
-            for lease in self._granted_leases:
+            for lease_id in self._granted_leases:
                 # The key that the lease was created for may have been overwritten or deleted since.
-                if lease not in leases_in_use:
-                    self._leases.remove(lease)
+                if lease_id not in leases_in_use:
+                    self._leases.remove(lease_id)
         if self._overlay.rows:
             yield from self._store.commit_in_slices(self._overlay.rows)
 
@@ -172,8 +172,8 @@ class TxnExecutor:
 
     def roll_back(self) -> None:
         """Undo the transaction's lease grants, which aren't buffered in the overlay."""
-        for lease in self._granted_leases:
-            self._leases.remove(lease)
+        for lease_id in self._granted_leases:
+            self._leases.remove(lease_id)
         self._leases.next_id = self._initial_next_lease_id
 
     def _check_lease_key_limits(self) -> Sliced[None]:
@@ -218,6 +218,7 @@ class TxnExecutor:
             case Increment():
                 return self._increment(operation.key, operation.by)
             case Claim():
+                # A worker claims a job with its own lease. Without a lease, the job goes to a waiting worker.
                 if operation.lease:
                     return (yield from self._claim_or_register_waiter(operation))
                 return (yield from self._claim_for_first_waiter(operation))
@@ -233,16 +234,16 @@ class TxnExecutor:
 
     def _put(self, put: Put) -> PutResult:
         key = put.key
-        lease = put.lease
+        lease_id = put.lease
         self._check_condition(key, put.condition)
         if put.ttl_ms:
             if put.ttl_ms < MIN_TTL_MS:
                 raise make_malformed_error(f"a time to live must be at least {MIN_TTL_MS} ms")
             # A key with a TTL gets its own *implicit* lease, which is removed along with the key.
-            lease = self._add_lease(put.ttl_ms, is_implicit=True, key=key)
-        elif lease:
-            self._require_and_track_lease(lease)
-        return self._buffer_put(key, put.value, put.content_type, lease)
+            lease_id = self._add_lease(put.ttl_ms, is_implicit=True, key=key)
+        elif lease_id:
+            self._require_and_track_lease(lease_id)
+        return self._buffer_put(key, put.value, put.content_type, lease_id)
 
     def _buffer_put(
         self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
@@ -262,14 +263,14 @@ class TxnExecutor:
             self._overlay.remove([delete.key])
         return DeleteResult(int(exists), self.revision)
 
-    def _require_and_track_lease(self, lease: int) -> None:
-        """Check that ``lease`` exists, and record it so that ``commit`` checks its key limit."""
-        self._require_lease(lease)
-        self._attached_leases.add(lease)
+    def _require_and_track_lease(self, lease_id: int) -> None:
+        """Check that ``lease_id`` exists, and record it so that ``commit`` checks its key limit."""
+        self._require_lease(lease_id)
+        self._attached_leases.add(lease_id)
 
-    def _require_lease(self, lease: int) -> None:
-        if self._leases.get(lease) is None:
-            raise TxnFailed(make_no_such_lease_result(lease, self._store.revision))
+    def _require_lease(self, lease_id: int) -> None:
+        if self._leases.get(lease_id) is None:
+            raise TxnFailed(make_no_such_lease_result(lease_id, self._store.revision))
 
     def _increment(self, key: bytes, delta: int) -> IncrementResult:
         """Add ``delta`` to the key's integer value, preserving its content type and lease."""
@@ -290,6 +291,8 @@ class TxnExecutor:
         row = pack_row(b"%d" % value, create_revision, revision, version, item.content_type, item.lease)
         self._overlay.put(key, row)
         return IncrementResult(value, revision, version)
+
+    # -- claims, which assign a queue's jobs to workers (see ``Claim`` for an example) ---------------------
 
     def _claim_or_register_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
         """Claim the first unclaimed key in a range, such as the next job in a queue, for ``claim.lease``.
@@ -355,7 +358,7 @@ class TxnExecutor:
                     continue
                 if claim.end is None or marker_key < claim.end:
                     return key, unpack_item(row)
-            yield from self._budget.maybe_yield(SCAN_PAGE_ROWS)
+            yield from self._budget.maybe_yield(uncharged_steps=SCAN_PAGE_ROWS)
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
@@ -370,6 +373,8 @@ class TxnExecutor:
         row = pack_row(item.value, create_revision, revision, version, item.content_type, item.lease)
         self._overlay.put(key, row)
         return unpack_item(row)
+
+    # -- ranges --------------------------------------------------------------------------------------------
 
     def _get_range(self, operation: GetRange) -> Sliced[RangeResult]:
         """Read a range. The result is truncated at the byte limit, but always includes the first item."""
@@ -388,8 +393,9 @@ class TxnExecutor:
             size_bytes += len(key) + len(item.value)
             items.append((key, without_value(item) if operation.keys_only else item))
         has_more = len(rows) > len(items)
-        is_limited_by_budget = affordable_rows < operation.limit
-        if has_more and is_limited_by_budget and len(items) == affordable_rows:
+        # Stopping at the requested limit or the byte limit is normal, but running out of steps is an error.
+        ran_out_of_steps = affordable_rows < operation.limit and len(items) == affordable_rows
+        if has_more and ran_out_of_steps:
             raise budget.exhaust()
         budget.spend(_COST_PER_READ_ROW * len(items))
         self._deduct_from_byte_budget(size_bytes)
@@ -449,8 +455,10 @@ class TxnExecutor:
             rows.update(page[: limit - len(rows)])
             if len(rows) == limit:
                 break
-            yield from self._budget.maybe_yield(SCAN_PAGE_ROWS)
+            yield from self._budget.maybe_yield(uncharged_steps=SCAN_PAGE_ROWS)
         return rows
+
+    # -- leases, budget and conditions ---------------------------------------------------------------------
 
     def grant_lease(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:
         """Create a lease with the id ``lease``, or with the next free id if that is 0.

@@ -123,6 +123,8 @@ class NumberedKeyTable:
 
     def __init__(self) -> None:
         self._sessions: OrderedDict[str, _ClientSession] = OrderedDict()
+        # So that no user can fill the table, each is limited to a fair share: a user may add more only while
+        # using less than what remains free.
         self._client_count_by_user = FairShareQuota()
         self._bytes_by_user = FairShareQuota()
 
@@ -163,13 +165,13 @@ class NumberedKeyTable:
             if key.seq in session.results:
                 return session.results[key.seq]
         user = user_of_scoped_key(key.client)
-        if self._bytes_by_user.has_capacity(user, MAX_BYTES) and (
-            session is not None or self._client_count_by_user.has_capacity(user, MAX_CLIENTS)
-        ):
+        has_session_slot = session is not None or self._client_count_by_user.has_capacity(user, MAX_CLIENTS)
+        if has_session_slot and self._bytes_by_user.has_capacity(user, MAX_BYTES):
             return None
-        share_hint = (
-            f": {format_share_exhausted(user, 'space for them')}" if self._client_count_by_user[user] else ""
-        )
+
+        # Mention the user's share only if the user occupies part of the table.
+        user_has_sessions = self._client_count_by_user[user] > 0
+        share_hint = f": {format_share_exhausted(user, 'space for them')}" if user_has_sessions else ""
         detail = f"too many clients are writing, or have written recently{share_hint}; try again later"
         return RejectionReason(RejectionCode.TOO_MANY_CLIENTS, detail)
 
@@ -191,17 +193,21 @@ class NumberedKeyTable:
         uncontended_bytes = max(0, MAX_BYTES // 2 - self._bytes_by_user.total_usage)
         max_writes = uncontended_bytes // _MAX_PLAIN_RESULT_BYTES
         low_watermark = session.low_watermark
-        min_seq = inf
+        lowest_seq_so_far = inf
         for write in islice(writes, max_writes):
             seq = write.seq
-            min_seq = min(min_seq, seq)
+            write_watermark = write.low
+            lowest_seq_so_far = min(lowest_seq_so_far, seq)
             if seq in new_writes or seq in session.results:
                 # The write is a retry.
                 break
-            if min_seq < low_watermark or min_seq < write.low:
-                # The write is settled, or its watermark would settle a write that was just admitted.
+            if lowest_seq_so_far < low_watermark:
+                # The write is already settled.
                 break
-            low_watermark = max(low_watermark, write.low)
+            if lowest_seq_so_far < write_watermark:
+                # The write would settle an earlier one of ``writes``, whose result isn't stored yet.
+                break
+            low_watermark = max(low_watermark, write_watermark)
             new_writes[seq] = write
         if new_writes:
             session.last_used_at_ms = time_ms
@@ -301,26 +307,31 @@ def pack_client_session(record: ClientSessionRecord) -> tuple[str, int, int, byt
 
 def unpack_client_session(values: Sequence[Any]) -> ClientSessionRecord:
     """Decode the output of ``pack_client_session``. Raises ValueError if it is invalid."""
-    # The guard excludes booleans, which ``int(...)`` also matches.
     match values:
-        case [str(client), int(used_ms), int(low), bytes(packed)] if type(used_ms) is type(low) is int:
-            pass
-        case _:
-            raise ValueError("not a client entry")
+        case [str(client), last_used_at_ms, low_watermark, bytes(packed_results)]:
+            # Unlike ``isinstance``, this excludes booleans.
+            if type(last_used_at_ms) is int and type(low_watermark) is int:
+                return ClientSessionRecord(
+                    client, last_used_at_ms, low_watermark, _unpack_results(packed_results)
+                )
+    raise ValueError("not a client entry")
+
+
+def _unpack_results(packed: bytes) -> tuple[tuple[int, StoredResult], ...]:
+    """Decode a flat list, ``[seq, time, fingerprint, result, seq, ...]``, into (seq, stored result) pairs."""
+    max_values = _VALUES_PER_RESULT * MAX_SEQ_WINDOW
     try:
-        max_values = _VALUES_PER_RESULT * MAX_SEQ_WINDOW
-        flat_results = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
-        # Zipping an iterator with itself groups consecutive values: (seq, time, fingerprint, result).
-        fields_per_result = zip(*[flat_results] * _VALUES_PER_RESULT, strict=True)
-        results = [_decode_seq_and_result(fields) for fields in fields_per_result]
+        values = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
+        # Each tuple takes the next four values from the same iterator.
+        fields_per_result = zip(values, values, values, values, strict=True)
+        return tuple(map(_decode_seq_and_result, fields_per_result))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"a client entry can't be decoded: {error}") from None
-    return ClientSessionRecord(client, used_ms, low, tuple(results))
 
 
 def _decode_seq_and_result(values: tuple[Any, ...]) -> tuple[int, StoredResult]:
     match values:
-        case [int(seq), int(time_ms), bytes(fingerprint), bytes(result)] if type(seq) is type(time_ms) is int:
+        case [seq, time_ms, bytes(fingerprint), bytes(result)] if type(seq) is int and type(time_ms) is int:
             return seq, StoredResult(time_ms, fingerprint, result).validate()
         case _:
             raise ValueError("not the stored result of a write")

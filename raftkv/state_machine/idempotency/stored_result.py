@@ -35,6 +35,7 @@ FINGERPRINT_BYTES = 16
 _SHARD_MASK_BYTES = SHARDS // 8
 _ALL_SHARDS_MASK = (1 << SHARDS) - 1
 _ENTRY_OVERHEAD_BYTES = 200
+# The encoding overhead of each shard's tuple of results.
 _EMPTY_TUPLE_BYTES = len(pack_result(()))
 
 
@@ -85,11 +86,10 @@ class StoredResult(NamedTuple):
         return next((shard for shard in shards if shard_mask & (1 << shard)), None)
 
     def decode_for_retry(self, batch_shard: int | None) -> Result | None:
-        """Decode the result to return for a retry.
+        """Decode the result to return for a retry, limited to the operations in ``batch_shard`` if given.
 
-        If ``batch_shard`` is given, return only the result of the batch's operations in that shard, or None
-        if they haven't been applied yet. ``BatchResult(None, ...)`` means that the operations were applied,
-        but their individual results aren't available.
+        Returns None if the batch hasn't been applied in that shard yet. Returns a ``BatchResult`` whose
+        ``results`` is None if it has been applied, but the individual results aren't available.
         """
         if not self._is_sharded_batch:
             result = unpack_result(self.result)
@@ -155,7 +155,7 @@ class _ShardedBatchResult(NamedTuple):
                 return _ShardedBatchResult(shard_mask, revision, None)
             case [int(revision), list(results)]:
                 has_one_per_shard = len(results) == shard_mask.bit_count()
-                are_all_bytes = {bytes}.issuperset(map(type, results))
+                are_all_bytes = set(map(type, results)) <= {bytes}
                 if has_one_per_shard and are_all_bytes:
                     return _ShardedBatchResult(shard_mask, revision, results)
         raise ValueError("not the stored result of a batch")
@@ -185,12 +185,19 @@ class _ShardedBatchResult(NamedTuple):
         if self.shard_results is None or other.shard_results is None:
             return merged
         results = self.shard_results.copy()
-        while added_mask:
-            lowest_bit = added_mask & -added_mask
-            added_mask -= lowest_bit
-            shard = lowest_bit.bit_length() - 1
+        for shard in _shards_in_mask(added_mask):
             added_results = other.shard_results[other.result_index(shard)]
             results.insert(merged.result_index(shard), added_results)
         # Count the size as if the results were one tuple, as they are in a store with a single group.
         size_bytes = sum(map(len, results)) - _EMPTY_TUPLE_BYTES * len(results)
         return merged._replace(shard_results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged
+
+
+def _shards_in_mask(mask: int) -> list[int]:
+    """Return the positions of the set bits in ascending order: ``0b10010`` gives ``[1, 4]``."""
+    shards = []
+    while mask:
+        lowest_bit = mask & -mask
+        shards.append(lowest_bit.bit_length() - 1)
+        mask -= lowest_bit
+    return shards

@@ -42,10 +42,12 @@ _FREE_BATCH_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
 _FREE_COST_PER_CHANGE_BYTES = 2 << 10
 _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
+# The limit on ``ChangeHistory.last_compacted_changes``.
 _MAX_LAST_COMPACTED_CHANGES = 10_000
 # The memory overhead of one change, in addition to its key and new row.
 _CHANGE_OVERHEAD_BYTES = 80
-# Below this number, changes may have large values, and are cheaper to append individually.
+# ``extend_puts`` joins the rows to checksum them in one call. That copy doesn't pay off for fewer changes
+# than this, whose values may be large.
 _MIN_BULK_CHANGES = 8
 # A read walks back through at most this many changes of a key. It then falls back to scanning forward from
 # the requested revision.
@@ -94,11 +96,12 @@ class ChangeHistory:
         # The current cluster time (the replicated clock), which the state machine keeps up to date.
         self.time_ms = 0
 
-        # Four parallel lists, with one element per block. The first block's first revision and start time are
-        # placeholders, and so is the last block's size.
+        # The blocks, oldest first. The next three lists also have one element per block.
         self._blocks: list[list[Change]] = [[]]
+        # Where and when each block starts. Meaningless for the first block, which may be partly compacted.
         self._block_first_revisions: list[int] = [0]
         self._block_start_times_ms: list[int] = [0]
+        # A block's size is filled in when the block is closed.
         self._block_sizes_bytes: list[int] = [0]
         # Totals over the closed blocks.
         self._closed_change_count = 0
@@ -140,7 +143,7 @@ class ChangeHistory:
         last_deletions = self._last_deletions
         for change in changes:
             revision, key, _, new_row = change
-            # A full block still accepts the remaining changes of its last revision.
+            # A full block still accepts the remaining changes of its last revision (``block[-1][0]``).
             if bytes_left <= 0 and block[-1][0] != revision:
                 self._block_bytes_left = bytes_left
                 self.checksum = checksum
@@ -164,7 +167,8 @@ class ChangeHistory:
     def extend_puts(self, changes: Sequence[Change]) -> None:
         """Append changes that include no deletions. This is the fast path for nearly all writes."""
         if len(changes) >= _MIN_BULK_CHANGES:
-            keys_and_rows = [part for _, key, _, new in changes for part in (key, new) if part is not None]
+            # [key, row, key, row, ...]. A put always has a row, so the None test only narrows the type.
+            keys_and_rows = [part for _, key, _, row in changes for part in (key, row) if part is not None]
             added_bytes = sum(map(len, keys_and_rows)) + len(changes) * _CHANGE_OVERHEAD_BYTES
             bytes_left = self._block_bytes_left - added_bytes
             # If the block fills up, fall back to ``extend``, which starts a new block.
@@ -177,10 +181,10 @@ class ChangeHistory:
         self.extend(changes)
 
     def create_draft(self) -> ChangeHistory:
-        """Return an empty history that collects a revision's changes, invisibly until ``publish_draft``.
+        """Return an empty history in which to stage a revision that is too large to write in one step.
 
-        The draft shares this history's deletion index. That is safe because readers ignore later revisions in
-        the index.
+        Readers don't see the staged changes until ``publish_draft``. The draft shares this history's deletion
+        index. That is safe because readers ignore later revisions in the index.
         """
         draft = ChangeHistory(self.last_revision, self.checksum)
         draft._last_deletions = self._last_deletions
@@ -221,6 +225,7 @@ class ChangeHistory:
     def _rotate_block(self, revision: int) -> None:
         """Close the last block, start a new block at ``revision``, and enforce the size limits."""
         # An import from etcd may have raised the store's revision beyond that of the last change.
+        # ``extra_retention`` records the revision of that import, or 0 if there was none.
         imported_revision = self.extra_retention.until_revision
         checkpoint_revision = max(_last_revision_in(self._last_block), imported_revision)
         self.checksum_checkpoint = checkpoint_revision, self.checksum
@@ -257,7 +262,9 @@ class ChangeHistory:
 
     def _copy_changes_without_old_rows(self, revision: int) -> list[Change] | None:
         """Return the changes at ``revision``, or None if they exceed ``_MAX_LAST_COMPACTED_CHANGES``."""
-        changes = takewhile(lambda change: change[0] == revision, self._iter_changes_from(revision))
+        changes = takewhile(
+            lambda change: _get_revision(change) == revision, self._iter_changes_from(revision)
+        )
         copies: list[Change] = [
             (revision, key, None, new_row)
             for _, key, _, new_row in islice(changes, _MAX_LAST_COMPACTED_CHANGES)
@@ -310,7 +317,8 @@ class ChangeHistory:
         if removed_count == len(self):
             removed_bytes = self.size_bytes
         else:
-            # This sum is cheap. A huge revision always ends its block, so it isn't among these changes.
+            # Only a block's last revision can exceed ``BLOCK_BYTES``. That revision remains, so there are few
+            # changes to sum.
             removed_bytes = sum(map(_change_size_bytes, block[:removed_count]))
         remainder = block[removed_count:]
         self._blocks[0] = remainder
@@ -432,11 +440,10 @@ class ChangeHistory:
             self._blocks, self._block_sizes_bytes, close_times_ms, strict=False
         ):
             remaining_changes -= len(block)
-            if (
-                remaining_changes < keep_changes
-                and closed_at_ms >= before_ms
-                and remaining_bytes <= max_bytes
-            ):
+            can_discard = (
+                remaining_changes >= keep_changes or closed_at_ms < before_ms or remaining_bytes > max_bytes
+            )
+            if not can_discard:
                 break
             remaining_bytes -= size_bytes
             revision = _last_revision_in(block)

@@ -35,16 +35,20 @@ MIN_TTL_MS = 100
 MAX_TTL_MS = 100 * 365 * 24 * 3_600_000
 MAX_ETCD_TTL_MS = 9_000_000_000_000
 MAX_LEASES = 200_000
-# The shard number for leases in an unsharded store, and for leases that predate sharding.
+
+# The shard number for leases in an unsharded store, and for leases that predate sharding. These leases are
+# paused and resumed together, like those of a real shard.
 NO_SHARD = -1
-# The expiry time of a paused lease is PAUSE_OFFSET_MS plus its remaining time. For a paused lease without a
-# shard, it is exactly PAUSED_WITHOUT_SHARD_MS, and the full TTL remains.
+
+# A paused lease's expiry time is this offset plus its remaining time.
 PAUSE_OFFSET_MS = 1 << 62
+# The exception: a paused ``NO_SHARD`` lease reports this fixed expiry time, and its full TTL remains.
 PAUSED_WITHOUT_SHARD_MS = 1 << 63
-# A bound on the magnitude of real times, so a later expiry time means that the lease is paused. A time that
-# was converted from another group's cluster time may be negative.
+# An expiry time above this bound means that the lease is paused. Real times are within ±MAX_TIME_MS: they may
+# be negative after conversion from another group's cluster time.
 MAX_TIME_MS = PAUSE_OFFSET_MS // 2
-# Only etcd's API uses this whole range of ids.
+
+# Lease ids are signed 64-bit numbers. Only etcd's API uses the whole range.
 MIN_ID = -(1 << 63)
 MAX_ID = (1 << 63) - 1
 # The largest id outside of etcd's API. Such ids are exact even in JSON parsers that use floats.
@@ -77,7 +81,7 @@ class Lease(NamedTuple):
 
     @property
     def packed_origin(self) -> bool | tuple[bool, str]:
-        """The lease's *origin*, ``is_implicit`` and ``user``, as the one value in snapshots and moves."""
+        """``is_implicit`` and ``user``, packed into a single field for snapshots and shard moves."""
         return self.is_implicit if self.user == NO_USER else (self.is_implicit, self.user)
 
     @staticmethod
@@ -102,8 +106,10 @@ class LeaseTable:
         self.first_sharded_id: int | None = None
         # No lease expires before this cluster time.
         self.next_expiry_at_ms = float("inf")
+        # A sorted map, made of *buckets* (small dicts). Rows are read and replaced directly in their bucket.
         self._rows_by_id = OrderedRows()
-        # The ids of all leases, grouped by id modulo SHARDS.
+        # The ids of all leases, grouped by id modulo SHARDS. That includes ``NO_SHARD`` leases, which readers
+        # must filter out.
         self._ids_by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
         # The shift of each shard that has ever been paused.
         self._shifts_ms: dict[int, int] = {}
@@ -298,6 +304,7 @@ class LeaseTable:
     # -- rows and expiry indexes ---------------------------------------------------------------------------
 
     def _iter_leases(self, rows_by_id: OrderedRows, first_id: int) -> Iterator[tuple[int, Lease]]:
+        # Not a generator function, so that the shifts are copied now instead of when iteration starts.
         shifts_ms = self._shifts_ms.copy()
         rows = (
             (int.from_bytes(key) - _UNSIGNED_BIAS, row)
@@ -307,6 +314,7 @@ class LeaseTable:
 
     def _unpack_lease(self, lease_id: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
         ttl_ms, expires_at_ms, is_implicit = _ROW_HEADER.unpack_from(row)
+        # Fast path: skip the shard lookup if no shard has ever been paused.
         if shifts_ms:
             shard = self.shard_of_lease(lease_id)
             expires_at_ms += shifts_ms.get(shard, 0)
@@ -320,23 +328,17 @@ class LeaseTable:
         Writing a paused lease pauses its shard.
         """
         ttl_ms, expires_at_ms, is_implicit, user = lease
-        shard = self.shard_of_lease(lease_id)
         is_lease_paused = expires_at_ms > MAX_TIME_MS
         if is_lease_paused:
-            # ``shard_of_lease`` may be wrong here: a snapshot's leases are loaded before it is known whether
-            # the store is sharded. The expiry time shows whether the lease has a shard.
-            if expires_at_ms == PAUSED_WITHOUT_SHARD_MS:
-                shard = NO_SHARD
-                expires_at_ms = PAUSE_OFFSET_MS + ttl_ms
-            else:
-                shard = lease_id % SHARDS
-            # Any pause time will do for this lease, because the resulting shift is subtracted below.
-            self.pause_shard(shard, time_ms=0)
+            shard, base_expiry_ms = self._pause_shard_of_paused_lease(lease_id, lease)
             is_shifted = True
         else:
+            shard = self.shard_of_lease(lease_id)
             # The shift applies if the shard has been paused and resumed.
             is_shifted = shard in self._shifts_ms and not self.is_shard_paused(shard)
-        base_expiry_ms = expires_at_ms - self._shifts_ms[shard] if is_shifted else expires_at_ms
+            base_expiry_ms = expires_at_ms - self._shifts_ms[shard] if is_shifted else expires_at_ms
+
+        # Add or replace the row.
         key = _encode_lease_id(lease_id)
         new_row = _ROW_HEADER.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
         bucket = self._rows_by_id.find_bucket(key)
@@ -348,11 +350,27 @@ class LeaseTable:
             bucket[key] = new_row
         else:
             self._rows_by_id.add(key, new_row)
+
+        # Index the new expiry time.
         if is_shifted:
             self._add_to_shard_expiry_index(shard, base_expiry_ms, lease_id)
         else:
             self._main_expiry_index.add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
             self.next_expiry_at_ms = min(self.next_expiry_at_ms, base_expiry_ms)
+
+    def _pause_shard_of_paused_lease(self, lease_id: int, lease: Lease) -> tuple[int, int]:
+        """Ensure that a paused lease's shard is paused too. Return the shard and the lease's base expiry."""
+        # ``shard_of_lease`` may be wrong here: a snapshot's leases are loaded before it is known whether the
+        # store is sharded. The expiry time shows whether the lease has a shard.
+        if lease.expires_at_ms == PAUSED_WITHOUT_SHARD_MS:
+            shard = NO_SHARD
+            expires_at_ms = PAUSE_OFFSET_MS + lease.ttl_ms
+        else:
+            shard = lease_id % SHARDS
+            expires_at_ms = lease.expires_at_ms
+        # Any pause time will do for this lease, because the resulting shift is subtracted again.
+        self.pause_shard(shard, time_ms=0)
+        return shard, expires_at_ms - self._shifts_ms[shard]
 
     def _add_to_shard_expiry_index(self, shard: int, base_expiry_ms: int, lease_id: int) -> None:
         if shard not in self._shard_expiry_indexes:
@@ -362,6 +380,7 @@ class LeaseTable:
             self._update_next_expiry(shard, base_expiry_ms)
 
     def _update_next_expiry(self, shard: int, base_expiry_ms: int) -> None:
+        """Bring the shard's and the table's next expiry times forward, if this lease expires sooner."""
         expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
         self._next_expiry_at_ms_by_shard[shard] = min(
             expires_at_ms, self._next_expiry_at_ms_by_shard.get(shard, expires_at_ms)
@@ -383,7 +402,8 @@ def _encode_expiry_key(base_expiry_ms: int, lease_id: int) -> bytes:
 
 
 def _expiry_key_from_row(lease_id: int, row: bytes) -> bytes:
-    _, base_expiry_ms, _ = _ROW_HEADER.unpack_from(row)
+    _ttl_ms, base_expiry_ms, _is_implicit = _ROW_HEADER.unpack_from(row)
+    # ``_encode_expiry_key``, inlined because every renewal and removal runs this.
     return _EXPIRY_KEY.pack(base_expiry_ms + _UNSIGNED_BIAS, lease_id + _UNSIGNED_BIAS)
 
 

@@ -39,7 +39,7 @@ SERVICE = b"\x00service/"
 LockMode = int
 # A plain lock, or a writer.
 EXCLUSIVE = 0
-# A reader. Up to this many readers can hold a lock.
+# A reader. As with a semaphore, the mode's value is also the maximum number of holders.
 SHARED = 250
 # This and ``SHARED`` are small, because a waiter watches as many entries as it allows holders.
 MAX_SEMAPHORE_SIZE = 100

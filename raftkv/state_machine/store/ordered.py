@@ -164,9 +164,10 @@ class OrderedRows:
     def _count_keys_below(self, key: bytes, bucket_index: int) -> int:
         """Count a bucket's keys below ``key``, without sorting the bucket."""
         bucket = self._buckets[bucket_index]
-        return (
-            bisect_left(list(bucket), key) if self._is_sorted[bucket_index] else sum(map(key.__gt__, bucket))
-        )
+        if self._is_sorted[bucket_index]:
+            return bisect_left(list(bucket), key)
+        # A faster form of ``sum(key > other for other in bucket)``.
+        return sum(map(key.__gt__, bucket))
 
     def copy(self) -> OrderedRows:
         """Return an independent copy. This takes about 2 ms per 100,000 keys."""

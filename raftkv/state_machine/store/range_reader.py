@@ -104,7 +104,8 @@ class RangeReader:
             offset += 1
             if key < start or (end is not None and key >= end):
                 continue
-            # Only a key's first change has its row at the reader's revision.
+            # Only a key's first change has its row at the reader's revision. ``find_bucket`` returns the dict
+            # that would contain the key.
             if key not in old_rows.find_bucket(key):
                 old_rows.add(key, _ABSENT if old_row is None else old_row)
             if old_row is None:
@@ -222,8 +223,8 @@ def extract_folder(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
     index = client_key.find(delimiter, len(prefix))
     if index < 0:
         return None
-    escape_bytes = len(key) - len(client_key)
-    return key[: escape_bytes + index + len(delimiter)]
+    escape_length = len(key) - len(client_key)
+    return key[: escape_length + index + len(delimiter)]
 
 
 def _merge_old_rows(

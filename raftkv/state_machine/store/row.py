@@ -36,16 +36,16 @@ ACCOUNTS_PREFIX = b"\x00auth/"
 # An upper bound that revisions never reach. Snapshots with larger revisions are rejected.
 MAX_REVISION = (1 << 63) - 1
 
-# (create_revision, mod_revision, version, length field). The *length field* is "length and flags" above.
+# (create_revision, mod_revision, version, length_and_flags)
 _HEADER = Struct("<QQQI")
 _HEADER_BYTES = _HEADER.size
 _LEASE = Struct("<q")
 _HAS_LEASE = 1 << 31
 _SUB_REVISION = Struct("<I")
 _HAS_SUB_REVISION = 1 << 30
-# Selects the bits of the length field that aren't flags.
+# Selects the length in ``length_and_flags``.
 _LENGTH_MASK = _HAS_SUB_REVISION - 1
-# The header's last byte holds bits 24-31 of the length field, so the lease flag is that byte's highest bit.
+# The header's last byte holds bits 24-31 of ``length_and_flags``, so its highest bit is the lease flag.
 _FLAGS_OFFSET = _HEADER_BYTES - 1
 _HAS_LEASE_IN_BYTE = _HAS_LEASE >> 24
 
@@ -61,6 +61,7 @@ def to_stored_key(key: bytes) -> bytes:
 
     The mapping preserves order and prefixes, so it also works for range bounds. b"" maps to ``FIRST_KEY``.
     """
+    # ``key[0]`` is 0 for a leading NUL: b"a" is stored unchanged, and b"\0a" as b"\0\xffa".
     return key if key and key[0] else FIRST_KEY + key[1:]
 
 
@@ -107,50 +108,53 @@ def pack_row(  # noqa: PLR0917 - the columns of a row, in order
     """
     if content_type is None and not lease and not sub_revision:
         return pack_header(create_revision, mod_revision, version, 0) + value
+    # Build the optional fields from last to first.
     optional_fields = b"" if content_type is None else content_type.encode()
-    length_field = 0 if content_type is None else len(optional_fields) + 1
+    length_and_flags = 0 if content_type is None else len(optional_fields) + 1
     if sub_revision:
         optional_fields = _SUB_REVISION.pack(sub_revision) + optional_fields
-        length_field |= _HAS_SUB_REVISION
+        length_and_flags |= _HAS_SUB_REVISION
     if lease:
         optional_fields = _LEASE.pack(lease) + optional_fields
-        length_field |= _HAS_LEASE
-    return pack_header(create_revision, mod_revision, version, length_field) + optional_fields + value
+        length_and_flags |= _HAS_LEASE
+    return pack_header(create_revision, mod_revision, version, length_and_flags) + optional_fields + value
 
 
 def unpack_mod_revision(row: bytes) -> int:
-    return unpack_header(row)[1]
+    return unpack_header(row)[1]  # the header starts with (create_revision, mod_revision)
 
 
 def unpack_item(row: bytes) -> Item:
-    create_revision, mod_revision, version, length_field = unpack_header(row)
-    if not length_field:
+    create_revision, mod_revision, version, length_and_flags = unpack_header(row)
+    if not length_and_flags:
         return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
-    lease, content_type_start, content_type_field = _unpack_lease_and_locate_content_type(row, length_field)
-    if not content_type_field:
+    lease, content_type_start, type_length_plus_one = _unpack_lease_and_locate_content_type(
+        row, length_and_flags
+    )
+    if not type_length_plus_one:
         return new_tuple(
             Item, (row[content_type_start:], create_revision, mod_revision, version, None, lease)
         )
-    value_start = content_type_start + content_type_field - 1
+    value_start = content_type_start + type_length_plus_one - 1
     content_type = row[content_type_start:value_start].decode()
     return new_tuple(Item, (row[value_start:], create_revision, mod_revision, version, content_type, lease))
 
 
 def value_offset(row: bytes) -> int:
     """Return the offset of the value. The bytes before it form the same row with an empty value."""
-    length_field = unpack_header(row)[3]
-    return value_offset_from_length_field(length_field)
+    _create_revision, _mod_revision, _version, length_and_flags = unpack_header(row)
+    return value_offset_from_length_field(length_and_flags)
 
 
 @lru_cache(maxsize=256)
-def value_offset_from_length_field(length_field: int) -> int:
+def value_offset_from_length_field(length_and_flags: int) -> int:
     """Compute ``value_offset`` from the header's last field. Few distinct values occur, so it is cached."""
     offset = _HEADER_BYTES
-    if length_field & _HAS_LEASE:
+    if length_and_flags & _HAS_LEASE:
         offset += _LEASE.size
-    if length_field & _HAS_SUB_REVISION:
+    if length_and_flags & _HAS_SUB_REVISION:
         offset += _SUB_REVISION.size
-    content_type_bytes = max(0, (length_field & _LENGTH_MASK) - 1)
+    content_type_bytes = max(0, (length_and_flags & _LENGTH_MASK) - 1)
     return offset + content_type_bytes
 
 
@@ -169,28 +173,27 @@ def unpack_lease_id(row: bytes) -> int:
     return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_OFFSET] & _HAS_LEASE_IN_BYTE else 0
 
 
-def _unpack_lease_and_locate_content_type(row: bytes, length_field: int) -> tuple[int, int, int]:
-    """Return (lease id or 0, offset of the content type, content type field).
+def _unpack_lease_and_locate_content_type(row: bytes, length_and_flags: int) -> tuple[int, int, int]:
+    """Return (lease id, the content type's offset, 1 + its length).
 
-    The content type field is the length field without its flags: 1 + the content type's length, or 0 if there
-    is no content type.
+    The first number is 0 without a lease, and the last is 0 without a content type.
     """
     lease = 0
     offset = _HEADER_BYTES
-    if length_field & _HAS_LEASE:
+    if length_and_flags & _HAS_LEASE:
         lease = _LEASE.unpack_from(row, offset)[0]
         offset += _LEASE.size
-    if length_field & _HAS_SUB_REVISION:
+    if length_and_flags & _HAS_SUB_REVISION:
         offset += _SUB_REVISION.size
-    return lease, offset, length_field & _LENGTH_MASK
+    return lease, offset, length_and_flags & _LENGTH_MASK
 
 
 def unpack_mod_and_sub_revision(row: bytes) -> tuple[int, int]:
     """Return the row's (mod_revision, sub-revision). The sub-revision is 0 if the row has none."""
-    _, mod_revision, _, length_field = unpack_header(row)
-    if not length_field & _HAS_SUB_REVISION:
+    _, mod_revision, _, length_and_flags = unpack_header(row)
+    if not length_and_flags & _HAS_SUB_REVISION:
         return mod_revision, 0
-    offset = _HEADER_BYTES + _LEASE.size if length_field & _HAS_LEASE else _HEADER_BYTES
+    offset = _HEADER_BYTES + _LEASE.size if length_and_flags & _HAS_LEASE else _HEADER_BYTES
     return mod_revision, _SUB_REVISION.unpack_from(row, offset)[0]
 
 
@@ -198,29 +201,31 @@ def check_row(row: bytes, store_revision: int) -> None:
     """Raise ValueError unless ``row`` is valid in a store at ``store_revision``."""
     if len(row) < _HEADER_BYTES:
         raise ValueError("a row is too short")
-    create_revision, mod_revision, version, length_field = unpack_header(row)
+    create_revision, mod_revision, version, length_and_flags = unpack_header(row)
     if not 0 < create_revision <= mod_revision <= store_revision:
         raise ValueError("a row's revisions are out of order")
     revision_count = mod_revision - create_revision + 1
-    # A key gains at most one version per revision. The exception is the revision that creates it, in which a
-    # transaction may also claim it (mark it as taken by a lease).
+    # A key gains at most one version per revision, with one exception: a transaction can create a queue job
+    # and hand it to a worker (``Claim``), which writes the key twice.
     if not 0 < version <= revision_count + 1:
         raise ValueError("a row's version contradicts its revisions")
-    if not length_field or (
-        length_field == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size
-    ):
-        # Fast path: nearly all rows have neither a lease nor a content type.
+    # Fast paths: nearly all rows have no optional fields, or only a sub-revision.
+    if not length_and_flags:
         return
-    lease_flag = length_field & _HAS_LEASE
+    if length_and_flags == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size:
+        return
+    lease_flag = length_and_flags & _HAS_LEASE
     if lease_flag and len(row) < _HEADER_BYTES + _LEASE.size:
         raise ValueError("a row is too short for its lease")
-    lease, content_type_start, content_type_field = _unpack_lease_and_locate_content_type(row, length_field)
+    lease, content_type_start, type_length_plus_one = _unpack_lease_and_locate_content_type(
+        row, length_and_flags
+    )
     if lease_flag and not lease:
         raise ValueError("a row has an invalid lease")
     if len(row) < content_type_start:
         raise ValueError("a row is too short for its sub-revision")
-    if content_type_field:
-        content_type_bytes = content_type_field - 1
+    if type_length_plus_one:
+        content_type_bytes = type_length_plus_one - 1
         encoded = row[content_type_start : content_type_start + content_type_bytes]
         if len(encoded) != content_type_bytes:
             raise ValueError("a row ends within its content type")

@@ -39,7 +39,7 @@ MAX_OPEN_SNAPSHOTS = 4
 # None means that the key is absent.
 OptionalRow = bytes | None
 PlainWrite = tuple[bytes, bytes | None, str | None]
-"""(key, value, content type). A value of None deletes the key."""
+"""An unconditional put or delete without a lease: (key, value or None to delete, content type)."""
 NewRows = Mapping[bytes, OptionalRow]
 """New rows by key. A row of None deletes the key."""
 
@@ -68,7 +68,8 @@ class Store:
         # Incremented when an import from etcd adds changes to an existing revision. Watchers check this
         # counter, because they may already have passed that revision.
         self.backdated_change_count = 0
-        # Incremented when the keys of users, roles or tokens may have changed without a new revision.
+        # Incremented when the keys of users, roles or tokens may have changed without a new revision, as when
+        # a snapshot is installed. ``WatchHub`` checks this counter, because no ``Change`` reports that.
         self.unversioned_change_count = 0
         # The size of all keys and rows.
         self.size_bytes = 0
@@ -166,7 +167,7 @@ class Store:
         """Set ``key`` at a new revision. Return its new version: the number of puts since its creation."""
         return self.put_all([(key, value, content_type)])[0]
 
-    def put_all(self, puts: Iterable[PlainWrite]) -> list[int]:
+    def put_all(self, writes: Iterable[PlainWrite]) -> list[int]:
         """Apply puts and deletes in order, with a new revision for each change.
 
         Return one number per write: for a put, the key's new version; for a delete, 1 if the key existed and
@@ -179,37 +180,37 @@ class Store:
         revision = self.revision
         added_bytes = 0
         has_deletions = False
-        for key, value, content_type in puts:
+        for key, value, content_type in writes:
             if value is None:
-                old = rows.remove(key)
-                results.append(int(old is not None))
-                if old is not None:
+                old_row = rows.remove(key)
+                results.append(int(old_row is not None))
+                if old_row is not None:
                     revision += 1
-                    added_bytes -= len(key) + len(old)
-                    changes.append((revision, key, old, None))
+                    added_bytes -= len(key) + len(old_row)
+                    changes.append((revision, key, old_row, None))
                     has_deletions = True
                 continue
             bucket = rows.find_bucket(key)
-            old = bucket.get(key)
+            old_row = bucket.get(key)
             revision += 1
-            if old is None:
+            if old_row is None:
                 create_revision = revision
                 version = 1
             else:
-                create_revision, _, version, _ = unpack_header(old)
+                create_revision, _mod_revision, version, _length_and_flags = unpack_header(old_row)
                 version += 1
             if content_type is None:
                 # Inlined ``pack_row``. The 0 means that the row has no optional fields.
-                new = pack_header(create_revision, revision, version, 0) + value
+                new_row = pack_header(create_revision, revision, version, 0) + value
             else:
-                new = pack_row(value, create_revision, revision, version, content_type)
-            if old is None:
-                rows.add(key, new)
-                added_bytes += len(key) + len(new)
+                new_row = pack_row(value, create_revision, revision, version, content_type)
+            if old_row is None:
+                rows.add(key, new_row)
+                added_bytes += len(key) + len(new_row)
             else:
-                bucket[key] = new
-                added_bytes += len(new) - len(old)
-            changes.append((revision, key, old, new))
+                bucket[key] = new_row
+                added_bytes += len(new_row) - len(old_row)
+            changes.append((revision, key, old_row, new_row))
             results.append(version)
         self.revision = revision
         self.size_bytes += added_bytes
@@ -220,7 +221,7 @@ class Store:
         if has_deletions:
             self.history.extend(changes)
         else:
-            self.history.extend_puts(changes)
+            self.history.extend_puts(changes)  # a faster ``extend``
         self.on_changes(changes)
         return results
 
@@ -401,8 +402,9 @@ class Store:
         """Append sorted rows after all existing keys, when loading a snapshot. This creates no revision."""
         self._rows.extend(keys, rows)
         self.size_bytes += sum(map(len, keys)) + sum(map(len, rows))
-        leased = compress(zip(keys, rows, strict=True), map(has_lease, rows))
-        self._update_lease_indexes((self.revision, key, None, row) for key, row in leased)
+        # Only the rows that have a lease need indexing.
+        leased_pairs = compress(zip(keys, rows, strict=True), map(has_lease, rows))
+        self._update_lease_indexes((self.revision, key, None, row) for key, row in leased_pairs)
 
 
 def _retain_old_rows_in_snapshots(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:

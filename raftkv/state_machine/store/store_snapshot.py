@@ -48,7 +48,7 @@ class StoreSnapshot:
     def retain_row(self, key: bytes, row: bytes) -> None:
         """Retain the old ``row`` of ``key`` if the snapshot still needs it.
 
-        The store has just replaced or removed that row, or will at the end of a large commit.
+        The store calls this when it replaces or removes the row. A large commit calls it in advance.
         """
         if (
             key >= self._next_key

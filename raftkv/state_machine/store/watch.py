@@ -46,6 +46,10 @@ _CHANGES_SCANNED_PER_PULL = 2_000
 _MAX_PULL_BYTES = 64 << 10
 _MAX_WATCHERS_WOKEN_PER_CALL = 32
 
+# Indexes into a ``Change``, which is a plain tuple for speed.
+_REVISION = 0
+_KEY = 1
+
 # An insertion-ordered set. In this module, a *group* is the set of all watchers of one key, prefix or range.
 _WatcherSet = dict["Watcher", None]
 
@@ -84,7 +88,11 @@ class _LargeRevisionSearcher:
             min_key, max_key = self.key_bounds_by_offset[offset]
             if max_key >= start and (end is None or min_key < end):
                 chunk = self.changes[offset : offset + _CHANGES_SCANNED_PER_PULL]
-                yield [change for change in chunk if change[1] >= start and (end is None or change[1] < end)]
+                yield [
+                    change
+                    for change in chunk
+                    if change[_KEY] >= start and (end is None or change[_KEY] < end)
+                ]
 
 
 class _LargeRevisionScanState(NamedTuple):
@@ -126,7 +134,7 @@ class Watcher:
         # The group that this watcher belongs to. Set by the hub.
         self.group: _WatcherSet = {}
         self._hub = hub
-        # The store increments this counter when an import adds changes to a past revision.
+        # The store increments this counter when an import from etcd adds changes to a past revision.
         self._backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
         self._position = position
@@ -171,6 +179,8 @@ class Watcher:
             return PullResult([], has_more=False)
         if self._scan is not None:
             return PullResult(self._continue_large_revision_scan(self._scan, until), has_more=True)
+
+        # Collect whole revisions from the history, until a limit or a large revision is reached.
         searcher = self._hub.cached_searcher
         known_large_revision = None if searcher is None else searcher.revision
         changes: list[Change] = []
@@ -191,7 +201,7 @@ class Watcher:
             # A revision counts as large if it still hasn't ended at twice the scan limit.
             if current_revision == known_large_revision or scanned_count == 2 * _CHANGES_SCANNED_PER_PULL:
                 self._start_large_revision_scan(current_revision)
-                earlier_changes = [match for match in changes if match[0] < current_revision]
+                earlier_changes = [match for match in changes if match[_REVISION] < current_revision]
                 return PullResult(earlier_changes, has_more=True)
             if key >= self.start and (self.end is None or key < self.end):
                 changes.append(change)
@@ -209,16 +219,16 @@ class Watcher:
         self._scan = _LargeRevisionScanState(revision, chunks, matches=[])
 
     def _continue_large_revision_scan(
-        self, scan: _LargeRevisionScanState, until_revision: int
+        self, search: _LargeRevisionScanState, until_revision: int
     ) -> list[Change]:
         """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
-        if scan.revision > until_revision:
+        if search.revision > until_revision:
             return []
-        if (matches := next(scan.remaining_chunks, None)) is not None:
-            scan.matches.extend(matches)
+        if (matches := next(search.remaining_chunks, None)) is not None:
+            search.matches.extend(matches)
             return []
-        self.seek(scan.revision)
-        return scan.matches
+        self.seek(search.revision)
+        return search.matches
 
     def seek(self, revision: int) -> None:
         """Move the position to ``revision``, after the changes up to it were obtained some other way."""
@@ -255,7 +265,8 @@ class WatchHub:
         # The revision up to which changes have been polled.
         self.revision = store.revision
         self._subscription = _KeySubscription()
-        # The last polled values of the store's counters of changes that don't advance its revision.
+        # Two kinds of change don't advance the store's revision, so the hub polls their counters: imports
+        # from etcd into a past revision (backdated), and changes to users, roles or tokens (unversioned).
         self._backdated_change_count = store.backdated_change_count
         self._unversioned_change_count = store.unversioned_change_count
         # The searcher of the most recently searched large revision, until that revision is compacted.
@@ -391,10 +402,11 @@ class WatchHub:
         if subscription.mod_revision != mod_revision:
             subscription.mod_revision = mod_revision
             subscription.callback()
-        if not self._watchers:
-            return
+        if self._watchers:
+            self._notify_watchers(previous_revision, revision)
 
-        # Fetch the new changes.
+    def _notify_watchers(self, previous_revision: int, revision: int) -> None:
+        """Notify the watchers whose keys may have changed after ``previous_revision``, up to ``revision``."""
         try:
             changes = self.changes_since(previous_revision)
         except CompactedError:
@@ -406,26 +418,27 @@ class WatchHub:
         examined = list(islice(changes, max_examined + 1))
         # If there are too many changes to examine, as after installing a snapshot, notify every watcher.
         if len(examined) > max_examined:
-            first_revision, _, _, _ = examined[0]
-            self._notify_group(self._watchers, first_revision, revision)
+            self._notify_group(self._watchers, examined[0][_REVISION], revision)
             return
+        self._notify_key_and_prefix_groups(examined)
+        if self._range_groups:
+            self._notify_range_groups(examined, revision)
 
-        # Notify each key or prefix group only once, because it may have thousands of watchers and thousands
-        # of changes. Groups aren't hashable, so a group's first watcher represents it.
-        revision_spans: dict[Watcher, tuple[int, int]] = {}
-        for change_revision, key, _, _ in examined:
+    def _notify_key_and_prefix_groups(self, changes: list[Change]) -> None:
+        """Notify each affected group only once, because it may have thousands of watchers and changes."""
+        # Each group's (first, last) changed revision. Groups aren't hashable, so a member serves as the key.
+        spans_by_first_watcher: dict[Watcher, tuple[int, int]] = {}
+        for revision, key, _, _ in changes:
             for group in self._iter_matching_groups(key):
                 if not group:
                     # A new group is still empty during ``_add_watcher``.
                     continue
-                representative = next(iter(group))
-                span = revision_spans.get(representative)
-                first_revision = change_revision if span is None else span[0]
-                revision_spans[representative] = first_revision, change_revision
-        for representative, (first_revision, last_revision) in revision_spans.items():
-            self._notify_group(representative.group, first_revision, last_revision)
-        if self._range_groups:
-            self._notify_range_groups(examined, revision)
+                first_watcher = next(iter(group))
+                span = spans_by_first_watcher.get(first_watcher)
+                first_revision = revision if span is None else span[0]
+                spans_by_first_watcher[first_watcher] = first_revision, revision
+        for first_watcher, (first_revision, last_revision) in spans_by_first_watcher.items():
+            self._notify_group(first_watcher.group, first_revision, last_revision)
 
     def _notify_range_groups(self, changes: list[Change], last_revision: int) -> None:
         """Notify the groups whose range contains a changed key."""
@@ -433,7 +446,7 @@ class WatchHub:
         for (start, end), group in self._range_groups.items():
             index = bisect_left(changed_keys, start)
             if index < len(changed_keys) and (end is None or changed_keys[index] < end):
-                first_revision, _, _, _ = changes[0]
+                first_revision = changes[0][_REVISION]
                 self._notify_group(group, first_revision, last_revision)
 
     def _iter_matching_groups(self, key: bytes) -> Iterator[_WatcherSet]:
@@ -451,7 +464,7 @@ class WatchHub:
                 self._schedule_wake(watcher)
 
     def send_heartbeat(self) -> None:
-        """Wake all watchers, so that each can report its progress."""
+        """Wake all watchers, so that each reports its progress, or notices that it can't continue."""
         self.heartbeat_count += 1
         for watcher in self._watchers:
             self._schedule_wake(watcher)

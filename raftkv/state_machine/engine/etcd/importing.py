@@ -40,9 +40,17 @@ from raftkv.state_machine.store.lease import (
 )
 from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id, unpack_mod_revision
 
-# Stands in for a lease that old rows refer to, but that no longer exists in etcd. Like every imported lease,
-# it has the special expiry time that pauses its countdown.
-_EXPIRED_LEASE_PLACEHOLDER = Lease(MIN_TTL_MS, PAUSED_WITHOUT_SHARD_MS, is_implicit=False)
+# (revision, key, row). A row of None is a deletion.
+_Change = tuple[int, bytes, bytes | None]
+
+# The TTL that the sender gives a lease that has already expired in etcd.
+_EXPIRED_LEASE_TTL_MS = MIN_TTL_MS
+# The special expiry time of all imported leases, which pauses their countdown.
+_PAUSED_EXPIRY_MS = PAUSED_WITHOUT_SHARD_MS
+# Stands in for a lease that old rows refer to, but that no longer exists in etcd.
+_EXPIRED_LEASE_PLACEHOLDER = Lease(_EXPIRED_LEASE_TTL_MS, _PAUSED_EXPIRY_MS, is_implicit=False)
+# The work that each imported lease is charged in the command's ``WorkBudget``.
+_LEASE_IMPORT_COST = 2 * ROW_VISIT_COST
 # The ``last_part_number`` of an import whose ``BeginImport`` hasn't completed yet.
 _NO_PART_APPLIED = -1
 # The maximum number of keys or leases from an earlier attempt that one ``BeginImport`` removes.
@@ -72,10 +80,23 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
     is_next_part = is_same_import and part_number == progress.last_part_number + 1
     if not is_next_part or not progress.is_running:
         raise _make_import_rejected_error(state, "this import has ended, or another one has replaced it")
+    _apply_part(state, part, budget)
+    _record_progress(state, part_number)
+    sync_lease_pause_and_retention(state)
+    return EtcdResult(store.revision)
+
+
+def _apply_part(
+    state: MachineState,
+    part: ImportLeases | ImportChanges | CompactImport | FollowImport | FinishImport,
+    budget: WorkBudget,
+) -> None:
+    progress = state.etcd.last_import
+    store = state.store
     history = store.history
     match part:
         case ImportLeases():
-            budget.spend(2 * ROW_VISIT_COST * len(part.leases))
+            budget.spend(_LEASE_IMPORT_COST * len(part.leases))
             _add_paused_leases(state, dict(part.leases))
         case ImportChanges():
             budget.spend(ROW_VISIT_COST * len(part.changes))
@@ -94,14 +115,18 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
             progress.phase = ImportPhase.FINISHED
         case _:
             assert_never(part)
+
+
+def _record_progress(state: MachineState, part_number: int) -> None:
+    progress = state.etcd.last_import
+    store = state.store
     progress.last_part_number = part_number
     progress.last_part_at_ms = state.time_ms
     progress.revision = store.revision
-    progress.history_change_count = len(history)
-    progress.history_bytes = history.size_bytes
+    progress.history_change_count = len(store.history)
+    progress.history_bytes = store.history.size_bytes
+    # etcd's changes have no timestamps, so reads by time can't go back further than this part.
     state.timeline.start_history_at(store.revision)
-    sync_lease_pause_and_retention(state)
-    return EtcdResult(store.revision)
 
 
 def _resolve_wildcard_part_number(state: MachineState) -> int:
@@ -146,26 +171,36 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
         raise _make_import_rejected_error(
             state, "this cluster is in use: import into a new one, without keys and leases"
         )
-    # A row of None deletes the key.
-    store.import_rows([(key, None) for key in leftover_keys])
-    if not leftover_keys:
-        for lease_id, _ in leases.list_page(after=MIN_ID - 1, limit=_MAX_CLEARED_PER_CALL):
-            leases.remove(lease_id)
+    _remove_leftovers(state, leftover_keys)
+
     # In etcd, an empty store is at revision 1.
     store.revision = max(1, store.revision)
-    store.history = ChangeHistory(
-        compacted_revision=store.revision if has_data else 0, checksum=store.history.checksum
-    )
+    if has_data:
+        # Still clearing: the part must be repeated, and the old revisions must not be read.
+        last_part_number = _NO_PART_APPLIED
+        compacted_revision = store.revision
+    else:
+        last_part_number = part_number
+        compacted_revision = 0
+    store.history = ChangeHistory(compacted_revision=compacted_revision, checksum=store.history.checksum)
     store.history.time_ms = state.time_ms
-    last_part_number = _NO_PART_APPLIED if has_data else part_number
     state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, last_part_number)
     state.timeline.start_history_at(store.revision)
     sync_lease_pause_and_retention(state)
     return EtcdResult(store.revision, more=has_data)
 
 
+def _remove_leftovers(state: MachineState, leftover_keys: list[bytes]) -> None:
+    """Remove ``leftover_keys`` or, if there are none, a limited number of leases."""
+    # A row of None deletes the key.
+    state.store.import_rows([(key, None) for key in leftover_keys])
+    if not leftover_keys:
+        for lease_id, _ in state.leases.list_page(after=MIN_ID - 1, limit=_MAX_CLEARED_PER_CALL):
+            state.leases.remove(lease_id)
+
+
 def _add_paused_leases(state: MachineState, ttl_ms_by_lease: dict[int, int]) -> None:
-    """Add leases that don't count down yet. ``MIN_TTL_MS`` marks a lease that has expired in etcd."""
+    """Add leases that don't count down yet. Those that have expired in etcd become placeholders."""
     leases = state.leases
     if 0 in ttl_ms_by_lease:
         raise make_malformed_error("0 isn't the id of a lease")
@@ -173,13 +208,13 @@ def _add_paused_leases(state: MachineState, ttl_ms_by_lease: dict[int, int]) -> 
     if len(leases) + new_lease_count > MAX_LEASES:
         raise _make_import_rejected_error(state, f"etcd has more than {MAX_LEASES} leases")
     for lease_id, ttl_ms in ttl_ms_by_lease.items():
-        leases.add(lease_id, Lease(ttl_ms, PAUSED_WITHOUT_SHARD_MS, is_implicit=False))
+        leases.add(lease_id, Lease(ttl_ms, _PAUSED_EXPIRY_MS, is_implicit=False))
         # The lease may have no keys, so list it among those that the cleanup below checks.
         state.store.emptied_leases.append(lease_id)
     _remove_unused_placeholder_leases(state)
 
 
-def _validate_changes(changes: Sequence[tuple[int, bytes, bytes | None]], min_revision: int) -> int:
+def _validate_changes(changes: Sequence[_Change], min_revision: int) -> int:
     """Raise ``TxnFailed`` if a change is invalid. Return the last revision, or ``min_revision`` if empty."""
     last_revision = min_revision
     try:
@@ -196,17 +231,14 @@ def _validate_changes(changes: Sequence[tuple[int, bytes, bytes | None]], min_re
     return last_revision
 
 
-def _add_changes(state: MachineState, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
-    """Validate (revision, key, row) changes, and add them to the store and its history.
-
-    A row of None is a deletion.
-    """
+def _add_changes(state: MachineState, changes: Sequence[_Change]) -> None:
+    """Validate the changes, and add them to the store and its history."""
     store = state.store
     leases = state.leases
     history = state.store.history
     last_revision = _validate_changes(changes, min_revision=history.last_revision if len(history) else 0)
     if changes:
-        first_revision, _, _ = changes[0]
+        first_revision, _key, _row = changes[0]
         if first_revision <= store.revision:
             # Watchers may already have passed this revision. The counter lets them detect the addition.
             store.backdated_change_count += 1

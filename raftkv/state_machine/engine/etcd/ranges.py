@@ -50,9 +50,9 @@ def paginate_rows(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
     """Split ``rows`` into pages that are small enough to sort and encode quickly."""
     page: list[KeyRow] = []
     size_bytes = 0
-    for pair in rows:
-        key, row = pair
-        page.append(pair)
+    for key_and_row in rows:
+        key, row = key_and_row
+        page.append(key_and_row)
         size_bytes += len(key) + len(row)
         if size_bytes >= _PAGE_BYTES or len(page) == PAGE_ROWS:
             yield page
@@ -115,7 +115,7 @@ class RangeCollector:
         matches = list(filter(self._matches_filters, rows) if self._has_filters else rows)
         self._match_count += len(matches)
         if self._needs_sort and matches:
-            matches.sort(key=lambda pair: self._sort_key(pair[1]))
+            matches.sort(key=lambda key_and_row: self._sort_key(key_and_row[1]))
             _, first_row = matches[0]
             page_index = len(self._pages)
             heappush(self._merge_heap, (self._sort_key(first_row), page_index, 0))
@@ -135,13 +135,13 @@ class RangeCollector:
         metadata_bytes = sum(map(value_offset, page.rows))
         return key_bytes + row_bytes - metadata_bytes
 
-    def _build_page(self, pairs: Sequence[KeyRow]) -> RowPage:
-        keys, rows = zip(*pairs, strict=True) if pairs else ((), ())
+    def _build_page(self, keys_and_rows: Sequence[KeyRow]) -> RowPage:
+        keys, rows = zip(*keys_and_rows, strict=True) if keys_and_rows else ((), ())
         return RowPage(keys, rows, self._query.keys_only)
 
-    def _matches_filters(self, pair: KeyRow) -> bool:
+    def _matches_filters(self, key_and_row: KeyRow) -> bool:
         query = self._query
-        _, row = pair
+        _, row = key_and_row
         create_revision, mod_revision, _, _ = unpack_header(row)
         # A maximum of 0 means no upper bound.
         if not query.min_mod <= mod_revision <= (query.max_mod or MAX_REVISION):
@@ -149,25 +149,30 @@ class RangeCollector:
         return query.min_create <= create_revision <= (query.max_create or MAX_REVISION)
 
     def _sort_key(self, row: bytes) -> Any:
-        """Return a row's sort key. It is negated for a descending order, so the lowest comes first."""
+        """Return a row's sort key. It is negated for a descending order, so the lowest comes first.
+
+        For a revision or a version, that is the number itself. For a value, it is a tuple: the value's prefix
+        as an integer, and a tie breaker that compares the full values.
+        """
         if self._query.sort_by != SortTarget.VALUE:
             return self._sort_sign * unpack_header(row)[_HEADER_POSITIONS[self._query.sort_by]]
         offset = value_offset(row)
         prefix = row[offset : offset + _SORT_PREFIX_BYTES]
+
         # Bytes can't be negated, so convert the prefix to an integer that sorts the same way: pad it, and
-        # append its length, which tells trailing NULs from padding. With 3-byte prefixes, the ranks would be:
+        # append its length, which tells trailing NULs from padding. For example, with 3-byte prefixes:
         #   b"a" -> 0x610000_01,  b"a\0" -> 0x610000_02,  b"b" -> 0x620000_01
         padded_prefix = prefix.ljust(_SORT_PREFIX_BYTES, b"\0")
-        rank = (int.from_bytes(padded_prefix) << _PREFIX_LENGTH_BITS) | len(prefix)
+        prefix_as_int = (int.from_bytes(padded_prefix) << _PREFIX_LENGTH_BITS) | len(prefix)
         may_be_truncated = len(prefix) == _SORT_PREFIX_BYTES
         tie_breaker = _FULL_VALUE_SORT_KEY_BY_SIGN[self._sort_sign](row) if may_be_truncated else None
-        return self._sort_sign * rank, tie_breaker
+        return self._sort_sign * prefix_as_int, tie_breaker
 
     def __len__(self) -> int:
         return self._query.limit if self.has_more else self._match_count
 
-    def __contains__(self, pair: object) -> bool:
-        return any(pair == key_item for key_item in self)
+    def __contains__(self, wanted: object) -> bool:
+        return any(wanted == key_and_item for key_and_item in self)
 
     def __iter__(self) -> Iterator[KeyItem]:
         return chain.from_iterable(self.iter_pages())
@@ -202,4 +207,6 @@ def _compare_rows_by_value(sign: int, row: bytes, other_row: bytes) -> int:
     return -sign if value < other_value else sign
 
 
+# Key functions that sort rows by full value, ascending (1) or descending (-1). They copy a value only when it
+# is compared.
 _FULL_VALUE_SORT_KEY_BY_SIGN = {sign: cmp_to_key(partial(_compare_rows_by_value, sign)) for sign in (1, -1)}

@@ -6,8 +6,9 @@
 - A write records its sub-revision (its position within the revision), because etcd's checksum depends on it.
 
 As in the base class, a *row* is a key's value and metadata packed into bytes, and ``_overlay`` buffers the
-uncommitted writes. ``_budget`` limits the command's work. Methods that return ``Sliced`` are generators that
-yield every few milliseconds, to keep the node responsive.
+uncommitted writes. Each operation charges its estimated CPU cost to ``_budget``, which limits the command's
+work. Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node
+responsive. Read ``yield from`` as ``await``.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class EtcdTxnExecutor(TxnExecutor):
                 self._budget.spend(OPERATION_COST * len(branch))
                 resolved = []
                 for nested_operation in branch:
-                    resolved.append((yield from self.resolve_branches(nested_operation, is_nested=True)))
+                    resolved_operation = yield from self.resolve_branches(nested_operation, is_nested=True)
+                    resolved.append(resolved_operation)
                 return ResolvedBranch(succeeded, resolved)
             case EtcdPut():
                 key = operation.key
@@ -107,7 +109,8 @@ class EtcdTxnExecutor(TxnExecutor):
             case ResolvedBranch():
                 results = []
                 for nested_operation in operation.operations:
-                    results.append((yield from self.execute_resolved(nested_operation)))
+                    result = yield from self.execute_resolved(nested_operation)
+                    results.append(result)
                     yield from self._budget.maybe_yield()
                 return TxnResult(operation.succeeded, tuple(results), self.revision)
             case _:
@@ -117,9 +120,9 @@ class EtcdTxnExecutor(TxnExecutor):
         self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool
     ) -> Sliced[EtcdResult]:
         """Write a key. If ``value`` or ``lease`` is None, preserve the key's current value or lease."""
-        previous_items = (
-            (yield from self._collect_previous_items(self._get_row_as_mapping(key))) if with_previous else ()
-        )
+        previous_items: KeyItemPairs = ()
+        if with_previous:
+            previous_items = yield from self._collect_previous_items(self._get_row_as_mapping(key))
         content_type = None
         if value is None or lease is None:
             if (row := self._read_row_and_charge_steps(key)) is None:
@@ -142,6 +145,7 @@ class EtcdTxnExecutor(TxnExecutor):
         return TxnFailed(self._build_rejection(RejectionCode.NO_SUCH_KEY, "there is no such key"))
 
     def _delete_keys(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
+        # Appending a NUL byte gives the next possible key.
         is_single_key = end == start + b"\0"
         if is_single_key:
             self._budget.spend(CHANGE_COST)
@@ -150,7 +154,9 @@ class EtcdTxnExecutor(TxnExecutor):
         else:
             self._budget.spend(RANGE_COST)
             rows, _ = yield from self._delete_range(start, end)
-        previous_items = (yield from self._collect_previous_items(rows)) if with_previous else ()
+        previous_items: KeyItemPairs = ()
+        if with_previous:
+            previous_items = yield from self._collect_previous_items(rows)
         return EtcdResult(self.revision, previous_items, len(rows))
 
     def _get_row_as_mapping(self, key: bytes) -> RowsByKey:
@@ -188,12 +194,14 @@ class EtcdTxnExecutor(TxnExecutor):
         """
         size_bytes = 0
         while (rows_needed := collector.rows_needed) and (page := next(pages, None)) is not None:
+            # Split the page further, because it may have large values.
             for rows in paginate_rows(page[:rows_needed]):
                 matches = collector.add(rows)
                 page_bytes = collector.page_size_bytes(matches)
                 self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(page_bytes))
                 size_bytes += page_bytes
-            yield from self._budget.maybe_yield(SCAN_PAGE_ROWS)
+            # Scanning a page takes time even if few of its rows were needed.
+            yield from self._budget.maybe_yield(uncharged_steps=SCAN_PAGE_ROWS)
         return tuple(collector) if size_bytes <= _MAX_COPIED_BYTES else collector
 
     def _open_reader_at_revision(self, query: EtcdRange) -> Sliced[RangeReader]:

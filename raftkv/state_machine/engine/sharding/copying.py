@@ -1,4 +1,4 @@
-"""The source side of a shard move: reading shards in chunks that ``moves`` imports into the target group.
+"""The source side of a shard move: reads shards in chunks for the target group to import (``moves.py``).
 
 A *group* is a Raft cluster that serves some of the shards. A *row* is a key's value and revisions, packed
 into bytes. Times are in the source's *cluster time*, its replicated clock. A copy has three phases:
@@ -8,6 +8,8 @@ into bytes. Times are in the source's *cluster time*, its replicated clock. A co
 3. The shards are *frozen* (no longer served). ``read_metadata_page`` then reads the *metadata*, which isn't
    stored in rows: leases, and the results that are stored for retries.
 
+After the move, ``read_leftover_keys`` finds the rows that the source must delete.
+
 Each chunk becomes an entry in the target's log, so a chunk ends once it reaches ``CHUNK_BYTES``. Its last row
 or result may overshoot that limit. This is safe, because that item has fit into a log entry before.
 """
@@ -15,6 +17,7 @@ or result may overshoot that limit. This is safe, because that item has fit into
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from raftkv.state_machine.commands.steps import MAX_SWEEP_ITEMS, MovedLease, MovedRow
@@ -56,10 +59,31 @@ class _MetadataItem(NamedTuple):
 
     position: _Position
     shard: int
-    # The item in the format that ``moves`` imports.
+    # A ``MovedLease``, ``MovedResult`` or ``MovedClient``, depending on the section.
     values: Sequence[Any]
     # Its size in addition to ``_ITEM_OVERHEAD_BYTES``.
     size_bytes: int
+
+
+@dataclass(slots=True)
+class _MetadataChunkBuilder:
+    """Collects one shard's metadata items for one chunk."""
+
+    shard: int
+    leases: list[Any] = field(default_factory=list)
+    idempotency_keys: list[Any] = field(default_factory=list)
+    clients: list[Any] = field(default_factory=list)
+    size_bytes: int = 0
+
+    def add(self, item: _MetadataItem) -> None:
+        section = item.position[0]
+        if section == _LEASES:
+            self.leases.append(item.values)
+        elif section == _IDEMPOTENCY_KEYS:
+            self.idempotency_keys.append(item.values)
+        else:
+            self.clients.append(item.values)
+        self.size_bytes += _ITEM_OVERHEAD_BYTES + item.size_bytes
 
 
 class ShardRowChunk(NamedTuple):
@@ -80,15 +104,13 @@ class ShardRowChunk(NamedTuple):
 
 
 class ShardMetadataPage(NamedTuple):
-    """A page of the shards' state that isn't stored in rows.
+    """A page of the shards' state that isn't stored in rows."""
 
-    Each element of ``chunks`` is (shard, leases, idempotency keys, clients), in the format that ``moves``
-    imports. ``next_cursor`` is the start of the next page, or None on the last page. ``frozen`` maps each
-    shard to the revision and the cluster time at which it was frozen.
-    """
-
+    # Each chunk is (shard, leases, idempotency keys, clients).
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]]
+    # The start of the next page, or None on the last page.
     next_cursor: Any
+    # For each shard, the (revision, cluster time) at which it was frozen.
     frozen: dict[int, tuple[int, int]]
     # The source's next lease id.
     next_lease: int
@@ -163,7 +185,8 @@ def read_leftover_keys(
             keys_bytes += len(key)
             rows_bytes += len(row)
         if visited == MAX_SWEEP_ITEMS or keys_bytes >= CHUNK_BYTES or rows_bytes >= _MAX_SWEEP_BYTES:
-            return keys_by_shard, key + b"\0"
+            next_possible_key = key + b"\0"
+            return keys_by_shard, next_possible_key
     return keys_by_shard, None
 
 
@@ -181,31 +204,31 @@ def read_metadata_page(
     Raises ``ShardNotFrozenError`` if any of the shards can still change.
     """
     assert state.shards is not None
-    local_shards = {shard: state.shards.local_shards[shard] for shard in epoch_by_shard}
-    for shard, local in local_shards.items():
-        if local.stage != ShardStage.FROZEN or local.epoch != epoch_by_shard[shard]:
+    shard_states = {shard: state.shards.local_shards[shard] for shard in epoch_by_shard}
+    frozen_at: dict[int, tuple[int, int]] = {}
+    for shard, shard_state in shard_states.items():
+        if shard_state.stage != ShardStage.FROZEN or shard_state.epoch != epoch_by_shard[shard]:
             raise ShardNotFrozenError("the source still serves a shard, or has frozen it for another move")
-    frozen_at = {shard: (local.frozen_revision, local.frozen_at_ms) for shard, local in local_shards.items()}
-    chunks: list[tuple[int, list[Any], list[Any], list[Any]]] = []
-    # The chunk that is being filled for each shard, as one list per metadata section.
-    open_chunks: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
-    open_chunk_bytes: dict[int, int] = {}
+        frozen_at[shard] = (shard_state.frozen_revision, shard_state.frozen_at_ms)
+
+    builders: list[_MetadataChunkBuilder] = []
+    current_builder_by_shard: dict[int, _MetadataChunkBuilder] = {}
     page_bytes = 0
+    next_cursor: _Position | None = None
     for item in _iter_metadata(state, list(epoch_by_shard), copy_started_at_ms, tuple(cursor)):
         if page_bytes >= _PAGE_BYTES:
-            return ShardMetadataPage(chunks, item.position, frozen_at, state.leases.next_id)
-        shard = item.shard
-        if shard not in open_chunks or open_chunk_bytes[shard] >= CHUNK_BYTES:
-            open_chunks[shard] = ([], [], [])
-            open_chunk_bytes[shard] = 0
-            # The page shares the three lists, and so receives the items that are appended to them.
-            chunks.append((shard, *open_chunks[shard]))
-        section = item.position[0]
-        open_chunks[shard][section].append(item.values)
-        item_bytes = _ITEM_OVERHEAD_BYTES + item.size_bytes
-        open_chunk_bytes[shard] += item_bytes
-        page_bytes += item_bytes
-    return ShardMetadataPage(chunks, None, frozen_at, state.leases.next_id)
+            next_cursor = item.position
+            break
+        builder = current_builder_by_shard.get(item.shard)
+        if builder is None or builder.size_bytes >= CHUNK_BYTES:
+            builder = current_builder_by_shard[item.shard] = _MetadataChunkBuilder(item.shard)
+            builders.append(builder)
+        builder.add(item)
+        page_bytes += _ITEM_OVERHEAD_BYTES + item.size_bytes
+    chunks = [
+        (builder.shard, builder.leases, builder.idempotency_keys, builder.clients) for builder in builders
+    ]
+    return ShardMetadataPage(chunks, next_cursor, frozen_at, state.leases.next_id)
 
 
 def _iter_metadata(
@@ -232,7 +255,7 @@ def _iter_renewed_or_empty_leases(
             if position < start:
                 continue
             lease = _export_lease(state, lease_id)
-            _, ttl_ms, expires_at_ms, _ = lease
+            _id, ttl_ms, expires_at_ms, _origin = lease
             # A renewal changes no row, so ``read_changed_rows`` misses it.
             renewed_at_ms = expires_at_ms - ttl_ms
             if renewed_at_ms >= copy_started_at_ms or not state.store.count_leased_keys(lease_id):
@@ -266,30 +289,31 @@ def _iter_client_results(
     """
     moving_shards = dict.fromkeys(shards)  # an ordered set
     start_section_and_client = start[:2]
-    client_rows = sorted(
-        client_row
-        for client_row in state.numbered_keys.export_sessions()
-        if (_CLIENTS, client_row.client) >= start_section_and_client
+    sessions = sorted(
+        session
+        for session in state.numbered_keys.export_sessions()
+        if (_CLIENTS, session.client) >= start_section_and_client
     )
-    for client_row in client_rows:
-        results = sorted(
-            (seq, stored)
-            for seq, stored in client_row.results
-            if stored.first_matching_shard(moving_shards) is not None
+    for session in sessions:
+        moving_results = sorted(
+            (seq, result)
+            for seq, result in session.results
+            if result.first_matching_shard(moving_shards) is not None
         )
         # A client doesn't belong to a particular shard, so it travels with the first.
         shard = shards[0]
-        if not results:
-            yield _make_client_item(client_row._replace(results=()), _NO_SEQ, shard)
-        for seq, stored in results:
-            if (_CLIENTS, client_row.client, seq) >= start:
-                yield _make_client_item(client_row._replace(results=((seq, stored),)), seq, shard)
+        if not moving_results:
+            yield _make_client_item(session._replace(results=()), _NO_SEQ, shard)
+        for seq, result in moving_results:
+            if (_CLIENTS, session.client, seq) >= start:
+                session_with_one_result = session._replace(results=((seq, result),))
+                yield _make_client_item(session_with_one_result, seq, shard)
 
 
-def _make_client_item(client_row: ClientSessionRecord, seq: int, shard: int) -> _MetadataItem:
-    values = pack_client_session(client_row)
-    _, _, _, encoded_results = values
-    return _MetadataItem((_CLIENTS, client_row.client, seq), shard, values, len(encoded_results))
+def _make_client_item(session: ClientSessionRecord, seq: int, shard: int) -> _MetadataItem:
+    values = pack_client_session(session)
+    _client, _last_used_at_ms, _low_watermark, packed_results = values
+    return _MetadataItem((_CLIENTS, session.client, seq), shard, values, len(packed_results))
 
 
 def _build_row_chunk(

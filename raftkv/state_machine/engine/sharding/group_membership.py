@@ -14,7 +14,6 @@ The functions that execute or check a step return a rejection reason, or ``_ACCE
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import compress
 from typing import assert_never
 
 from raftkv.state_machine.commands import steps
@@ -42,22 +41,21 @@ def execute(state: MachineState, home_incarnation: str, step: steps.AnyMembershi
     Return "" if the step was applied, or the rejection reason if it had no effect. Raises ValueError if the
     step is malformed.
     """
-    # Anyone may send ``FenceGroup``. For the other two, ``_reject_if_outdated`` checks the sender.
-    if not home_incarnation and not isinstance(
-        step, steps.FenceGroup | steps.ConfirmGroup | steps.LeaveStore
-    ):
+    # Anyone may send ``FenceGroup``. ``ConfirmGroup`` and ``LeaveStore`` have their sender checked below.
+    needs_sender = not isinstance(step, steps.FenceGroup | steps.ConfirmGroup | steps.LeaveStore)
+    if needs_sender and not home_incarnation:
         raise ValueError("the step doesn't name a home cluster")
     match step:
         case steps.BeginSharding():
             return _initialize_home_cluster(state, home_incarnation, step.group, tuple(step.urls))
         case steps.JoinStore():
             membership = GroupMembership(
-                step.group,
-                step.store_id,
-                step.group_id,
-                home_incarnation,
-                GroupStatus.WAITING,
-                step.first_lease,
+                name=step.group,
+                store_id=step.store_id,
+                group_id=step.group_id,
+                home_incarnation=home_incarnation,
+                status=GroupStatus.WAITING,
+                first_sharded_lease_id=step.first_lease,
             )
             return _join_store(state, membership, step.revision)
         case steps.BecomeHomeCluster():
@@ -67,22 +65,23 @@ def execute(state: MachineState, home_incarnation: str, step: steps.AnyMembershi
         return "this cluster isn't a group of a sharded store"
     match step:
         case steps.FenceGroup():
+            # Another cluster has replaced this group, so it must stop serving.
             _update_membership(state, shards.membership._replace(status=GroupStatus.REPLACED))
             return _ACCEPTED
         case steps.SwitchHomeCluster():
-            if reason := _switch_home_cluster(
+            if rejection := _switch_home_cluster(
                 state, shards.membership, home_incarnation, step.store_id, step.former
             ):
-                return reason
+                return rejection
             _advance_revision_and_lease_ids(state, step.revision)
             return _ACCEPTED
         case steps.ConfirmGroup():
-            if reason := _reject_if_outdated(shards, home_incarnation, step.changed_at):
-                return reason
+            if rejection := _reject_if_outdated(shards, home_incarnation, step.changed_at):
+                return rejection
             return _confirm_group(state, shards, step.epochs, step.stages)
         case steps.LeaveStore():
-            if reason := _reject_if_outdated(shards, home_incarnation, step.changed_at):
-                return reason
+            if rejection := _reject_if_outdated(shards, home_incarnation, step.changed_at):
+                return rejection
             return _leave_store(state, shards)
         case _:
             assert_never(step)
@@ -108,8 +107,8 @@ def _initialize_home_cluster(
     )
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
-    if reason := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
-        return reason
+    if rejection := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
+        return rejection
     table = ShardOwnerTable(
         home=group_name,
         groups={group_name: GroupEntry(id=home_incarnation, cluster_id=home_incarnation, urls=urls)},
@@ -127,8 +126,9 @@ def _join_store(state: MachineState, membership: GroupMembership, min_revision: 
     has_client_keys = next(state.store.iter_rows(FIRST_KEY, None), None) is not None
     if has_client_keys:
         return "this cluster has keys: only an empty one can join"
-    if reason := _initialize_group_state(state, membership, LocalShardState()):
-        return reason
+    if rejection := _initialize_group_state(state, membership, LocalShardState()):
+        return rejection
+    # Drop the cluster's earlier history, which isn't part of the sharded store's history.
     state.timeline.on_store_joined(state.store.revision)
     state.store.history.compact(state.store.revision)
     _advance_revision_and_lease_ids(state, min_revision)
@@ -152,20 +152,22 @@ def _take_over_as_home(state: MachineState, home_incarnation: str, encoded_table
         name = table.home
         store_id = table.store_id
         group_id = table.groups[name].id
-        first_lease = int(table.first_sharded_lease_id)
+        first_sharded_lease_id = int(table.first_sharded_lease_id)
     except (LookupError, TypeError, OverflowError) as error:
         raise ValueError(f"the shard owner table can't be decoded: {error}") from None
     has_valid_ids = all(type(identifier) is str for identifier in (name, store_id, group_id))
-    if not has_valid_ids or not 0 <= first_lease <= MAX_NATIVE_ID:
+    if not has_valid_ids or not 0 <= first_sharded_lease_id <= MAX_NATIVE_ID:
         raise ValueError("the shard owner table has invalid ids")
-    membership = GroupMembership(name, store_id, group_id, home_incarnation, GroupStatus.WAITING, first_lease)
+    membership = GroupMembership(
+        name, store_id, group_id, home_incarnation, GroupStatus.WAITING, first_sharded_lease_id
+    )
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
     # Existing leases with ids of ``first_sharded_lease_id`` or above would be misread as encoding a shard.
     if state.leases.list_page(after=membership.first_sharded_lease_id - 1, limit=1):
         return "clients have created leases, locks or keys with a TTL since the restore. Wait until they end"
-    if reason := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
-        return reason
+    if rejection := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
+        return rejection
     # Only the other groups' copies of the table have version numbers.
     state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None)
     return _ACCEPTED
@@ -190,10 +192,11 @@ def _initialize_group_state(
 ) -> str:
     """Initialize this cluster's sharding state, with every shard set to ``initial_shard``."""
     leases = state.leases
-    # Only etcd clients can choose lease ids outside of 0 < id < next_id, so check both ends of that range.
+    # raftkv assigns lease ids from 1 to ``next_id - 1``, so an etcd client must have chosen any other id.
+    # Two lookups suffice to find one: the lowest id overall, and the first id above that range.
     lowest = leases.list_page(after=MIN_ID - 1, limit=1)
-    first_from_next_id = leases.list_page(after=leases.next_id - 1, limit=1)
-    if any(not 0 < lease_id < leases.next_id for lease_id, _ in lowest + first_from_next_id):
+    first_above_range = leases.list_page(after=leases.next_id - 1, limit=1)
+    if any(not 0 < lease_id < leases.next_id for lease_id, _ in lowest + first_above_range):
         return "clients of etcd's API have leases here, and can't use a sharded store"
     state.shards = GroupShardState(membership, [initial_shard] * SHARDS)
     leases.first_sharded_id = membership.first_sharded_lease_id
@@ -239,22 +242,25 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
     if shards.is_member:
         return "the group is already confirmed"
     revision = state.store.revision
-    confirmed_shards = [
-        LocalShardState(
-            stage,
-            epoch,
-            departure_revision=revision,
-            arrival_revision=revision,
-            # A shard that this group doesn't own (REFUSED) may have leftover keys, or a partial copy.
-            may_have_rows=stage is not ShardStage.REFUSED or old.may_have_rows or old.last_chunk_number > 0,
+    confirmed_shards = []
+    for previous, epoch, stage in zip(shards.local_shards, epochs, map(ShardStage, stages), strict=True):
+        is_owned_elsewhere = stage is ShardStage.REFUSED
+        has_partial_import = previous.last_chunk_number > 0
+        may_have_leftovers = previous.may_have_rows or has_partial_import
+        confirmed_shards.append(
+            LocalShardState(
+                stage,
+                epoch,
+                departure_revision=revision,
+                arrival_revision=revision,
+                may_have_rows=may_have_leftovers if is_owned_elsewhere else True,
+            )
         )
-        for old, epoch, stage in zip(shards.local_shards, epochs, map(ShardStage, stages), strict=True)
-    ]
     for shard, shard_state in enumerate(confirmed_shards):
         shards.set_shard(shard, shard_state)
     _update_membership(state, shards.membership._replace(status=GroupStatus.MEMBER))
     # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
-    served_shards = compress(range(SHARDS), shards.serves_shard)
+    served_shards = [shard for shard in range(SHARDS) if shards.serves_shard[shard]]
     for shard in (NO_SHARD, *served_shards):
         state.leases.resume_shard(shard, state.time_ms)
     return _ACCEPTED

@@ -47,19 +47,25 @@ from raftkv.state_machine.store.lease import PAUSE_OFFSET_MS, Lease
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import check_row, unpack_lease_id
 
+# The low 32 bits of a chunk's number are its position, and the high bits identify the attempt to copy.
 _CHUNK_NUMBERS_PER_COPY = 1 << 32
 
 
 def execute(state: MachineState, home_incarnation: str, step: ShardingStep) -> Result:
     """Execute a sharding step that the home cluster sent, and store the updated shard state.
 
-    A step that is no longer valid is rejected with WRONG_STEP.
+    ``home_incarnation`` is the sender's cluster id, which changes when it is restored from a backup. A step
+    that is no longer valid is rejected with WRONG_STEP.
     """
     result: Result
     try:
         if isinstance(step, steps.AnyMembershipStep):
-            reason = group_membership.execute(state, home_incarnation, step)
-            result = _reject_step(state, reason) if reason else EmptyResult(state.store.revision)
+            rejection_reason = group_membership.execute(state, home_incarnation, step)
+            result = (
+                _reject_step(state, rejection_reason)
+                if rejection_reason
+                else EmptyResult(state.store.revision)
+            )
         elif state.shards is not None and state.shards.accepts_steps_from(home_incarnation):
             result = _execute_move_step(state, state.shards, step)
         else:
@@ -88,6 +94,7 @@ def load_shard_state(state: MachineState) -> None:
     state.shards = None if item is None else GroupShardState.decode(item.value, state.store.restored_revision)
     if state.shards is not None:
         state.leases.first_sharded_id = state.shards.first_sharded_lease_id
+        # Leases can't be renewed while the group isn't a confirmed member, so they must not expire.
         if not state.shards.is_member:
             state.leases.reset_and_pause_all()
 
@@ -99,13 +106,16 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
         return _sweep_leftovers(state, shards, step)
     shard = step.shard
     epoch = step.epoch
-    shard_state = shards.local_shards[step.shard]
-    # Only a complete copy may be activated: the last chunk sent (``pieces``) must be the last one imported.
-    if isinstance(step, steps.ActivateShard) and step.pieces != shard_state.last_chunk_number:
-        return _reject_step(
-            state,
-            f"the last imported chunk of shard {shard} is {shard_state.last_chunk_number}, not {step.pieces}",
-        )
+    shard_state = shards.local_shards[shard]
+    if isinstance(step, steps.ActivateShard):
+        # Only a complete copy may be activated.
+        last_sent_chunk = step.pieces
+        last_imported_chunk = shard_state.last_chunk_number
+        if last_imported_chunk != last_sent_chunk:
+            return _reject_step(
+                state,
+                f"the last imported chunk of shard {shard} is {last_imported_chunk}, not {last_sent_chunk}",
+            )
     new_shard_state = apply_move_step(shard_state, type(step), epoch)
     if new_shard_state is None:
         return _reject_step(
@@ -115,16 +125,17 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
         )
     match step:
         case steps.ActivateShard():
-            # ``frozen_at`` and ``frozen_ms`` are the source's revision and clock when it froze the shard.
-            state.store.revision = max(state.store.revision, step.frozen_at)
+            source_revision_at_freeze = step.frozen_at
+            source_time_at_freeze_ms = step.frozen_ms
+            state.store.revision = max(state.store.revision, source_revision_at_freeze)
             state.leases.next_id = max(state.leases.next_id, step.next_lease)
             new_shard_state = new_shard_state._replace(
-                departure_revision=step.frozen_at, arrival_revision=state.store.revision
+                departure_revision=source_revision_at_freeze, arrival_revision=state.store.revision
             )
-            # The leases' expiry times are still on the source's clock, so add the difference between the
-            # clocks. If the source froze at 900 and this group is at 5,000, a lease that was to expire at
-            # 1,000 now expires at 5,100.
-            state.leases.resume_shard(shard, state.time_ms - step.frozen_ms)
+            # The leases' expiry times are still on the source's clock. If the source froze at 900 and this
+            # group is at 5,000, a lease that was to expire at 1,000 now expires at 5,100.
+            clock_difference_ms = state.time_ms - source_time_at_freeze_ms
+            state.leases.resume_shard(shard, clock_difference_ms)
         case steps.FreezeShard():
             new_shard_state = new_shard_state._replace(
                 frozen_revision=state.store.revision, frozen_at_ms=state.time_ms
@@ -148,31 +159,39 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
     if not _expects_chunk(shard_state, chunk):
         return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
     _check_chunk(shards, chunk)
-    # Decode the client sessions and results that deduplicate retries. This can fail, so it comes first.
-    sessions = [
-        _with_timestamps_reset(unpack_client_session(values), state.time_ms) for values in chunk.clients
+
+    # Decode the records that deduplicate retried requests. This can fail, so it precedes all changes.
+    client_sessions = [
+        _with_timestamps_reset(unpack_client_session(packed_session), state.time_ms)
+        for packed_session in chunk.clients
     ]
     stored_results = [
-        (scoped_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
-        for scoped_key, age_ms, fingerprint, result in chunk.results
+        (idempotency_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
+        for idempotency_key, age_ms, fingerprint, result in chunk.results
     ]
-    is_first_metadata_chunk = chunk.rows is None
-    if is_first_metadata_chunk:
-        # All rows have arrived. Drop the leases without keys, which may have expired or been revoked in the
-        # source during the copy. The metadata chunks bring back those that still exist.
-        for lease_id in state.leases.list_ids_without_keys(shard, state.store.leased_keys.key_counts):
-            state.leases.remove(lease_id)
-    state.store.revision = max(state.store.revision, chunk.revision)
-    for lease_id, ttl_ms, expires_at_ms, origin in chunk.leases:
-        # The offset pauses the lease, until ``ActivateShard`` resumes it.
-        state.leases.add(lease_id, Lease.from_packed_fields(ttl_ms, PAUSE_OFFSET_MS + expires_at_ms, origin))
-    state.store.import_rows(chunk.rows or ())
-    for scoped_key, result in stored_results:
-        state.idempotency_keys.import_result(scoped_key, result)
-    for session in sessions:
+
+    _import_leases_and_rows(state, chunk)
+    for idempotency_key, result in stored_results:
+        state.idempotency_keys.import_result(idempotency_key, result)
+    for session in client_sessions:
         state.numbered_keys.merge_session(session)
     shards.set_shard(shard, shard_state._replace(last_chunk_number=number))
     return EmptyResult(state.store.revision)
+
+
+def _import_leases_and_rows(state: MachineState, chunk: steps.ImportShardChunk) -> None:
+    # The source marks the end of the rows with one chunk whose ``rows`` is None.
+    if chunk.rows is None:
+        # Drop the leases without keys, which may have expired or been revoked in the source during the copy.
+        # This chunk and the following ones bring back those that still exist.
+        for lease_id in state.leases.list_ids_without_keys(chunk.shard, state.store.leased_keys.key_counts):
+            state.leases.remove(lease_id)
+    state.store.revision = max(state.store.revision, chunk.revision)
+    for lease_id, ttl_ms, expires_at_ms, origin in chunk.leases:
+        # Pause the lease by moving its expiry into the far future. ``ActivateShard`` moves it back.
+        paused_expiry_ms = PAUSE_OFFSET_MS + expires_at_ms
+        state.leases.add(lease_id, Lease.from_packed_fields(ttl_ms, paused_expiry_ms, origin))
+    state.store.import_rows(chunk.rows or ())
 
 
 def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) -> bool:
@@ -190,20 +209,23 @@ def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) 
 
 def _check_chunk(shards: GroupShardState, chunk: steps.ImportShardChunk) -> None:
     """Raise ValueError if the chunk has invalid rows or leases, which would make snapshots unreadable."""
-    lease_ids = {lease for lease, _, _, _ in chunk.leases}
-    if any(shards.shard_of_lease(lease) != chunk.shard for lease in lease_ids):
+    lease_ids = {lease_id for lease_id, _ttl_ms, _expires_at_ms, _origin in chunk.leases}
+    if any(shards.shard_of_lease(lease_id) != chunk.shard for lease_id in lease_ids):
         raise ValueError("a lease belongs to another shard")
     for key, row in chunk.rows or ():
         if shard_of_stored_key(key) != chunk.shard:
             raise ValueError("a key belongs to another shard")
         if row is not None:
             check_row(row, chunk.revision)
-            if (lease := unpack_lease_id(row)) and lease not in lease_ids:
+            if (lease_id := unpack_lease_id(row)) and lease_id not in lease_ids:
                 raise ValueError("a key's lease is missing from the chunk")
 
 
 def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.SweepShard) -> Result:
-    """Delete a batch of a shard's leftover rows, or of its leftover leases if the step lists no keys."""
+    """Delete a batch of the rows that a finished or aborted move has left behind.
+
+    Once all rows are gone, a step without keys deletes the leftover leases.
+    """
     shard = step.shard
     shard_state = shards.local_shards[step.shard]
     is_in_use = shard_state.stage in (ShardStage.SERVING, ShardStage.FROZEN)

@@ -41,7 +41,7 @@ _NO_GROUP = ""
 
 
 class ShardOwner(NamedTuple):
-    """The group that owns a shard, and the state of the shard's move."""
+    """A shard's entry in the owner table: the group that owns it, and the state of its move."""
 
     group: str
     # The epoch of the shard's last move.
@@ -192,7 +192,10 @@ class ShardOwnerTable(NamedTuple):
 
 
 class SendStepAction(NamedTuple):
-    """An instruction for the mover to send a step to ``group``, with the epoch from the ``ShardOwner``."""
+    """An instruction for the mover to send a command, such as ``FreezeShard``, to ``group``.
+
+    The command gets its epoch from the shard's ``ShardOwner``.
+    """
 
     group: str
     step_type: type[steps.MoveStep]
@@ -201,14 +204,22 @@ class SendStepAction(NamedTuple):
 def next_action(
     owner: ShardOwner, get_local_shard: Callable[[str], LocalShardState]
 ) -> SendStepAction | ShardOwner | None:
-    """Return a shard's next action: a step to send, a new owner to store in the table, or None if done.
+    """Return what the mover must do next for a shard.
+
+    - A ``SendStepAction``: send that command to a group.
+    - A ``ShardOwner``: store it as the shard's new entry in the table.
+    - None: nothing is left to do.
 
     ``get_local_shard`` returns the shard's current state in the named group. Before sending ``FreezeShard``
     or ``ActivateShard``, the caller must copy any data that the target is missing.
     """
-    source, epoch, target, is_aborting, former_group, *_ = owner
+    source = owner.group
+    target = owner.target_group
+    epoch = owner.epoch
     if not target:
-        return _next_cleanup_action(owner, get_local_shard(former_group)) if former_group else None
+        if not owner.former_group:
+            return None
+        return _next_cleanup_action(owner, get_local_shard(owner.former_group))
     target_state = get_local_shard(target)
     source_state = get_local_shard(source)
     if target_state.epoch == epoch and target_state.stage is ShardStage.SERVING:
@@ -226,7 +237,7 @@ def next_action(
             desired_group=owner.desired_group,
             rejection_reason=owner.rejection_reason,
         )
-    if is_aborting:
+    if owner.is_aborting:
         return SendStepAction(target, steps.AbortMove)
     if target_state.epoch != epoch:
         return SendStepAction(target, steps.PrepareShard)
@@ -234,11 +245,9 @@ def next_action(
         # Leftovers from an earlier move must be deleted before the copy starts.
         return SendStepAction(target, steps.SweepShard)
     is_frozen = source_state.stage is ShardStage.FROZEN and source_state.epoch == epoch
-    return (
-        SendStepAction(target, steps.ActivateShard)
-        if is_frozen
-        else SendStepAction(source, steps.FreezeShard)
-    )
+    if not is_frozen:
+        return SendStepAction(source, steps.FreezeShard)
+    return SendStepAction(target, steps.ActivateShard)
 
 
 def _next_cleanup_action(owner: ShardOwner, former_state: LocalShardState) -> SendStepAction | ShardOwner:
@@ -267,8 +276,9 @@ def plan_shard_confirmation(
 ) -> tuple[ShardStage, ShardOwner]:
     """Return the stage that a shard gets when ``group`` is confirmed, and the shard's updated owner.
 
-    A shard that the group doesn't own becomes REFUSED. The caller must store the owner before confirming the
-    group. The group's current ``shard_state`` may come from a backup.
+    A shard that the group doesn't own becomes REFUSED, so that the group rejects any remaining steps of the
+    shard's last move. The caller must store the owner before confirming the group. The group's current
+    ``shard_state`` may come from a backup.
     """
     if not owner.target_group:
         stage = ShardStage.SERVING if group == owner.group else ShardStage.REFUSED
@@ -304,7 +314,7 @@ def recover_owner(
     A live group that serves the shard keeps it. Failing that, the group that had it most recently becomes the
     owner, because restored groups may have a copy from before the shard moved.
     """
-    highest_epoch = max(owner.epoch, *(local.epoch for local in state_by_group.values()))
+    highest_epoch = max(owner.epoch, *(state.epoch for state in state_by_group.values()))
     groups_by_rank: dict[_ShardCopyRank, str] = {}
     for name, shard_state in state_by_group.items():
         if shard_state.has_complete_copy:
