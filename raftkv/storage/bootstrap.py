@@ -79,8 +79,9 @@ class InitialClusterState:
     cluster_id: str
     # The peer addresses of the initial members.
     contacts: Mapping[NodeId, str]
+    # The (kind, data) of the first log entries after any seed data. May be empty if the cluster is already
+    # running, in which case its leader sends this node all data.
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
-    """The (kind, data) of the first log entries after any seed data; empty if peers will send them."""
     # The seed data's revision is raised to at least this value.
     min_revision: int = 0
 
@@ -88,24 +89,30 @@ class InitialClusterState:
 def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId) -> NodeIdentity:
     """Return the identity stored in ``directory``, creating one durably if there is none.
 
-    The caller must hold the directory's lock. Raises ``FatalNodeError`` with exit code 65 for corruption or
-    an incomplete restore, 73 or 74 if the disk fails, or 78 if the directory belongs to another node or was
-    written by a release that had no identity file.
+    The caller must hold the directory's lock. Raises ``FatalNodeError`` if the disk fails, or if the
+    directory is corrupt, holds an incomplete restore, belongs to another node, or was written by a release
+    that had no identity file.
     """
     identity = read_checked_identity(files, directory, node_id)
     if identity is None:
         _check_no_orphaned_data(files, directory)
-    elif identity.node_id == node_id:
+        return _create_identity(files, directory, node_id, seed_data=None)
+    if identity.node_id == node_id:
         return identity
-    elif identity.cluster_id:
+    if identity.cluster_id:
         raise FatalNodeError(
             f"{directory}: this data directory belongs to node {identity.node_id!r}, and this is node "
             f"{node_id!r}; give each node its own --data-dir",
             EXIT_CONFIG,
         )
-    # Either the directory is new, or it was set up under another node id but never joined a cluster. In the
-    # second case, take it over along with its seed data.
-    seed_data = None if identity is None else identity.starting_data
+    # The directory was set up under another node id, but never joined a cluster, so take it over.
+    return _create_identity(files, directory, node_id, seed_data=identity.starting_data)
+
+
+def _create_identity(
+    files: FileSystem, directory: Path, node_id: NodeId, seed_data: SeedDataMetadata | None
+) -> NodeIdentity:
+    """Durably write an identity with a new directory id and no cluster, and return it."""
     identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
     write_identity(files, directory, identity)
     return identity
@@ -175,7 +182,7 @@ def write_seed_data(
     The directory must be empty and locked. ``chunks`` is a snapshot that covers the log up to ``last_entry``,
     and ``cluster_ids`` identifies its source cluster and that cluster's predecessors.
 
-    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails. Errors from ``chunks`` propagate.
+    Raises ``FatalNodeError`` if the disk is full or fails. Errors from ``chunks`` propagate.
     """
     seed_directory = directory / SEED_DIRECTORY_NAME
     with translate_disk_errors(seed_directory, "creating the directory"):
@@ -193,9 +200,7 @@ def write_seed_data(
         hash_chunks(),
     )
     seed_data = SeedDataMetadata(digest.hexdigest(), last_entry, cluster_ids, min_revision)
-    identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
-    write_identity(files, directory, identity)
-    return identity
+    return _create_identity(files, directory, node_id, seed_data)
 
 
 def initialize_log(
@@ -203,14 +208,15 @@ def initialize_log(
     directory: Path,
     identity: NodeIdentity,
     initial_state: InitialClusterState,
-    convert: Callable[[Iterable[bytes]], Iterable[bytes]] = iter,
+    convert_seed_chunks: Callable[[Iterable[bytes]], Iterable[bytes]] = iter,
 ) -> NodeIdentity:
     """Create the log, make the node a member of the new cluster, and return its new identity.
 
-    Everything is durable on return. Any seed data is copied, which may take a long time. ``convert`` can
-    rewrite its chunks on the way, e.g. to raise the revision; the default leaves them unchanged.
+    Everything is durable on return. Any seed data is copied, which may take a long time.
+    ``convert_seed_chunks`` can rewrite it on the way, e.g. to raise the revision. The default, ``iter``,
+    passes the chunks through.
 
-    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+    Raises ``FatalNodeError`` if the disk is full or fails.
     """
     assert not identity.cluster_id, "a directory can't change its cluster"
     member_identity = replace(
@@ -228,13 +234,14 @@ def initialize_log(
         files, [*manifest_paths, *consecutive_segment_paths(directory, names), *snapshots.list_paths()]
     )
 
-    # Install the seed data as a snapshot. Without initial entries, the peers send all the data instead.
-    seed_data = identity.starting_data if initial_state.entries else None
+    # Install the seed data as a snapshot, unless the leader will send all data anyway.
+    gets_data_from_leader = not initial_state.entries
+    seed_data = None if gets_data_from_leader else identity.starting_data
     snapshot_meta = NO_SNAPSHOT if seed_data is None else seed_data.last
     if seed_data is not None:
         seed_snapshots = SnapshotStore(files, directory / SEED_DIRECTORY_NAME, owner=None)
         with seed_snapshots.open(snapshot_meta) as reader:
-            _write_snapshot(snapshots, snapshot_meta, convert(reader))
+            _write_snapshot(snapshots, snapshot_meta, convert_seed_chunks(reader))
 
     # Given an empty recovery state, this creates a new log.
     wal = Wal.open_for_append(files, directory, member_identity.file_owner, WalRecoveryState(), SEGMENT_BYTES)
@@ -280,15 +287,13 @@ def has_empty_log(
 def reset_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> NodeIdentity:
     """Durably give a directory with an empty log a new identity that has no cluster, and return it.
 
-    Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+    Raises ``FatalNodeError`` if the disk is full or fails.
     """
     # Remove the manifest first. Next to an identity without a cluster, its incarnation number would make
     # ``read_checked_identity`` report corruption.
     if MANIFEST_NAME in _list_directory(files, directory):
         _remove_durably(files, [directory / MANIFEST_NAME])
-    new_identity = NodeIdentity(identity.node_id, random_id(files))
-    write_identity(files, directory, new_identity)
-    return new_identity
+    return _create_identity(files, directory, identity.node_id, seed_data=None)
 
 
 def _build_initial_write(snapshot_meta: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:

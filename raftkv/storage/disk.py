@@ -9,8 +9,7 @@ The simulator replaces both classes. The writer thread works as follows:
 - A full disk is not a failure. The thread waits for space, which looks like a hung disk to the caller. While
   waiting, it removes obsolete segments, even if their removal was queued behind the blocked writes.
 - The thread also waits while the log is at its size limit (``limit_appended_bytes``), which keeps space free
-  for a
-  snapshot.
+  for a snapshot.
 - Any other failure is fatal. It is reported once, no operation completes after it, and nothing is retried.
 - The queue is unbounded, because ``write`` must not block. The consensus layer limits how much data can be
   waiting for the disk.
@@ -118,6 +117,7 @@ class WalWriterThread:
         self._discarded_through_index = Index(0)
         # Set by ``limit_appended_bytes``.
         self._max_appended_bytes = float("inf")
+        # Set by ``close``, to interrupt the writer thread's waits for space.
         self._closing = threading.Event()
         wal.wait_for_space = self._free_or_wait_for_space
         self._post_to_caller = post_to_caller
@@ -128,6 +128,7 @@ class WalWriterThread:
         self._on_slow_fsync = on_slow_fsync
         # None stops the thread. SimpleQueue, which is written in C, wakes a thread in under a microsecond.
         self._queue: SimpleQueue[tuple[_WriteOrRemovalIndex, _Callback] | None] = SimpleQueue()
+        # Whether ``close`` has been called, after which nothing more is queued.
         self._closed = False
         self._statistics = WalWriterStatistics()
         # When the fsync in progress started; infinity if there is none.
@@ -145,10 +146,10 @@ class WalWriterThread:
             self._queue.put((write, on_durable))
 
     def finalize_and_remove_through(self, index: Index, on_done: _Callback) -> None:
-        """Queue the removal of the segments that end at or before ``index``, which snapshots must cover.
+        """Compact the log: queue the removal of the segments that end at or before ``index``.
 
-        This is normal log compaction (``Wal.finalize_and_remove_through``). ``on_done`` is posted once the
-        earlier writes are durable and the segments are gone.
+        Snapshots must cover the entries through ``index``, which become final: they can never be replaced.
+        ``on_done`` is posted once the earlier writes are durable and the segments are gone.
         """
         if not (self._statistics.failed or self._closed):
             self._removable_through_index = max(self._removable_through_index, index)
@@ -213,11 +214,7 @@ class WalWriterThread:
                     break
                 self._append_and_sync(writes)
                 if removal_index is not None:
-                    self._wal.finalize_and_remove_through(removal_index)
-                    if self._discarded_through_index:
-                        # Unlike the call above, this only deletes files. It doesn't mark the entries as
-                        # covered by a snapshot.
-                        self._wal.remove_segments_through(self._discarded_through_index)
+                    self._remove_compacted_and_discarded_segments(removal_index)
             except BaseException as error:
                 # No write may be acknowledged after an error, so the thread exits.
                 self._statistics.failed = True
@@ -226,6 +223,12 @@ class WalWriterThread:
             self._statistics.completed_writes += len(writes)
             self._post_callback(_combine_callbacks(callbacks))
         self._wal.close_cleanly()
+
+    def _remove_compacted_and_discarded_segments(self, compacted_through_index: Index) -> None:
+        self._wal.finalize_and_remove_through(compacted_through_index)
+        if self._discarded_through_index:
+            # No snapshot covers the discarded entries, so delete their files without making them final.
+            self._wal.remove_segments_through(self._discarded_through_index)
 
     def _wait_until_within_size_limit(self, entry_bytes: int) -> bool:
         """Wait until the log may grow by ``entry_bytes``, and remove obsolete segments in the meantime.
@@ -255,9 +258,12 @@ class WalWriterThread:
     def _dequeue_batch(self) -> tuple[list[StorageWrite], int, list[_Callback], Index | None, bool]:
         """Wait for an operation, then dequeue writes up to ``max_batch_bytes`` or the first removal.
 
-        Return ``(writes, entry_bytes, callbacks, removal_index, keep_running)``. ``removal_index`` is None
-        unless a removal ended the batch, and ``keep_running`` is False once the stop signal from ``close`` is
-        dequeued.
+        Returns:
+            writes: The writes to append and sync together.
+            entry_bytes: The total size of their entries' data.
+            callbacks: One for each dequeued operation.
+            removal_index: The log index through which to remove segments afterwards, or None.
+            keep_running: False if the stop signal from ``close`` was dequeued.
         """
         writes: list[StorageWrite] = []
         entry_bytes = 0
@@ -353,8 +359,8 @@ class OsAppendFile:
     )
 
     def __init__(self, path: Path, preallocate_bytes: int = 0, *, is_new: bool = True) -> None:
-        flags = os.O_CREAT | os.O_TRUNC if is_new else 0
-        self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
+        create_flags = (os.O_CREAT | os.O_TRUNC) if is_new else 0
+        self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | create_flags, 0o600)
         # How far to preallocate beyond the data; 0 disables preallocation.
         self._preallocate_bytes = preallocate_bytes if hasattr(os, "posix_fallocate") else 0
         self._data_end = 0
@@ -374,12 +380,16 @@ class OsAppendFile:
             written += os.write(self._fd, memoryview(data)[written:])
         self._data_end = end
         if self._preallocate_bytes and end > self._zeroed_end and len(data) <= _SMALL_APPEND_BYTES:
-            self._zeroed_end = min(end + _ZERO_FILL_BYTES, self._allocated_end)
-            try:
-                os.pwrite(self._fd, bytes(self._zeroed_end - end), end)
-            except OSError as error:
-                if not is_out_of_space(error):
-                    raise
+            self._zero_fill_from(end)
+
+    def _zero_fill_from(self, offset: int) -> None:
+        """Zero-fill the next preallocated blocks. This only speeds up syncs, so a full disk is ignored."""
+        self._zeroed_end = min(offset + _ZERO_FILL_BYTES, self._allocated_end)
+        try:
+            os.pwrite(self._fd, bytes(self._zeroed_end - offset), offset)
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
 
     def rewind(self, size_bytes: int) -> None:
         os.lseek(self._fd, size_bytes, os.SEEK_SET)
@@ -405,7 +415,8 @@ class OsAppendFile:
     def close(self) -> None:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
-            if self._allocated_end > self._data_end and not self._min_file_bytes:
+            has_explicit_size = self._min_file_bytes != 0
+            if self._allocated_end > self._data_end and not has_explicit_size:
                 # Trim the unused preallocated space. If this fails, the file just keeps its trailing zeros.
                 with suppress(OSError):
                     os.ftruncate(fd, self._data_end)
@@ -472,7 +483,8 @@ class OsFileLock:
         held = self._held_locks.get(path)
         if self._is_released or (held is not None and held.file_id == _file_id(path)):
             return
-        flags = os.O_RDWR | os.O_CREAT if path == self._path else os.O_RDONLY | os.O_DIRECTORY
+        is_lock_file = path == self._path
+        flags = (os.O_RDWR | os.O_CREAT) if is_lock_file else (os.O_RDONLY | os.O_DIRECTORY)
         fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
             file_id = _file_id(fd)

@@ -60,7 +60,7 @@ class WalDumpRow:
     batch: int
     type: RecordType
     detail: Mapping[str, int | str | bytes | None]
-    """The decoded fields, which depend on the record type:
+    """The decoded fields, which depend on the record type (see ``RecordType`` for their meaning):
 
     - BOOT: incarnation
     - HARD_STATE: term, voted_for
@@ -203,7 +203,7 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
         "snapshots": [_describe_snapshot(snapshots, path, chosen_snapshot) for path in paths],
         # The incomplete batch at the end of a truncated log is data loss, not a harmless torn tail.
         "torn_tail_bytes": 0 if is_truncated else recovery.torn_tail_bytes,
-        "torn_tail": None if is_truncated else recovery.torn_tail_description or None,
+        "torn_tail": None if is_truncated else (recovery.torn_tail_description or None),
         "manifest_damage": manifest_problem if manifest_problem and recovery.segments else None,
         "damage": problem,
         "repairable": repairable_problem,

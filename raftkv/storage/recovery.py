@@ -262,11 +262,12 @@ class WalRecoveryState:
         preceding_position = NO_SNAPSHOT if header.first_index == 1 else None
         self.segments.append(SegmentInfo(scan.path, preceding_position))
         self.last_scan = scan
-        apply = self.apply_record
+        # Look up the method only once, because the loop runs for every record.
+        apply_record = self.apply_record
         try:
             for batch in scan.read_batches():
                 for record in batch.records:
-                    apply(scan.path, record)
+                    apply_record(scan.path, record)
                 self.batch_count += 1
                 self.record_count += len(batch.records)
                 if self.awaits_start_position:

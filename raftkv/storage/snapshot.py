@@ -81,6 +81,9 @@ class SnapshotRecordType(IntEnum):
     END = 3
 
 
+_KNOWN_RECORD_TYPES = frozenset(map(int, SnapshotRecordType))
+
+
 class SnapshotEncoder:
     """A streaming encoder: call ``encode_header``, ``encode_chunk`` repeatedly, then ``encode_trailer``."""
 
@@ -337,6 +340,3 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
 
     def __exit__(self, *error: object) -> None:
         self.close()
-
-
-_KNOWN_RECORD_TYPES = frozenset(map(int, SnapshotRecordType))

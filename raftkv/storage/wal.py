@@ -10,6 +10,9 @@ For example, the active segment after two appends, with each batch in brackets::
 
     header [BOOT HARD_STATE POSITION COMMIT] [ENTRY ENTRY COMMIT] [HARD_STATE ENTRY COMMIT] zeros...
 
+The first batch makes the segment self-contained. It holds the node's incarnation number (BOOT), the term and
+vote (HARD_STATE), and the index and term of the entry that precedes the segment (POSITION).
+
 Disk errors:
 
 - The first failure closes the log until the node restarts. In particular, a failed fsync is never retried,
@@ -92,8 +95,8 @@ _ENTRY_OVERHEAD_BYTES = 80
 # records and the trailing zeros.
 _WRITE_OVERHEAD_BYTES = 256
 
-# The manifest holds a *term limit*: an upper bound on the terms in the log, which a repair relies on. It is
-# set this far above the current term, so that most elections don't have to rewrite the manifest.
+# The manifest's ``max_term`` is an upper bound on the terms in the log, which a repair relies on. It is set
+# this far above the current term, so that most elections don't have to rewrite the manifest.
 MANIFEST_TERM_HEADROOM = 100
 
 
@@ -117,40 +120,45 @@ class Wal:
         self._directory_id = files.file_id(directory)
         self._owner = owner
         self._segment_limit_bytes = segment_limit_bytes
+        self._repeats_hard_state = False
+        # Hook that is called when the disk is full. It may block, and returns whether to retry the write.
+        self.wait_for_space: Callable[[], bool] = lambda: False
+
+        # -- the log's contents --
         # How many times this node has started, including this time.
         self.incarnation = recovery.incarnation + 1
         # The latest term and vote.
         self._hard_state = recovery.log.hard_state
         # The log's last entry (``tail``) and the term of every entry, for validating new writes.
         self._term_tracker = recovery.log.term_tracker
-        # Where the log ended before a repair dropped entries (``repair.py``), or ``NOTHING_LOST``.
+        # The last term and index before a repair dropped entries (``repair.py``), or ``NOTHING_LOST``.
         self._log_end_before_repair = recovery.log.log_end_before_repair
-        self._repeats_hard_state = False
-        # The manifest's term limit. It must be raised before a higher term is written to the log.
+        # Must be raised before a higher term is written to the log.
         self._manifest_max_term = Term(0)
-        # The active segment's file size, including the unused space at its end.
-        self._file_capacity_bytes = 0
-        # All segments before the active segment, oldest first.
-        self._sealed_segments = recovery.segments.copy()
-        self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
         # Batches are numbered consecutively across segments.
         self._next_batch_number = recovery.last_scan.next_batch_number if recovery.last_scan else 1
+        # All segments before the active segment, oldest first.
+        self._sealed_segments = recovery.segments.copy()
+
+        # -- the active segment --
+        self._active_segment = self._sealed_segments.pop() if self._sealed_segments else None
         # Both are placeholders until ``open_for_append`` sets them.
         self._active_path = directory
         self._active_header: SegmentHeader | None = None
-        # The active segment's file; None once the log is closed or has failed.
+        # None once the log is closed or has failed.
         self._file: AppendFile | None = None
-        # The number of bytes written to the active segment, and thus the offset of the next batch.
+        # The file's size, including the unused space at its end.
+        self._file_capacity_bytes = 0
+        # The number of bytes written to the file, and thus the offset of the next batch.
         self._written_bytes = 0
-        # One tuple, so that any thread can read both values consistently.
-        self._active_path_and_file_id = directory, self._directory_id
         self._has_unsynced_batch = False
+
+        # -- shared with other threads; tuples let them read two values atomically --
+        self._active_path_and_file_id = directory, self._directory_id
+        # The end of the active segment's durable data.
+        self.synced_path_and_offset = directory, 0
         # A segment that must receive no more appends (``request_rotation``).
         self._path_to_rotate: Path | None = None
-        # The end of the active segment's durable data. Safe to read from any thread.
-        self.synced_path_and_offset = directory, 0
-        # Hook that is called when the disk is full. It may block, and returns whether to retry the write.
-        self.wait_for_space: Callable[[], bool] = lambda: False
 
     @staticmethod
     def open_for_append(
@@ -169,7 +177,7 @@ class Wal:
         incarnation number are durable. If ``recovery`` has no segments, a segment with the number
         ``first_segment_number`` is created.
 
-        Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+        Raises ``FatalNodeError`` if the disk is full or fails.
         """
         try:
             disk_share_bytes = files.disk_usage(directory).total_bytes // _SEGMENT_SIZE_DIVISOR
@@ -205,16 +213,16 @@ class Wal:
     def check_files_not_replaced(self) -> None:
         """Check that neither the data directory nor the active segment was deleted, moved or replaced.
 
-        Safe to call from any thread. Raises ``FatalNodeError`` (exit code 65) if either is gone, or
+        Safe to call from any thread. Raises ``FatalNodeError`` (``EXIT_CORRUPT``) if either is gone, or
         ``OSError`` if the check itself fails.
         """
-        path_and_file_id = self._active_path_and_file_id
-        path, file_id = path_and_file_id
+        active_before_check = self._active_path_and_file_id
+        path, file_id = active_before_check
         if self._files.file_id(self._directory) != self._directory_id:
             raise self._file_lost_error(self._directory, "the data directory")
         # Ignore a mismatch if the active segment changed during the check: the writer thread may have started
         # a new segment and removed the old one.
-        if self._files.file_id(path) != file_id and self._active_path_and_file_id is path_and_file_id:
+        if self._files.file_id(path) != file_id and self._active_path_and_file_id is active_before_check:
             raise self._file_lost_error(path, "the current log file")
 
     def _file_lost_error(self, path: Path, description: str) -> FatalNodeError:
@@ -238,10 +246,10 @@ class Wal:
 
         Raises ``FatalNodeError`` with one of these exit codes:
 
-        - 65 if ``check_files_not_replaced`` fails during segment rotation.
-        - 70 if the entries would leave a gap, or replace entries that a snapshot has made final. No part of
-          the batch is written.
-        - 73 or 74 if the disk fails.
+        - ``EXIT_CORRUPT`` if ``check_files_not_replaced`` fails during segment rotation.
+        - ``EXIT_INVARIANT`` if the entries would leave a gap, or replace entries that are final because a
+          snapshot covers them (``finalize_and_remove_through``). No part of the batch is written.
+        - ``EXIT_UNUSABLE`` or ``EXIT_DISK`` if the disk is full or fails.
         """
         self._require_open_file()
         try:
@@ -254,7 +262,7 @@ class Wal:
                 self._rotate_segment(needed_bytes)
             batch = self._build_batch_from_writes(self._validate_and_track_writes(writes))
             if self._hard_state.current_term > self._manifest_max_term:
-                # Raise the manifest's term limit before the new term reaches the log.
+                # Raise the manifest's ``max_term`` before the new term reaches the log.
                 self._write_manifest()
         except BaseException:
             self.close()
@@ -264,7 +272,7 @@ class Wal:
         return len(batch)
 
     def sync(self) -> None:
-        """Make all appended data durable. Raises ``FatalNodeError`` (exit code 73 or 74) on failure."""
+        """Make all appended data durable. Raises ``FatalNodeError`` if the disk is full or fails."""
         file = self._require_open_file()
         try:
             file.sync()
@@ -283,7 +291,7 @@ class Wal:
         snapshot turns out to be corrupt. Callers should therefore pass the index of the *older* retained
         snapshot, minus a margin for slow followers.
 
-        Raises ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
+        Raises ``FatalNodeError`` if the disk is full or fails.
         """
         self._require_open_file()
         if self._has_unsynced_batch:
@@ -412,8 +420,9 @@ class Wal:
     def _encode_hard_state_records(self) -> list[bytes]:
         """Encode the hard state (term and vote), followed by a LOST record if a repair is in progress.
 
-        Recovery takes a HARD_STATE record without a LOST record to mean that no entries are missing. The LOST
-        record is therefore repeated until the log reaches ``_log_end_before_repair``, which is then cleared.
+        A LOST record says where the log ended before a repair dropped entries. It must follow every
+        HARD_STATE record, or recovery would conclude that no entries are missing. Once the log has grown back
+        to that point, this method clears ``_log_end_before_repair``.
         """
         records = [encode_hard_state(self._salt, self._hard_state)]
         if self._log_end_before_repair is not NOTHING_LOST:
@@ -448,9 +457,9 @@ class Wal:
         commit = CommitPayload(self._next_batch_number, len(records), sparse_sectors=0)
         self._next_batch_number += 1
         batch = b"".join([*parts, encode_commit_record(self._salt, commit)])
-        # Rarely, a batch has *sparse* sectors, which are almost entirely zeros. Recovery needs their count to
-        # tell them from unwritten sectors (``scan.py``, rule 4). Re-encoding the COMMIT record can't change
-        # the count, because that record's sector is never sparse.
+        # Recovery takes a *sparse* (almost all zeros) disk sector for one that a crash left unwritten. If the
+        # batch itself has such sectors, which is rare, its COMMIT record must say how many (``scan.py``, rule
+        # 4). Re-encoding that record can't change the count, because its sector is never sparse.
         if sparse_count := count_sparse_sectors(batch, offset):
             return b"".join(
                 [*parts, encode_commit_record(self._salt, commit._replace(sparse_sectors=sparse_count))]
