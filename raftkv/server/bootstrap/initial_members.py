@@ -2,17 +2,17 @@
 
 For example, with the members n1, n2 and n3:
 
-- Each member polls the other two. A poll and its response both carry the sender's *description*
+- Each member polls the other two. In a poll and in its response, the sender describes itself
   (``InitialMember``).
-- n1 has the lowest id, so it is the *creator*. It waits until the descriptions show that all three are empty,
-  or have restored the same backup.
-- n1 writes the first log entries, and then *announces* them (``InitialClusterState``) to n2 and n3.
+- n1 has the lowest id, so it is the *creator*. It waits until the descriptions show that all three are empty
+  (have no data), or have restored the same backup.
+- n1 writes the first log entries, and then announces the new cluster (``InitialClusterState``) to n2 and n3.
 - If n3 misses the announcement, it gets the cluster in response to a later poll.
 
 See ``rules.py`` for the decision logic and the safety argument.
 
-A restore at startup is identified by its *fingerprint*, a hash of the restore options. The fingerprint is
-sent as ``InitialMember.restore`` ("" without a restore), and becomes the prefix of the new cluster's id.
+If the members restore a backup at startup, the new cluster's id begins with the *restore fingerprint*, a hash
+of the restore options. This tells the new cluster apart from the one that it replaces.
 """
 
 from __future__ import annotations
@@ -53,6 +53,9 @@ BootstrapRequestSender = Callable[[str, bytes], Awaitable[bytes]]
 
 Raises OSError (including TimeoutError) or ValueError if no response arrives within a few seconds.
 """
+
+# Why a poll yielded no description of a peer, as text for the operator.
+_FailureReason = str
 
 MIN_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 1.0
@@ -124,23 +127,23 @@ class ClusterBootstrap:
                 Only the creator's list is used, because 0.3.0 nodes reject new fields in bootstrap messages.
         """
         self._local_member = build_local_description(config, identity, restore_point)
-        self._restore_point = restore_point
-        self._restores_latest = config.restores_latest
         self._peer_addresses = {
             node: str(address) for node, address in config.cluster.items() if node != config.node_id
         }
-        restored_data = identity.starting_data
+        self._send_request = send_request
+        self._create_log = create_log
+        self._generate_id = generate_id
 
+        # The following fields matter only if the node starts from a restored backup.
+        restored_data = identity.starting_data
+        self._restore_point = restore_point
+        self._restores_latest = config.restores_latest
         # The ids of the clusters that the restored data comes from.
         self._ancestor_cluster_ids = restored_data.cluster_ids if restored_data else ()
         # The ids of the clusters that ran on this node before the restore.
         self._replaced_cluster_ids = replaced_cluster_ids
-
         # The lowest revision at which the restored data may start, or 0 to keep its revision.
         self._min_revision = restored_data.min_revision if restored_data else 0
-        self._send_request = send_request
-        self._create_log = create_log
-        self._generate_id = generate_id
 
         # Each peer's description, from the latest poll that it sent to this node.
         self._received_descriptions: dict[NodeId, InitialMember] = {}
@@ -245,16 +248,12 @@ class ClusterBootstrap:
         responses = await asyncio.gather(
             *(self._query_member(node, request) for node in self._peer_addresses)
         )
-        # Each member's description of itself, or the reason why it is unavailable.
-        member_states: dict[NodeId, InitialMember | str] = {}
+        poll_results: dict[NodeId, InitialMember | _FailureReason] = {}
         for node, response in zip(self._peer_addresses, responses, strict=True):
             if isinstance(response, BootstrapRejected):
-                # During a restore, the peer may still be running in the cluster that is being replaced.
-                fingerprint = self._local_member.restore
-                is_in_old_cluster = fingerprint != "" and not response.cluster_id.startswith(fingerprint)
-                if not is_in_old_cluster:
+                if not self._is_cluster_being_replaced(response.cluster_id):
                     raise ClusterExistsError(response, self._local_member, self._ancestor_cluster_ids)
-                member_states[node] = (
+                poll_results[node] = (
                     f"it is still in cluster {response.cluster_id}: restart it with the same options"
                 )
             elif isinstance(response, InitialClusterState):
@@ -263,30 +262,39 @@ class ClusterBootstrap:
                 if not is_from_creator or self._can_accept_cluster(response):
                     self._announced_cluster = response
                     return response
-                member_states[node] = "it has another data directory now"
+                poll_results[node] = "it has another data directory now"
             elif isinstance(response, InitialMember) and response.node != node:
-                member_states[node] = f"{self._peer_addresses[node]} is another node"
+                poll_results[node] = f"{self._peer_addresses[node]} is another node"
             else:
-                member_states[node] = response
-        self._record_poll_results(member_states)
+                poll_results[node] = response
+        self._record_poll_results(poll_results)
         if self._restore_point is not None:
-            restored_peers = [
-                member for member in self._responding_members if member.restore == self._local_member.restore
-            ]
-            have_all_restored = len(restored_peers) >= len(self._peer_addresses)
-
-            # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
-            self.is_ready = not have_all_restored
-            if have_all_restored:
-                self._check_restore_points_match(self._restore_point, restored_peers)
+            self._check_peer_restores(self._restore_point)
         return None
 
-    def _record_poll_results(self, member_states: Mapping[NodeId, InitialMember | str]) -> None:
+    def _is_cluster_being_replaced(self, cluster_id: str) -> bool:
+        """Return whether this node has restored a backup, and ``cluster_id`` predates that restore."""
+        fingerprint = self._local_member.restore_fingerprint
+        return fingerprint != "" and not cluster_id.startswith(fingerprint)
+
+    def _check_peer_restores(self, restore_point: RestorePoint) -> None:
+        """Update ``is_ready`` and, once all peers have restored the backup, compare the restore points."""
+        fingerprint = self._local_member.restore_fingerprint
+        restored_peers = [
+            peer for peer in self._responding_members if peer.restore_fingerprint == fingerprint
+        ]
+        is_waiting_for_peer_restores = len(restored_peers) < len(self._peer_addresses)
+        # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
+        self.is_ready = is_waiting_for_peer_restores
+        if not is_waiting_for_peer_restores:
+            self._check_restore_points_match(restore_point, restored_peers)
+
+    def _record_poll_results(self, poll_results: Mapping[NodeId, InitialMember | _FailureReason]) -> None:
         """Record which members have responded, and which are blocking the bootstrap."""
         self._responding_members = [
-            state for state in member_states.values() if isinstance(state, InitialMember)
+            result for result in poll_results.values() if isinstance(result, InitialMember)
         ]
-        waiting_for = find_blocking_members(self._local_member, member_states)
+        waiting_for = find_blocking_members(self._local_member, poll_results)
         if waiting_for != self.waiting_for and waiting_for:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
@@ -303,7 +311,7 @@ class ClusterBootstrap:
 
     async def _query_member(
         self, node: NodeId, request: bytes
-    ) -> InitialMember | InitialClusterState | BootstrapRejected | str:
+    ) -> InitialMember | InitialClusterState | BootstrapRejected | _FailureReason:
         """Return the response from ``node``, or an error message if the request failed."""
         try:
             return decode_bootstrap_message(await self._send_request(self._peer_addresses[node], request))
@@ -320,7 +328,7 @@ class ClusterBootstrap:
             min_revision = max(min_revision, choose_unused_revision(known_revision=0, now_s=time.time()))
         initial_members = [self._local_member, *self._responding_members]
         # After a restore at startup, the restore's fingerprint replaces the start of the random id.
-        fingerprint = self._local_member.restore
+        fingerprint = self._local_member.restore_fingerprint
         cluster_id = fingerprint + self._generate_id()[len(fingerprint) :]
         new_cluster = build_new_cluster(
             initial_members, cluster_id, self._ancestor_cluster_ids, min_revision, self._replaced_cluster_ids

@@ -56,8 +56,8 @@ async def join_or_bootstrap(
 ) -> NodeIdentity:
     """Join or bootstrap a cluster if necessary, and return the node's identity in it.
 
-    The caller must have locked the data directory. ``on_waiting`` is called when the node starts waiting for
-    other initial members. Raises ``FatalNodeError``.
+    The caller must have locked the data directory. When the node starts waiting for other initial members,
+    ``on_waiting`` receives the running bootstrap, which reports its progress. Raises ``FatalNodeError``.
     """
     check_no_conflict_marker(files, config.data_dir)
     identity = load_or_create_identity(files, config.data_dir, config.node_id)
@@ -77,17 +77,19 @@ async def join_or_bootstrap(
         except ClusterExistsError as error:
             if not may_join:
                 raise
+            # Another initial member has reported that the cluster exists, so wait to be added to it.
             return initialize_joining_node(config, files, identity, error.cluster_id, config.data_dir)
 
 
 async def _should_join_instead_of_bootstrap(
     config: Config, identity: NodeIdentity, discovery: ClusterDiscovery
 ) -> bool:
-    """Return whether a node with ``--join`` must join: its cluster exists, or no peer can rule that out."""
-    # A bootstrap relies on the other initial members to report that the cluster already exists.
+    """Return whether a node with ``--join`` should skip the bootstrap, and join an existing cluster."""
+    # Without other initial members to report that the cluster exists, a bootstrap could create a second one.
     has_initial_peers = len(config.cluster) > 1
     if not has_initial_peers or identity.cluster_id:
         return True
+    # Failures aren't logged, because they are expected if the cluster doesn't exist yet.
     return await _discover_cluster(config.join, discovery, logged_errors=None) is not None
 
 
@@ -129,10 +131,12 @@ async def _join_via_urls(
     cluster_id, contacts = cluster
     contacts.pop(config.node_id, None)
     if cluster_id == identity.cluster_id:
+        # The cluster is unchanged, so only refresh its peer addresses.
         identity = replace(identity, contacts=contacts)
         write_identity(files, config.data_dir, identity)
         return identity
     if identity.cluster_id:
+        # ``--join`` now points to a different cluster, so forget the old one.
         identity = reset_identity(files, config.data_dir, identity)
     return initialize_log(files, config.data_dir, identity, InitialClusterState(cluster_id, contacts))
 

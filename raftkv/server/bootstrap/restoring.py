@@ -5,9 +5,9 @@ The option may stay set across restarts, so a node must recognize a restore that
 - The id of a restored cluster starts with the restore's *fingerprint*, a hash of the restore options
   (``Config.restore_mark``). Every member can check this, even if it joined later. A node without that
   cluster's data learns the id from any member.
-- If that cluster no longer exists, two traces remain: a *receipt* file next to the backup
-  (``backup/receipts.py``), and the cluster's data, if a later restore has moved it aside. If the node finds
-  either, it refuses to start.
+- If that cluster no longer exists, the node refuses to start. It detects this by the *receipt*, a file that
+  each restore leaves next to the backup (``backup/receipts.py``), or by that cluster's data, if a later
+  restore has moved it aside.
 
 The backup is restored into a staging directory (``storage/staging.py``). The old data stays untouched until
 all initial members (the nodes in ``--cluster``) have the same restored data and have created the cluster.
@@ -74,9 +74,9 @@ _END_OF_BACKUP = ""
 class _RestoreMarker(msgspec.Struct, frozen=True):
     """The content of the marker file, which is written last and shows that the staged data is complete."""
 
-    # The restore's fingerprint. The field names are part of the file format.
-    mark: str
-    moment: RestorePoint
+    # The field names are part of the file format.
+    mark: str  # the fingerprint of the restore options
+    moment: RestorePoint  # the point in time that was restored
 
 
 class _SubprocessFailedError(ChildProcessError):
@@ -140,6 +140,7 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
         "to": restore_time or None,
         "group": config.restore_group or None,
         "bump-revision": config.restore_bump_revision,
+        # The subprocess fails if this receipt shows that the restore was already done.
         "unless-receipt": _receipt_name(config),
         "output": "json",
     }
@@ -234,7 +235,10 @@ class _StartupRestorer:
             return self._prepare_to_join(error.cluster_id)
 
     async def _restore_and_bootstrap(self) -> NodeIdentity:
-        """Stage the backup's data, and create a cluster from it. Raises ``ClusterExistsError``."""
+        """Stage the backup's data, and create a cluster from it.
+
+        Raises ``ClusterExistsError`` if the other members have already created that cluster.
+        """
         config = self._config
         files = self._files
         old_cluster_ids = read_cluster_id_history(files, config.data_dir, MAX_REPLACED_IDS)
@@ -278,7 +282,8 @@ class _StartupRestorer:
             marker = msgspec.json.decode(
                 self._files.read(self._staging_dir / _MARKER_NAME), type=_RestoreMarker
             )
-            if marker.mark == self._config.restore_mark and read_identity(self._files, self._staging_dir):
+            is_same_restore = marker.mark == self._config.restore_mark
+            if is_same_restore and read_identity(self._files, self._staging_dir):
                 return marker.moment
         return None
 
@@ -290,7 +295,7 @@ class _StartupRestorer:
         """
         config = self._config
         fingerprint = self._config.restore_mark
-        # This description only serves to query the others, so it has a throwaway directory id.
+        # A query must identify its sender. No data is staged yet, so use a throwaway data directory id.
         local_member = build_local_description(config, NodeIdentity(config.node_id, random_id(self._files)))
 
         async def query_member(address: str) -> BootstrapMessage | None:
@@ -305,8 +310,11 @@ class _StartupRestorer:
         for response in await asyncio.gather(*map(query_member, addresses)):
             if isinstance(response, BootstrapRejected) and _is_restored_cluster(config, response.cluster_id):
                 raise ClusterExistsError(response, local_member)
-            if isinstance(response, InitialMember) and response.restore == fingerprint and response.moment:
-                peer_times.append(response.moment)
+            if isinstance(response, InitialMember):
+                peer_fingerprint = response.restore
+                peer_time = response.moment
+                if peer_fingerprint == fingerprint and peer_time:
+                    peer_times.append(peer_time)
         return _END_OF_BACKUP if config.restores_latest else min(peer_times, default=config.restore_at)
 
     async def _restore_to_staging(self, restore_time: str) -> RestorePoint:

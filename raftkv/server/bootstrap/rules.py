@@ -1,10 +1,10 @@
 """The messages and decision logic of the cluster bootstrap protocol. This module does no I/O.
 
-The initial members are the nodes in ``--cluster``, and the one with the lowest id is the *creator*. Once all
-of them have reported that they are empty, or restored from the same data, the creator generates the cluster
-id and the first log entries. These contain the membership, including each member's data directory id, and the
-*feature level*: the version of the command set that all members support. For restored data, the creator also
-chooses the first revision, based on its clock.
+The initial members are the nodes in ``--cluster``, and the one with the lowest id is the *creator*. Each
+sends an ``InitialMember`` message about itself. Once all of them are empty, or restored from the same data,
+the creator generates the ``InitialClusterState``: the cluster id and the first log entries. These contain the
+membership, including each member's data directory id, and the feature level (the version of the command set
+that all members support). For restored data, the creator also chooses the first revision, based on its clock.
 
 The same data directories never form two clusters, because:
 
@@ -13,9 +13,9 @@ The same data directories never form two clusters, because:
 - An initial member accepts the first entries only if they list its own directory. A creator that lost its
   disk has a new directory id, and any member that accepted its first attempt is no longer empty.
 
-An initial member that has missed the creation keeps sending its description, and any running member can
-respond. The requester is admitted if its directory is listed and has never been started in the cluster, and
-is rejected with a reason otherwise. The membership records this in each member's *incarnation*: its directory
+An initial member that has missed the creation keeps sending its message, and any running member can respond.
+The requester is admitted if its directory is listed and has never been started in the cluster, and is
+rejected with a reason otherwise. The membership records this in each member's ``Incarnation``: its directory
 id and the number of its latest registered startup, which is 0 before the first.
 """
 
@@ -53,7 +53,10 @@ _MAX_FIRST_ENTRIES_BYTES = 32 * 1024
 
 @dataclass(frozen=True, slots=True)
 class InitialMember:
-    """A member's *description*: the message that it sends about itself until it belongs to a cluster."""
+    """The message that a member sends about itself until it belongs to a cluster.
+
+    The field names are part of the wire format. Properties give the terse ones descriptive names.
+    """
 
     node: NodeId
 
@@ -72,20 +75,34 @@ class InitialMember:
     # The highest feature level that the member supports.
     level: int
 
+    # The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none.
     restore: str = ""
-    """The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none."""
+
+    # The point in time that this restore has reached (``RestorePoint.time``), or "" without a restore.
     moment: str = ""
-    """The point in time that this restore has reached (``RestorePoint.time``), or "" without a restore."""
+
+    @property
+    def directory_id(self) -> str:
+        return self.directory
+
+    @property
+    def restore_fingerprint(self) -> str:
+        return self.restore
+
+    @property
+    def restored_time(self) -> str:
+        return self.moment
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePoint:
     """The point in time to which a node has restored a backup at startup."""
 
+    # A UTC timestamp that sorts chronologically, or "" if the backup covers a single point in time.
     time: str
-    """A UTC timestamp that sorts chronologically, or "" if the backup covers a single point in time."""
+
+    # Whether the backup was restored to its end, which may include writes after ``time``.
     is_end: bool
-    """Whether the backup was restored to its end, which may include writes after ``time``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +128,7 @@ BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
 def build_local_description(
     config: Config, identity: NodeIdentity, restore_point: RestorePoint | None = None
 ) -> InitialMember:
-    """Return the description of this node for the other initial members."""
+    """Return the message that this node sends to the other initial members."""
     restored_data = identity.starting_data
     return InitialMember(
         node=config.node_id,
@@ -145,9 +162,12 @@ def find_blocking_members(
         elif response.initial_members != local_member.initial_members:
             listed = ", ".join(response.initial_members)
             reasons[node] = f"its --cluster lists other members ({listed}): use the same list on all nodes"
-        elif response.restore != local_member.restore:
+        elif response.restore_fingerprint != local_member.restore_fingerprint:
             reasons[node] = "its --restore options differ from this node's: use the same on all nodes"
-        elif response.checksum != local_member.checksum and response.moment != local_member.moment:
+        elif (
+            response.checksum != local_member.checksum
+            and response.restored_time != local_member.restored_time
+        ):
             reasons[node] = "it has restored a different point in time: the members will agree on one"
         elif response.checksum != local_member.checksum:
             reasons[node] = (
@@ -169,14 +189,15 @@ def choose_common_restore_time(
     - If it is a relative time, such as an hour ago, the earlier time wins: 10:00:00. The hour is thus
       measured from when the first member started restoring.
     """
-    times = [member.moment for member in initial_members]
+    times = [member.restored_time for member in initial_members]
     common_time = max(times) if restores_latest else min(times)
     has_identical_data = len({member.checksum for member in initial_members}) == 1
     if not common_time or has_identical_data:
         return None
 
-    # A restore to the end of the backup must be repeated even at the same time: it may include later writes.
-    if local_point.is_end or local_point.time != common_time:
+    # A restore to the end of the backup doesn't stop exactly at its timestamp.
+    may_include_later_writes = local_point.is_end
+    if may_include_later_writes or local_point.time != common_time:
         return common_time
     return None
 
@@ -195,13 +216,14 @@ def build_new_cluster(
     ``min_revision`` is the lowest revision at which restored data may start, or 0 to keep its revision.
     """
     addresses = {str(member.node): member.address for member in initial_members}
-    base_membership = Membership.from_voters(*addresses, addresses=addresses)
+    voters_and_addresses = Membership.from_voters(*addresses, addresses=addresses)
+    # No member has started in the cluster yet, so none has a startup number or an incarnation id.
     incarnations = sorted(
-        (member.node, Incarnation(member.directory, number=0, id="")) for member in initial_members
+        (member.node, Incarnation(member.directory_id, number=0, id="")) for member in initial_members
     )
     membership = Membership(
-        base_membership.voters,
-        addresses=base_membership.addresses,
+        voters_and_addresses.voters,
+        addresses=voters_and_addresses.addresses,
         incarnations=tuple(incarnations),
         cluster_ids=build_lineage(cluster_id, ancestor_cluster_ids, replaced_cluster_ids),
     )
@@ -211,22 +233,22 @@ def build_new_cluster(
     # The second entry is a command batch that sets the feature level. Its id uses the creator's directory
     # with incarnation 0, which precedes the first startup, so no other batch can have the same id.
     creator = min(initial_members, key=lambda member: member.node)
-    batch_id = BatchId(creator.directory, incarnation=0, seq=1, low_watermark=1)
+    batch_id = BatchId(creator.directory_id, incarnation=0, seq=1, low_watermark=1)
     entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(RaiseFeatureLevel(feature_level))])))
-    return InitialClusterState(cluster_id, dict(base_membership.addresses), tuple(entries), min_revision)
+    return InitialClusterState(cluster_id, dict(voters_and_addresses.addresses), tuple(entries), min_revision)
 
 
-def is_listed_in_cluster(new_cluster: InitialClusterState, initial_member: InitialMember) -> bool:
-    """Return whether the first entries of ``new_cluster`` list the data directory of ``initial_member``.
+def is_listed_in_cluster(initial_state: InitialClusterState, initial_member: InitialMember) -> bool:
+    """Return whether the first entries of ``initial_state`` list the data directory of ``initial_member``.
 
     A response to a late member may omit the entries (see ``decide_admission``). The result is then True,
     which leaves the check to the running members.
     """
-    if not new_cluster.entries:
+    if not initial_state.entries:
         return True
-    _, encoded_membership = new_cluster.entries[0]
+    _, encoded_membership = initial_state.entries[0]
     incarnation = decode_membership(encoded_membership).get_incarnation(initial_member.node)
-    return incarnation is not None and incarnation.directory == initial_member.directory
+    return incarnation is not None and incarnation.directory == initial_member.directory_id
 
 
 # -- admitting a late initial member -----------------------------------------------------------------------
@@ -296,7 +318,7 @@ def _find_rejection_cause(
     # respond.
     if incarnation is None:
         return _RejectionCause(f"{node} was added to it later", is_member=False)
-    if incarnation.directory != initial_member.directory:
+    if incarnation.directory != initial_member.directory_id:
         return _RejectionCause(f"another data directory is registered for {node}", is_member=True)
     has_registered_startup = incarnation.number != 0
     if has_registered_startup or has_started:
@@ -327,7 +349,7 @@ def format_rejection_advice(
     join_options = f"--join {url} instead of --cluster, set --advertise-peer {address}"
     if rejection.is_member:
         # Suggest a new node id, with a few characters of the random directory id as a suffix.
-        new_id = f"{node}-{initial_member.directory[:4]}"
+        new_id = f"{node}-{initial_member.directory_id[:4]}"
         text += (
             f"If {node} has run before, start it with its former --data-dir. "
             f"If the data of {node} is lost, replace the member: start this node with --id {new_id} and "
@@ -359,15 +381,15 @@ def encode_bootstrap_message(message: BootstrapMessage) -> bytes:
     if isinstance(message, InitialClusterState):
         document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in message.entries]
         if not message.min_revision:
-            # The released format omits this field if it is 0.
+            # Omit the default, for compatibility with earlier releases.
             del document["min_revision"]
-    elif isinstance(message, InitialMember) and not message.restore:
+    elif isinstance(message, InitialMember) and not message.restore_fingerprint:
         del document["restore"], document["moment"]
     return msgspec.json.encode(document)
 
 
 def decode_bootstrap_message(data: bytes) -> BootstrapMessage:
-    """Decode a message. Raises ValueError for anything that ``encode_bootstrap_message`` can't produce."""
+    """Decode a message. Raises ``ValueError`` if it is malformed."""
     try:
         document = msgspec.json.decode(data)
         kind = document.pop("kind")

@@ -3,7 +3,7 @@
 A running node has all its data in memory, so it can replace a corrupt file without its peers: it takes a
 snapshot, and removes the files that the snapshot supersedes. Corruption that is only detected at startup is
 *repaired* from other nodes instead (``storage/repair.py``). This module waits for such a repair to finish,
-and then deletes the old log.
+and then deletes the pre-repair log, which the repair has quarantined.
 
 Messages for operators call corrupt files "damaged", as the metrics and alerts do.
 """
@@ -99,7 +99,7 @@ class CorruptionMonitor:
                 logger.error("Scrubbing failed, retrying", reason=str(error))
 
     async def _wait_for_repair_and_clean_up(self) -> None:
-        """Wait until the node has recovered any entries that it lost, and then remove the old log."""
+        """Wait until the node has recovered any entries that it lost, and then remove the pre-repair log."""
         if self._node.is_repairing:
             logger.warning(
                 "This node lacks entries because of damage or a full disk, and waits for a leader that has "
@@ -112,7 +112,7 @@ class CorruptionMonitor:
         await self._remove_pre_repair_log()
 
     async def _remove_pre_repair_log(self) -> None:
-        """Remove the old log that a repair has replaced. A failed removal is retried before each scrub."""
+        """Remove the log segments that a repair has quarantined. A failure is retried before each scrub."""
         try:
             await self._io_thread.run(lambda: remove_quarantined_segments(self._files, self._directory))
             self._pre_repair_log_may_exist = False
@@ -130,6 +130,7 @@ class CorruptionMonitor:
                     corrupt_paths.add(result.path)
                     self._record_corruption(result)
                 case scrubbed_bytes:
+                    # Any other result reports progress, as a number of bytes.
                     self._scrubbed_bytes += scrubbed_bytes
                     await rate_limiter.acquire(scrubbed_bytes)
         self._corrupt_paths = corrupt_paths

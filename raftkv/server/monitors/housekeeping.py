@@ -59,7 +59,7 @@ class LeaderHousekeeper:
         self.min_trim_revision = 0
 
     def after_turn(self) -> None:
-        """Log the feature level if it has changed. Called after each driver iteration."""
+        """Log the feature level if it has changed. Called after each iteration of the node's Raft loop."""
         if self._machine.feature_level != self._logged_feature_level:
             self._logged_feature_level = self._machine.feature_level
             logger.info(
@@ -73,22 +73,19 @@ class LeaderHousekeeper:
         (``is_cluster_low``). If a voter is disconnected, a grace period applies first, so that restarting one
         member while another member's disk is full doesn't lose the history.
         """
-        now_s = asyncio.get_running_loop().time()
         if not is_cluster_low:
             self._low_space_since_s = None
-        elif self._low_space_since_s is None:
-            self._low_space_since_s = now_s
-        since_s = self._low_space_since_s
-        voters = self._node.membership.voters
-        has_disconnected_voter = any(
-            not view.connected for view in self._context.network.get_peer_views() if view.node in voters
-        )
-        if since_s is None:
             self._should_drop_history = False
-        elif has_disconnected_voter:
-            self._should_drop_history = now_s - since_s >= _RESTART_GRACE_S
-        else:
-            self._should_drop_history = True
+            return
+        now_s = asyncio.get_running_loop().time()
+        if self._low_space_since_s is None:
+            self._low_space_since_s = now_s
+        voters = self._node.membership.voters
+        are_all_voters_connected = all(
+            peer.connected for peer in self._context.network.get_peer_views() if peer.node in voters
+        )
+        is_grace_over = now_s - self._low_space_since_s >= _RESTART_GRACE_S
+        self._should_drop_history = are_all_voters_connected or is_grace_over
 
     async def run(self, interval_s: float) -> None:
         """Every ``interval_s``, propose the commands that are due. Runs until cancelled."""
@@ -125,7 +122,8 @@ class LeaderHousekeeper:
                 return RaiseFeatureLevel(level)
         if _next_tick_at_ms(machine) <= cluster_time_ms:
             return Tick()
-        # If the history needs a timestamp, any command provides one. A ``Tick`` is only the fallback.
+        # Revisions are dated by the wall-clock time in log entries. Even an idle cluster sometimes needs a
+        # new entry for that, such as after a clock was set back. Any command will do, so ``Tick`` comes last.
         needs_timestamp = machine.timeline.needs_timestamped_entry(machine.wall_clock(), cluster_time_ms)
         trim = self._next_trim_command(cluster_time_ms)
         if trim is not None:
@@ -177,5 +175,9 @@ def common_feature_level(other_members: Iterable[NodeId], peers: Sequence[PeerVi
     A member that hasn't reported a level is assumed to support only the oldest.
     """
     reports = {peer.node: peer.status or {} for peer in peers}
-    levels = [reports.get(node, {}).get("supported_level") for node in other_members]
-    return min([FEATURE_LEVEL, *(level if type(level) is int else OLDEST_LEVEL for level in levels)])
+    common_level = FEATURE_LEVEL
+    for member in other_members:
+        reported_level = reports.get(member, {}).get("supported_level")
+        member_level = reported_level if type(reported_level) is int else OLDEST_LEVEL
+        common_level = min(common_level, member_level)
+    return common_level

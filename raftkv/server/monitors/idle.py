@@ -1,7 +1,8 @@
 """Idle follower detection, which lets the leader send entries less often to unused nodes (decision 129).
 
-The leader *defers* entries for a follower that the quorum doesn't need: it sends at most one message per
-``RaftTiming.pace_ms``, and even fewer if the follower is idle. A ``pace_ms`` of 0 disables both.
+If the quorum doesn't need a follower, the leader defers its entries, and sends them together once per pacing
+interval (``RaftTiming.pace_ms``). An idle follower gets them even less often. An interval of 0 disables
+pacing and idle detection.
 
 - A node is *idle* if, for ``RaftTiming.idle_after_ms``, it has served no watch, no stale read, and no request
   that waits for a lock or a revision. The node announces this in its periodic status report.
@@ -24,7 +25,8 @@ from raftkv.server.environment import NodeContext
 
 _IDLE_FIELD = "idle"
 
-# By the end of this timeout, a status report has also told the leader that the node isn't idle.
+# A barrier that times out needs no retry: by then, a status report has told the leader that the node is
+# active.
 _BARRIER_TIMEOUT_S = 1.0
 
 # How long a stale read may wait for entries that the leader has deferred, in units of ``RaftTiming.pace_ms``.
@@ -45,6 +47,7 @@ class IdleMonitor:
         self._is_idle = False
 
         self._had_activity_since_report = False
+        # The event loop time at which this node becomes idle, unless there is further activity.
         self._busy_until_s = -inf
 
         # The last log index at each of the two most recent reports.
@@ -81,15 +84,18 @@ class IdleMonitor:
         if not self._is_idle:
             return
         self._is_idle = False
-        if self._node.leader == self._node.node_id:
-            return
+        if self._node.leader != self._node.node_id:
+            self._request_deferred_entries()
+
+    def _request_deferred_entries(self) -> None:
+        """Request a read barrier, so that the leader treats this node as active and brings it up to date."""
         now_s = self._loop.time()
         with suppress(RaftkvError):
             barrier = self._context.driver.read_barrier(now_s + _BARRIER_TIMEOUT_S)
             barrier.add_done_callback(self._on_barrier_done)
 
-            # The leader defers entries only for a short time after sending some. Stale reads therefore need
-            # to wait only if entries have arrived recently.
+            # The leader defers entries only for a short time after sending some. If none have arrived
+            # recently, then none are being deferred, and stale reads needn't wait.
             last_index_two_reports_ago = self._last_index_samples[0]
             has_recent_entries = self._node.log.last_index != last_index_two_reports_ago
             if has_recent_entries:

@@ -152,9 +152,8 @@ class MemberTracker:
         addresses = dict(membership.addresses if membership.members else self._context.identity.contacts)
         local_address = addresses.pop(self._node.node_id, "")
         # The network rejects peers that conflict with these incarnations. Only voters make that check.
-        incarnations = (
-            (dict(membership.incarnations) | self._replaced_members) if self._node.can_campaign else {}
-        )
+        is_voter = self._node.can_campaign
+        incarnations = (dict(membership.incarnations) | self._replaced_members) if is_voter else {}
         self._network.set_peers(addresses, local_address, incarnations)
 
     def _update_removal_state(self) -> None:

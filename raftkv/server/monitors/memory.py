@@ -1,9 +1,9 @@
-"""Memory limits and write backpressure (decision 65).
+"""Memory limits and write backpressure (docs/decisions/65-memory.md).
 
 The store, its history and the log must fit on the member with the least memory. Each of the three gets a
 share of that memory (``MemoryBudget``). Without ``--quota-bytes``, the quota is the store's share. Members
-register their memory sizes in the membership at startup (``members.py``), so a size is known even while its
-member is down.
+register their memory sizes in the membership at startup (``server/monitors/members.py``), so a size is known
+even while its member is down.
 
 Log entries can be freed only after a snapshot. A log that uses up its share before the snapshot finishes is
 *at its limit*, which the node announces in its status report. Writes that add data then wait, while other
@@ -13,8 +13,8 @@ writes, such as deletes and lease renewals, continue. Where they wait depends on
 - A follower's: only on that follower, as long as a majority still has log capacity, and otherwise on all
   nodes. A member that is catching up counts as having no capacity.
 
-If a follower's log grows on past a higher *hard limit*, the follower pauses replication until its snapshot
-finishes. The snapshot depends only on the follower's own disk, so members never wait for each other.
+If a follower's log keeps growing and exceeds a higher *hard limit*, the follower pauses replication until its
+snapshot finishes. The snapshot depends only on the follower's own disk, so members never wait for each other.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 logger = get_logger(__name__)
 
 
-# The wire names of the status report fields (``MemoryReport``).
+# The wire names of the status report fields (``MemoryReport``). On the wire, a log is only "full" if it is at
+# its limit and also blocks the writes on all nodes.
 _AT_LIMIT_FIELD: Final = "log_at_limit"
 _BLOCKS_CLUSTER_WRITES_FIELD: Final = "log_full"
 
@@ -88,6 +89,7 @@ class MemoryMonitor:
             self._apply_budget(smallest.size_bytes, smallest.member)
         self._commit_index_samples.append(node.commit_index)
         self._update_backpressure()
+        # The limits may have changed, so refresh the overhead estimate without waiting for the driver.
         self.after_turn()
 
     def _apply_budget(self, memory_bytes: int, member: NodeId) -> None:
@@ -101,7 +103,7 @@ class MemoryMonitor:
             logger.info("Quota set from the smallest member", quota_bytes=budget.store_bytes, member=member)
 
     def after_turn(self) -> None:
-        """Update the quota's overhead estimate and the backpressure. Called after entries are applied."""
+        """Update the quota's overhead estimate and the backpressure, after each turn of the driver loop."""
         quota = self.quota
         machine = self._context.machine
         # Overhead counts only towards a quota that is derived from memory, not towards ``--quota-bytes``.
@@ -188,29 +190,41 @@ def members_blocking_writes(
     For example, n1 leads three voters, and the log of n2 is at its limit. Normally nothing is blocked,
     because n1 and n3 are a majority. If n3 is down or catching up, n2 blocks writes.
     """
-    at_limit = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT_FIELD)]
-    blocking: dict[NodeId, str] = {}
+    members_at_limit = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT_FIELD)]
 
     # A member that is catching up can't substitute for one at its limit: if the latter paused replication,
     # nothing could be committed.
-    is_caught_up_by_node = {
-        node: report.get("last_index", required_index) >= required_index for node, report in reports.items()
-    }
-    with_capacity = [node for node in reports if node not in at_limit and is_caught_up_by_node[node]]
+    members_with_capacity = [
+        node
+        for node, report in reports.items()
+        if not _is_catching_up(report, required_index) and node not in members_at_limit
+    ]
 
+    reasons: dict[NodeId, str] = {}
     # If no majority responds at all, the logs aren't the problem.
-    if at_limit and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_capacity):
-        blocking |= {node: "needed for a majority" for node in at_limit if node in membership.all_voters}
+    if (
+        members_at_limit
+        and _is_quorum(membership, list(reports))
+        and not _is_quorum(membership, members_with_capacity)
+    ):
+        reasons = {
+            node: "needed for a majority" for node in members_at_limit if node in membership.all_voters
+        }
     if leader is not None and reports.get(leader, {}).get(_AT_LIMIT_FIELD):
-        blocking[leader] = "the leader"
-    return blocking
+        reasons[leader] = "the leader"
+    return reasons
+
+
+def _is_catching_up(report: Mapping[str, Any], required_index: Index) -> bool:
+    """Return whether ``report`` shows a log that ends before ``required_index``."""
+    return "last_index" in report and report["last_index"] < required_index
 
 
 def _is_quorum(membership: Membership, nodes: Sequence[NodeId]) -> bool:
     """Return whether ``nodes`` include a majority of every voter set (two during joint consensus)."""
-    return joint_majority_value(
-        membership.voter_sets, {voter: voter in nodes for voter in membership.all_voters}
-    )
+    is_included = {voter: voter in nodes for voter in membership.all_voters}
+    # This is the largest value that a majority has reached, and True is larger than False.
+    return joint_majority_value(membership.voter_sets, is_included)
 
 
 def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]]:

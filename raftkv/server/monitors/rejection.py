@@ -40,10 +40,13 @@ def build_membership_report(node: ConsensusNode) -> MembershipReport:
 
     Members that were down use these fields to learn of removals and replacements.
 
-    Only the data directory ids of *voters* are reported. Suppose that n3 is replaced, under the same id,
-    while n1 is down. Once n1 accepts the new directory, it counts a vote from the new n3 as one from the old
-    n3. As a lagging learner, the new n3 might grant that vote. As a voter it won't, because it has the entry
-    that added it, which n1 lacks.
+    The data directory ids of learners are omitted, because they could help an outdated node win an election:
+
+    - While n1 is down, the voter n3 is replaced by an empty learner that is also named n3.
+    - n1 returns, and accepts the reported directory. Its outdated membership still lists n3 as a voter.
+    - n1 campaigns. The new n3 grants its vote because its own log is behind, and n1 counts that vote.
+
+    Once the new n3 is a voter, it denies that vote: it has the entry that added it, which n1 lacks.
     """
     index, membership = node.committed_membership
     directory_ids = {
@@ -62,9 +65,8 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     """
     latest_report = _latest_membership_report(peers)
     directory_ids = latest_report.get("directories")
-    if _reported_membership_index(latest_report) <= node.membership_index or not isinstance(
-        directory_ids, dict
-    ):
+    is_report_newer = _reported_membership_index(latest_report) > node.membership_index
+    if not is_report_newer or not isinstance(directory_ids, dict):
         return {}
     return {
         # Reports contain only the directory, so the other fields have their "not registered yet" values.
@@ -106,22 +108,22 @@ class RejectionMonitor:
         self._reported_removed_since_s: float | None = None
         self._has_triggered_stop = False
 
-    def acknowledged_index(self, node: NodeId) -> int:
-        """Return the highest committed index that ``node`` has acknowledged to this process, or 0 if none."""
+    def acknowledged_index(self, peer: NodeId) -> int:
+        """Return the highest committed index that ``peer`` has acknowledged to this process, or 0 if none."""
         self._record_acknowledgements()
-        incarnation = self._node.membership.get_incarnation(node)
+        incarnation = self._node.membership.get_incarnation(peer)
         return 0 if incarnation is None else self._acked_index_by_directory_id.get(incarnation.directory, 0)
 
     @property
     def rejected_by(self) -> dict[str, str]:
         """The peers that reject this node, each mapped to its reason."""
-        return {str(node): reason for node, (_, reason) in sorted(self._network.get_rejections().items())}
+        return {str(peer): reason for peer, (_, reason) in sorted(self._network.get_rejections().items())}
 
     def check(self) -> None:
         """Check whether this node is rejected or removed. Called several times a second."""
         self._record_acknowledgements()
-        if not self._has_triggered_stop and (self._stop_if_rejected() or self._stop_if_removed()):
-            self._has_triggered_stop = True
+        if not self._has_triggered_stop:
+            self._has_triggered_stop = self._stop_if_rejected() or self._stop_if_removed()
 
     def _record_acknowledgements(self) -> None:
         """On the leader, record the highest committed index that each follower has acknowledged.
@@ -145,9 +147,9 @@ class RejectionMonitor:
         local_id = self._node.node_id
         voters = self._node.membership.voters
         reasons = {
-            node: reason
-            for node, (code, reason) in sorted(self._network.get_rejections().items())
-            if code is CloseCode.WRONG_DATA and node in voters
+            peer: reason
+            for peer, (code, reason) in sorted(self._network.get_rejections().items())
+            if code is CloseCode.WRONG_DATA and peer in voters
         }
         if not voters or len(reasons) < majority_size(len(voters)):
             return False

@@ -1,9 +1,8 @@
 """The HTTP transport to other groups, for forwarded user requests and for the RPCs that move shards.
 
-A *group* is one of the Raft clusters of a sharded store. The time until a request's deadline has two parts:
-an optional ``wait``, for which a long-polling request may block, and the ``timeout`` after it.
+A *group* is one of the Raft clusters of a sharded store.
 
-Rules (decision 38):
+Rules (``docs/decisions/38-requests-between-groups.md``):
 
 - Each request identifies its sending and receiving group in headers. A response that doesn't identify the
   intended receiver as its sender counts as a node failure, whatever its status.
@@ -24,7 +23,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from itertools import chain, count
+from itertools import chain
 from math import inf
 from typing import Any
 
@@ -84,7 +83,7 @@ _MAX_CONCURRENT_HEALTH_CHECKS = 1024
 _MAX_RPC_TIMEOUT_S = 60.0
 
 # These statuses don't consume the request's idempotency key, so a retry may still succeed.
-_RETRYABLE_STATUSES = frozenset({401, 403, 429})
+_RETRYABLE_STATUSES = frozenset({HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS})
 
 
 @dataclass(slots=True, eq=False)
@@ -118,17 +117,17 @@ class HttpGroupTransport:
 
     def __init__(
         self,
-        tls: Callable[[], ssl.SSLContext] | None,
-        root_tokens: Callable[[], Sequence[str]],
+        get_tls_context: Callable[[], ssl.SSLContext] | None,
+        get_root_tokens: Callable[[], Sequence[str]],
         max_connections: int,
     ) -> None:
         """Create the connection pools.
 
-        ``tls`` returns the TLS context with this node's certificate, and is None if there is no certificate.
-        ``max_connections`` is the total limit across all groups.
+        ``get_tls_context`` is None if this node has no certificate. ``max_connections`` is the total limit
+        across all groups.
         """
-        self._credentials = Credentials(root_tokens)
-        self._has_certificate = tls is not None
+        self._credentials = Credentials(get_root_tokens)
+        self._has_certificate = get_tls_context is not None
 
         # The limit on streams and long-polling requests, so that they can't fill the forwarding pool. The
         # caller enforces it.
@@ -136,9 +135,9 @@ class HttpGroupTransport:
 
         # The RPCs that move shards have a separate pool.
         rpc_connections = max_connections // 4
-        self._rpc_pool = GroupConnectionPool(tls, max(1, rpc_connections))
-        self._forwarding_pool = GroupConnectionPool(tls, max_connections - rpc_connections)
-        self._health_check_pool = GroupConnectionPool(tls, _MAX_CONCURRENT_HEALTH_CHECKS)
+        self._rpc_pool = GroupConnectionPool(get_tls_context, max(1, rpc_connections))
+        self._forwarding_pool = GroupConnectionPool(get_tls_context, max_connections - rpc_connections)
+        self._health_check_pool = GroupConnectionPool(get_tls_context, _MAX_CONCURRENT_HEALTH_CHECKS)
         self._nodes: dict[tuple[str, GroupIdentity | None], _RemoteNode] = {}
 
     def has_credentials(self) -> bool:
@@ -158,24 +157,20 @@ class HttpGroupTransport:
         Raises:
             NoQuorum: No node responded.
             Overloaded: No connection became free.
-            RaftkvError: A write may have been applied, and no later response settled its outcome. This takes
-                precedence over later errors. For example, if the first node times out and the second returns
-                429, the timeout is raised, because the 429 would claim that nothing was written.
+            RaftkvError: The outcome of a write is unknown. This takes precedence over later errors. For
+                example, if the first node times out and the second returns 429, the timeout is raised,
+                because the 429 would claim that nothing was written.
         """
-        is_rpc = FORWARDED_HEADER not in request.headers
-        if not is_rpc and (auth_headers := self._credentials.get_headers()):
-            # Send all root tokens, without duplicates or the "Bearer" prefix, because the other node may know
-            # only one of them.
-            all_auth_headers = (auth_headers, *self._credentials.iter_fallback_headers())
-            tokens = [headers[AUTHORIZATION].partition(" ")[2] for headers in all_auth_headers]
-            unique_tokens = " ".join(dict.fromkeys(tokens))
-            request = request._replace(headers={**request.headers, NODE_TOKEN_HEADER: unique_tokens})
-        pool = self._rpc_pool if is_rpc else self._forwarding_pool
+        is_user_request = FORWARDED_HEADER in request.headers
+        if is_user_request:
+            request = self._with_node_tokens(request)
+        pool = self._forwarding_pool if is_user_request else self._rpc_pool
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried_nodes = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
-        # Don't try another node once nearly all the time is used up, because a write sent that late could
-        # only end with an unknown outcome.
+        # Don't try another node once nearly all of the timeout is used up, because a write sent that late
+        # could only end with an unknown outcome. The timeout excludes the time for which a long poll may
+        # block.
         timeout_s = deadline - _now() - request.remaining_wait_s(_now())
         retry_deadline = deadline - timeout_s * _MIN_TIMEOUT_FRACTION_FOR_RETRY
 
@@ -230,6 +225,17 @@ class HttpGroupTransport:
             return last_error_response
         reasons = "; ".join(f"{node.url}: {node.failure_reason}" for node in nodes) or "it has no nodes"
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
+
+    def _with_node_tokens(self, request: ForwardedRequest) -> ForwardedRequest:
+        """Return ``request`` with this node's root tokens, if any, as proof that a node forwarded it."""
+        auth_headers = self._credentials.get_headers()
+        if not auth_headers:
+            return request
+        # Send all tokens, without the "Bearer" prefix, because the other node may know only one of them.
+        all_auth_headers = (auth_headers, *self._credentials.iter_fallback_headers())
+        tokens = [headers[AUTHORIZATION].partition(" ")[2] for headers in all_auth_headers]
+        unique_tokens = " ".join(dict.fromkeys(tokens))
+        return request._replace(headers={**request.headers, NODE_TOKEN_HEADER: unique_tokens})
 
     async def close(self) -> None:
         checks = _running_health_checks(self._nodes.values())
@@ -313,17 +319,18 @@ class HttpGroupTransport:
         """
         # Compute the cutoff once, so that a response still counts if the event loop is too busy to handle it
         # promptly.
-        cutoff_at_s = _now() - _HEALTH_TTL_S
+        fresh_after_s = _now() - _HEALTH_TTL_S
 
         def is_alive(node: _RemoteNode) -> bool:
-            return node.responded_at_s > cutoff_at_s
+            return node.responded_at_s > fresh_after_s
 
-        # Each round adds one candidate. Once all nodes are candidates, further rounds only wait for checks.
-        for round_number in count(1):
-            candidates = nodes[:round_number]
-            has_more_nodes = round_number < len(nodes)
-            if round_number <= len(nodes):
-                new_candidate = candidates[-1]
+        # Each iteration adds one candidate. Once all nodes are candidates, the loop only waits for checks.
+        candidates: list[_RemoteNode] = []
+        remaining_nodes = list(nodes)
+        while True:
+            if remaining_nodes:
+                new_candidate = remaining_nodes.pop(0)
+                candidates.append(new_candidate)
                 if not is_alive(new_candidate) and new_candidate.health_check_task is None:
                     new_candidate.health_check_task = asyncio.create_task(self._check_health(new_candidate))
 
@@ -331,7 +338,7 @@ class HttpGroupTransport:
             if checks and not any(map(is_alive, candidates)):
                 remaining_s = deadline - _now()
                 # Leave at least half of the time for the nodes that remain to be checked.
-                wait_s = min(remaining_s / 2, stagger_s) if has_more_nodes else remaining_s
+                wait_s = min(remaining_s / 2, stagger_s) if remaining_nodes else remaining_s
                 await asyncio.wait(checks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
 
             for position, node in enumerate(candidates):
@@ -339,9 +346,8 @@ class HttpGroupTransport:
                     for slower_node in candidates[:position]:
                         slower_node.deprioritized_at_s = _now()
                     return node
-            if not has_more_nodes and (_now() >= deadline or not _running_health_checks(nodes)):
-                break
-        return None
+            if not remaining_nodes and (_now() >= deadline or not _running_health_checks(nodes)):
+                return None
 
     async def _check_health(self, node: _RemoteNode) -> None:
         """Send a health check to ``node``, and update its health state with the result."""
@@ -407,9 +413,10 @@ def _running_health_checks(nodes: Iterable[_RemoteNode]) -> list[asyncio.Task[No
 
 
 def _with_time_limits(request: ForwardedRequest, remaining_s: float) -> ForwardedRequest:
-    """Return ``request`` with ``remaining_s`` divided between the ``timeout`` and ``wait`` query parameters.
+    """Return ``request`` with ``remaining_s`` divided between the ``wait`` and ``timeout`` query parameters.
 
-    For example, with 35 s remaining, a long poll that may block for 30 s gets a timeout of 5 s.
+    ``wait`` is how long a long poll may block, and ``timeout`` is the rest. For example, with 35 s remaining,
+    a long poll that may block for 30 s gets a timeout of 5 s.
     """
     wait_s = request.remaining_wait_s(_now())
     query = f"timeout={_format_duration(remaining_s - wait_s)}"
@@ -438,13 +445,14 @@ async def _to_group_response(
 
 
 def _settles_earlier_attempts(response: GroupHttpResponse) -> bool:
-    """Return whether the response to a retried write also settles the outcome of the earlier attempts.
+    """Return whether the response to a retried write also tells the outcome of the earlier attempts.
 
-    ``IdempotencyKeyReleased`` doesn't. It means that the stored result is gone, for example because a copy of
-    the client process has released it, so an earlier attempt may still have been applied.
+    It normally does, because all attempts share an idempotency key, under which the group stores the result.
+    ``IdempotencyKeyReleased`` means that the result was discarded, for example at the request of a cloned
+    client process, so an earlier attempt may still have been applied.
     """
-    is_released = isinstance(response.error, IdempotencyKeyReleased)
-    return response.status < 500 and response.status not in _RETRYABLE_STATUSES and not is_released
+    is_result_discarded = isinstance(response.error, IdempotencyKeyReleased)
+    return response.status < 500 and response.status not in _RETRYABLE_STATUSES and not is_result_discarded
 
 
 def _is_node_specific_error(error: RaftkvError) -> bool:

@@ -44,8 +44,7 @@ _RESEND_TIMEOUT_S = 10.0
 class SnapshotCoordinator:
     """Runs the snapshot task, and tracks the snapshots on disk.
 
-    Everything except file access runs on the event loop. ``after_turn`` must be called after every *turn*,
-    which is one iteration of the node's driver loop.
+    Everything except file access runs on the event loop.
     """
 
     def __init__(self, context: NodeContext, startup_state: StartupState, io_thread: IoThread) -> None:
@@ -89,7 +88,10 @@ class SnapshotCoordinator:
     # -- taking snapshots ----------------------------------------------------------------------------------
 
     def after_turn(self, ready: Ready) -> None:
-        """Count the entries that this turn has committed, and start a snapshot if one is due."""
+        """Count the newly committed entries, and start a snapshot if one is due.
+
+        Must be called after every iteration of the node's driver loop, with the consensus core's output.
+        """
         if ready.installed_snapshot is not None:
             self._compactor.applied_bytes = 0
             self.policy.reset_log_growth()
@@ -114,6 +116,7 @@ class SnapshotCoordinator:
         task = self._get_or_start_task()
         if task is None:
             raise SnapshotFailed("this node is stopping, or has no data yet")
+        # Unlike ``await task``, this doesn't cancel the shared task if the caller is canceled.
         await asyncio.wait({task})
         if task.cancelled():
             raise SnapshotFailed(
@@ -135,7 +138,7 @@ class SnapshotCoordinator:
         self.cancel_snapshot()
 
     def _get_or_start_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
-        """Return the snapshot task, starting it if necessary. None if a stopping or empty node has none."""
+        """Return the running snapshot task, or start one. Return None if the node is stopping or empty."""
         if self._task is None and not self._is_stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
             self._task = asyncio.create_task(self._export_and_prune(), name="snapshot")
@@ -148,15 +151,17 @@ class SnapshotCoordinator:
 
     async def _export_and_prune(self) -> DurableSnapshot | SnapshotFailed:
         """Take a snapshot. Errors are returned instead of raised, because the task may never be awaited."""
-        covered_bytes = self.policy.grown_bytes
-        covered_entries = self.policy.grown_entries
+        log_bytes_at_start = self.policy.grown_bytes
+        log_entries_at_start = self.policy.grown_entries
         try:
             if self.policy.is_space_tight:
-                # An error means that the newest snapshot is corrupt, so a new one is needed anyway.
+                # Free disk space first. An error means that the newest snapshot is corrupt, so a new one is
+                # needed anyway.
                 with suppress(FatalNodeError):
                     await self._verify_newest_and_prune()
             snapshot = await self.exporter.export()
-            self.policy.subtract_log_growth(covered_bytes, covered_entries)
+            # Entries that were committed during the export count towards the next snapshot.
+            self.policy.subtract_log_growth(log_bytes_at_start, log_entries_at_start)
             await self.record_and_prune(snapshot)
             return snapshot
         except asyncio.CancelledError:
@@ -242,6 +247,7 @@ class SnapshotCoordinator:
         # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
         if len(retained) >= retain_count:
             prune_index = self.policy.wal_prune_index(retained, compactable_index)
+            # Nothing waits for the removal, so the completion callback is empty.
             self._context.log_writer.finalize_and_remove_through(prune_index, lambda: None)
 
     # -- recovery from corruption and full disks -----------------------------------------------------------
@@ -295,12 +301,15 @@ class SnapshotCoordinator:
 
     @property
     def is_log_at_limit(self) -> bool:
-        """Whether the log exceeds its memory budget, and a snapshot in progress will shrink it."""
+        """Whether the log exceeds its memory budget (a soft limit), and a snapshot is in progress."""
         return self._task is not None and self._compactor.memory_bytes > self.policy.log_budget_bytes
 
     @property
     def is_log_over_hard_limit(self) -> bool:
-        """Whether the log also exceeds the headroom above its budget, while a snapshot is in progress."""
+        """Whether the log has grown so far beyond its budget that a follower must pause replication.
+
+        Like ``is_log_at_limit``, this is only true while a snapshot is in progress.
+        """
         return self._task is not None and self._compactor.memory_bytes > self.policy.log_hard_limit_bytes
 
     @property
