@@ -124,19 +124,39 @@ def find_hello_rejection(
         known_now: What this node currently knows about the sender.
         known_before: What this node knew about the sender before ``hello`` was sent.
     """
+    return (
+        _find_version_rejection(hello, local_hello)
+        or _find_identity_rejection(hello, local_hello, allowed_nodes)
+        or _find_incarnation_rejection(hello, local_hello.node_id, known_now, known_before)
+    )
+
+
+def _find_version_rejection(hello: Hello, local_hello: Hello) -> CloseReason | None:
+    """Check that the two nodes have a protocol version in common."""
     local_id = local_hello.node_id
     sender = hello.node_id
-    older_range, newer_range = sorted((local_hello.version_range, hello.version_range))
-    _, older_max_version = older_range
-    newer_min_version, _ = newer_range
-    if older_max_version < newer_min_version:
-        outdated_node = local_id if older_range == local_hello.version_range else sender
-        return CloseReason(
-            CloseCode.INCOMPATIBLE_VERSION,
-            f"{local_id} supports protocol {_format_version_range(local_hello.version_range)}, "
-            f"{sender} {_format_version_range(hello.version_range)}: "
-            f"upgrade {outdated_node}, one release at a time",
-        )
+    local_min, local_max = local_hello.version_range
+    sender_min, sender_max = hello.version_range
+    if local_max < sender_min:
+        outdated_node = local_id
+    elif sender_max < local_min:
+        outdated_node = sender
+    else:
+        return None
+    return CloseReason(
+        CloseCode.INCOMPATIBLE_VERSION,
+        f"{local_id} supports protocol {_format_version_range(local_hello.version_range)}, "
+        f"{sender} {_format_version_range(hello.version_range)}: "
+        f"upgrade {outdated_node}, one release at a time",
+    )
+
+
+def _find_identity_rejection(
+    hello: Hello, local_hello: Hello, allowed_nodes: Container[NodeId]
+) -> CloseReason | None:
+    """Check that the hello is meant for this node, and comes from an allowed peer in the same cluster."""
+    local_id = local_hello.node_id
+    sender = hello.node_id
     if hello.cluster_id != local_hello.cluster_id:
         return CloseReason(
             CloseCode.WRONG_CLUSTER,
@@ -159,9 +179,19 @@ def find_hello_rejection(
         return CloseReason(CloseCode.WRONG_NODE, f"this is {local_id}, not {hello.receiver}")
     if sender not in allowed_nodes:
         return CloseReason(CloseCode.UNKNOWN_NODE, f"{local_id} doesn't accept {sender}")
-    highest_number_before = known_before.highest_incarnation_number(hello.directory)
-    highest_number_now = known_now.highest_incarnation_number(hello.directory)
-    if highest_number_before <= hello.incarnation < highest_number_now:
+    return None
+
+
+def _find_incarnation_rejection(
+    hello: Hello, local_id: NodeId, known_now: KnownPeerState, known_before: KnownPeerState
+) -> CloseReason | None:
+    """Check that the sender hasn't restarted since its hello, and that it runs on the right data."""
+    sender = hello.node_id
+    directory_id = hello.directory
+    incarnation_number = hello.incarnation
+    highest_number_before = known_before.highest_incarnation_number(directory_id)
+    highest_number_now = known_now.highest_incarnation_number(directory_id)
+    if highest_number_before <= incarnation_number < highest_number_now:
         # A newer incarnation appeared during the handshake, so the sender has probably exited. Use a code
         # that permits a retry: if the sender is still running, its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
@@ -183,7 +213,8 @@ def _find_data_dir_conflict(hello: Hello, known_now: KnownPeerState, known_befor
     registered = known_now.registered_incarnation
     last_connected = known_now.last_connected_incarnation
     clone = known_now.cloned_incarnation
-    # The random ids of the sender's recent incarnations show which incarnations it is a successor of.
+    # ``runs`` lists the sender's recent incarnations as (number, random id) pairs, which shows whose
+    # successor it is.
     ids_by_number = dict(hello.runs)
 
     # The sender must be the registered incarnation, or a successor of it.
@@ -211,8 +242,8 @@ def _find_data_dir_conflict(hello: Hello, known_now: KnownPeerState, known_befor
 
     # Finally, the sender must be ``last_connected`` or a successor of it. But the log takes precedence: it
     # decides which of two copies is the member, regardless of the order in which they connected.
-    is_registration_current = registered_number >= last_connected.number
-    if is_registration_current or _is_sender_registered(hello, registered):
+    is_log_at_least_as_recent = registered_number >= last_connected.number
+    if is_log_at_least_as_recent or _is_sender_registered(hello, registered):
         return ""
     return find_incarnation_conflict(last_connected, hello.current_incarnation, ids_by_number)
 
