@@ -1,14 +1,11 @@
 """The data types of the archive, a node's on-disk history: stored records, query results, and input events.
 
-- A *row* is a key's encoded value and metadata.
-- A *span* is a contiguous range of revisions whose changes the archive contains. Skipping revisions, for
-  example by installing a snapshot, starts a new span. "The span" is the newest one, which serves reads.
-- A *gap* marks a key or key range whose changes up to some revision were removed, either by eviction (to free
-  space) or by a purge (a request to erase a key's old versions).
-- The *backfill* fetches missing changes from other members, newest first.
-- *History time* is wall-clock time, adjusted so that it never decreases
-  (``state_machine/engine/timeline.py``). All times here are history times, including ``wall_ms``. The only
-  exception is ``cluster_ms``, by which changes expire: it advances only while the cluster has a leader.
+The archive is an undo log: for each change, it stores what the key held before. Changes are removed early
+when they are evicted to free space, or when an administrator purges a key's old versions. A node that has
+missed changes backfills them from other members, newest first.
+
+All times except ``cluster_ms`` are wall-clock times, adjusted so that they never decrease
+(``state_machine/engine/timeline.py``).
 """
 
 from __future__ import annotations
@@ -22,8 +19,9 @@ from raftkv.state_machine.store.history import Change
 class ChangeRecord(NamedTuple):
     """One change of a key.
 
-    Only the replaced row is stored. The new row is either the ``old`` field of the key's next change, or
-    still in the store. Each value is therefore written once, and only when it is replaced.
+    Only the replaced row (the encoded value and metadata) is stored. The new row is either the ``old`` field
+    of the key's next change, or still in the store. Each value is therefore written once, and only when it is
+    replaced.
     """
 
     revision: int
@@ -32,39 +30,37 @@ class ChangeRecord(NamedTuple):
     old: bytes | None
     is_deletion: bool
     wall_ms: int
+    # The time on the cluster's clock, which only advances while there is a leader. Used for expiry.
     cluster_ms: int
     # Empty if no user made the change: access control is off, or a lease ended.
     user: str
     # The order of the change within its revision, which is the same on all members.
     position: int
-    # Whether the key was leased or absent, both before and after the change.
+    # Whether the change involves only leased values: it creates, updates or deletes a leased key, without
+    # adding or removing the lease. Such changes are evicted first.
     is_leased: bool = False
 
 
 class KeyGap(NamedTuple):
-    """A marker that the changes of ``key`` up to ``revision`` were evicted or purged.
-
-    ``is_purged`` is true only if all of them were purged. Otherwise, the gap counts as missing history.
-    Release 0.1.0 leaves the flag set even if later changes are evicted.
-    """
+    """A marker that the changes of ``key`` up to ``revision`` were evicted or purged."""
 
     key: bytes
     revision: int
+    # True if all of them were purged on request, so they don't count as lost history. In files written by
+    # release 0.1.0, the flag stays set even if later changes were evicted.
     is_purged: bool
 
 
 class RangeGap(NamedTuple):
-    """A marker that changes of keys in [``start``, ``end``) were evicted, up to ``revision`` at ``wall_ms``.
-
-    If ``is_leased`` is true, only changes with ``ChangeRecord.is_leased`` were evicted. A key's past state is
-    then still known for the times when it existed without a lease. At other times, it may have been either
-    leased or absent.
-    """
+    """A marker that changes of the keys in ``[start, end)`` were evicted, up to ``revision``."""
 
     start: bytes
     end: bytes
     revision: int
+    # The time of ``revision``.
     wall_ms: int
+    # Whether only changes of leased keys were evicted. If so, all past values without a lease are still
+    # known, but it is unknown whether a key was leased or absent at other times.
     is_leased: bool
 
     def contains_key(self, key: bytes) -> bool:
@@ -76,10 +72,10 @@ NO_PARTIAL_REVISION = 0
 
 
 class RevisionSpan(NamedTuple):
-    """A range of revisions for which the archive has all changes, except for gaps.
+    """A range of revisions for which the archive has all changes, apart from ``KeyGap``s and ``RangeGap``s.
 
-    For example, ``after_revision=40`` and ``until_revision=90`` cover revisions 41 to 90. With
-    ``resume_position=3``, the backfill has also fetched revision 40, except for positions 0 to 2.
+    For example, ``after_revision=40`` and ``until_revision=90`` cover revisions 41 to 90. When a node skips
+    revisions, as by installing a snapshot, it starts a new span. Only the newest span serves reads.
     """
 
     after_revision: int
@@ -88,6 +84,8 @@ class RevisionSpan(NamedTuple):
     until_revision: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_final: bool
+    # Set if the backfill stopped partway through the changes of ``after_revision``. For example, 3 means that
+    # the changes at positions 0 to 2 have yet to be fetched.
     resume_position: int = NO_PARTIAL_REVISION
 
     def with_end(self, revision: int) -> RevisionSpan:
@@ -99,16 +97,18 @@ class RevisionSpan(NamedTuple):
 class HistoricalRangePage(NamedTuple):
     """One page of a key range's state at a past revision.
 
-    ``ArchiveFile.read_deletions`` also returns this type, with each deleted key's deletion in ``records``.
+    A key's state at revision 40 is the ``old`` row of its first change after 40. A key that hasn't changed
+    since isn't listed, because the store still has that state.
+
+    ``ArchiveFile.read_deletions`` also returns this type, with the deletions in ``records``.
 
     Attributes:
-        records: The first later change of each key that has changed since, in the requested order. The
-            change's ``old`` row is the key's state at the revision.
-        unknown_keys: The keys whose first later change is unknown. They have no record.
+        records: Each key's first change after the revision, in the requested key order.
+        unknown_keys: The keys for which that change is missing, so that their past state is unknown.
         next_key: The inclusive start of the next page (in reverse order, its exclusive end), or None on the
             last page.
-        range_gaps: The later gaps that overlap the range. For a key within such a gap, the record may not be
-            its first later change.
+        range_gaps: The gaps after the revision that overlap the range. The record of a key in such a gap is
+            unreliable, because an earlier change may have been evicted.
     """
 
     records: list[ChangeRecord]
@@ -154,7 +154,7 @@ class LossCause(StrEnum):
     PURGE = "purge"
     # Changes were evicted or dropped, or the file was erased, for lack of space.
     SPACE = "space"
-    # Pending changes were dropped because the archive was blocked or too slow.
+    # Unwritten changes were dropped because writes to the file kept failing, or were too slow.
     BLOCKED = "blocked"
 
 
