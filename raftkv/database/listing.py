@@ -41,6 +41,8 @@ __all__ = [
 # Kept low because the store sorts its keys lazily, so seeking to each folder may trigger a sort.
 _FOLDERS_PER_STEP = 40
 _ITEMS_PER_STEP = 1_000
+# Appending this to a key gives the smallest key after it.
+_NEXT_KEY_SUFFIX = b"\0"
 
 
 class RangeView:
@@ -59,8 +61,8 @@ class RangeView:
     ) -> None:
         """Create a view of ``[start, end)`` that omits the keys for which ``hidden_key_filter`` is true.
 
-        ``check_ownership`` must raise if the keys have moved to another group, because the history doesn't
-        record shard moves.
+        In a sharded store, ``check_ownership`` must raise if the keys have moved to another Raft group,
+        because the history doesn't record shard moves.
         """
         self._check_ownership = check_ownership
         self.revision = revision
@@ -124,11 +126,14 @@ class RangeView:
             folders += partial_page.folders
             size_bytes += partial_page.size_bytes
             bound = partial_page.next_bound
-            ended_early = len(partial_page.items) + len(partial_page.folders) < step_limit
-            reached_max_bytes = ended_early or size_bytes == max_bytes
-            reached_limit = len(items) + len(folders) == limit
-            # ``hit_skip_limit`` means that the step ended early only to bound its work, so continue.
-            is_page_full = (reached_max_bytes or reached_limit) and not partial_page.hit_skip_limit
+            if partial_page.hit_skip_limit:
+                # The step stopped only to limit its own work.
+                is_page_full = False
+            else:
+                # Within the range, the only other reason for a short step is ``max_bytes``.
+                next_item_exceeds_max_bytes = len(partial_page.items) + len(partial_page.folders) < step_limit
+                reached_limit = len(items) + len(folders) == limit
+                is_page_full = reached_limit or size_bytes == max_bytes or next_item_exceeds_max_bytes
             if bound is None or is_page_full:
                 return ListingPage(items, folders, bound, size_bytes)
             await yield_to_event_loop()
@@ -145,6 +150,7 @@ class RangeView:
         return rows, next_bound or remainder_bound
 
     def _remaining_range(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
+        """Return the part of the view's range that remains to be listed once ``bound`` is reached."""
         if bound is None:
             return self._start, self._end
         return (self._start, bound) if reverse else (bound, self._end)
@@ -169,6 +175,7 @@ class RangeView:
         if await self._try_catch_up_memory_reader():
             return self._memory_reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._remaining_range(bound, reverse=reverse)
+        # Cover one extra key, to learn whether the range has more.
         reader, remainder_bound = await self._open_archive_reader(
             start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
         )
@@ -196,11 +203,13 @@ class RangeView:
         """
         store = self._store
         archive = self._archive
+        # This loop repeats only if the in-memory history is compacted during an attempt.
         while archive is not None and await archive.wait_until_readable(self.revision):
             current_revision = store.revision
-            single_key_row = store.get_row(start) if end == start + b"\0" else None
+            single_key_row = store.get_row(start) if _is_single_key_range(start, end) else None
 
-            # Limit this step to ``max_keys`` current keys.
+            # Limit this step to ``max_keys`` current keys. Some may not have existed at ``self.revision``, so
+            # a tiny ``limit`` is raised, to avoid a separate archive read for each of them.
             max_keys = max(limit, _FOLDERS_PER_STEP)
             next_bound = _find_bound_after_first_keys(store, start, end, max_keys, reverse=reverse)
             step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
@@ -218,16 +227,21 @@ class RangeView:
             reader.override_rows(
                 (record.key, record.old) for record in archived.records if not self._is_hidden(record.key)
             )
-            # Retry if the in-memory history was compacted in the meantime.
-            with suppress(CompactedError):
+            try:
                 while not reader.catch_up():
                     await yield_to_event_loop()
                 self._check_ownership()
-                return reader, next_bound
+            except CompactedError:
+                continue
+            return reader, next_bound
         raise make_compacted_error(store, self.revision, oldest_readable_revision(store, archive))
 
     def _is_hidden(self, key: bytes) -> bool:
         return self._hidden_key_filter is not None and self._hidden_key_filter(key)
+
+
+def _is_single_key_range(start: bytes, end: bytes | None) -> bool:
+    return end == start + _NEXT_KEY_SUFFIX
 
 
 def _find_bound_after_first_keys(
@@ -238,7 +252,7 @@ def _find_bound_after_first_keys(
     next_key = next((key for key, _ in remaining_rows), None)
     if next_key is None:
         return None
-    return next_key + b"\0" if reverse else next_key
+    return next_key + _NEXT_KEY_SUFFIX if reverse else next_key
 
 
 def _truncate_range(
@@ -266,8 +280,9 @@ def _raise_if_archive_gap_affects_range(
     ``single_key_row`` is the current row if the range is a single key. A gap that removed only changes of
     leased keys doesn't affect a single key whose row has no lease.
     """
-    row = archived.records[0].old if archived.records else single_key_row
-    is_unleased_key = end == start + b"\0" and row is not None and not has_lease(row)
+    # A single key's past row is the one that its next change replaced, or else its current row.
+    past_row = archived.records[0].old if archived.records else single_key_row
+    is_unleased_key = _is_single_key_range(start, end) and past_row is not None and not has_lease(past_row)
     for gap in archived.range_gaps:
         overlap_start = max(start, gap.start)
         overlaps_range = gap.contains_key(overlap_start) and (end is None or overlap_start < end)
@@ -296,7 +311,7 @@ async def get_item_at_revision(
     """
     with suppress(RevisionCompacted):
         return database.get_local(key, revision)
-    view = database.open_range(key, key + b"\0", revision)
+    view = database.open_range(key, key + _NEXT_KEY_SUFFIX, revision)
     reserve_memory(ARCHIVE_READ_BYTES)
     page = await view.read_page(limit=1)
     return next((item for _, item in page.items), None)
@@ -311,7 +326,7 @@ def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
 def merge_listings(
     parts: Sequence[ListingPage], limit: int, max_bytes: int | None, *, reverse: bool
 ) -> ListingPage:
-    """Merge the pages that the groups of a sharded store have read with the same options into one page."""
+    """Merge one page from each Raft group of a sharded store, all read with the same options."""
     if len(parts) == 1:
         return parts[0]
     # The merged page must not extend past the point where any group's page was truncated.
@@ -323,8 +338,10 @@ def merge_listings(
     merged: list[tuple[bytes, Item | None]] = []
     size_bytes = 0
     for name, item in sorted(elements.items(), key=itemgetter(0), reverse=reverse):
-        if next_bound is not None and (name < next_bound if reverse else name >= next_bound):
-            break
+        if next_bound is not None:
+            belongs_to_next_page = name < next_bound if reverse else name >= next_bound
+            if belongs_to_next_page:
+                break
         element_bytes = len(name) + (0 if item is None else len(item.value))
         exceeds_max_bytes = max_bytes is not None and size_bytes + element_bytes > max_bytes
         # The first element is returned regardless of its size.
@@ -343,4 +360,4 @@ def _make_bound_after(name: bytes, *, is_folder: bool, reverse: bool) -> bytes |
     """Return the bound at which a listing continues after the key or folder ``name``."""
     if reverse:
         return name
-    return prefix_end(name) if is_folder else name + b"\0"
+    return prefix_end(name) if is_folder else name + _NEXT_KEY_SUFFIX

@@ -1,17 +1,11 @@
 """Quota exemptions: the writes that a full store still accepts, even though they may add data.
 
-For example, to drain a queue, workers need leases and *claims*: marker keys that assign a job to a lease. A
-worker that finds no job stores a *waiter* key instead. See docs/reference/memory.md.
+Freeing space can itself require writes. For example, workers need leases to drain a queue. Such writes may
+therefore exceed the quota by a few percent. ``QuotaExemptionKind`` lists them. See docs/reference/memory.md.
 
-- Each exemption limits how much the store may grow after it becomes full. Exemptions that help to free space
-  have higher limits, so that the other exemptions can't block them. With a quota of 100 MB, leases (2%) are
-  granted until the store holds 102 MB, and claims (4%) until 104 MB.
-- Growth is measured from the size at which this node found the store full, rather than from the quota. If the
-  quota is lowered to 100 MB while the store holds 150 MB, claims are accepted until 154 MB, so workers can
-  still drain the store.
-- A transaction is *credited* with the size of the keys that it deletes or replaces: storing 3 KB and deleting
-  5 KB counts as no growth. While it is in flight, no other transaction on this node gets credit for the same
-  keys. Other nodes may still credit them, so credited transactions need a limit too.
+The excess is measured from the size at which this node found the store full, if that is above the quota. If
+the quota is lowered to 100 MB while the store holds 150 MB, a 4% exemption lasts until 154 MB, so workers can
+still drain the store.
 """
 
 from __future__ import annotations
@@ -59,12 +53,20 @@ _LONGEST_INCREMENT_VALUE = b"%d" % -(1 << 63)
 
 
 class QuotaExemptionKind(IntEnum):
-    """A kind of exempt write. The value is its limit, in percent of the quota."""
+    """A kind of exempt write. The value is how far it may exceed the quota, in percent.
 
+    With a quota of 100 MB, leases are granted until the store holds 102 MB. Kinds that help to free space
+    have higher limits, so that the others can't block them. A write of several kinds gets the lowest limit.
+    """
+
+    # Granting a lease, or registering a queue worker as waiting for a job.
     LEASES_AND_WAITERS = 2
-    # A *moved value* is one that a transaction deletes under one key and stores under another.
+    # Claiming a queue's job, which stores a marker key, or moving a value from one key to another.
     CLAIMS_AND_MOVED_VALUES = 4
+    # Changing users, roles or tokens.
     ACCOUNTS = 5
+    # A transaction that fits once it is credited with the space that it frees: storing 3 KB and deleting 5 KB
+    # is no growth. It still needs a limit, because several nodes may count the same freed keys at once.
     CREDITED_TRANSACTIONS = 8
 
     @property
@@ -94,6 +96,7 @@ class QuotaExemptionPolicy:
         self._min_bytes_while_full: int | None = None
         # The total growth of the in-flight exempt writes.
         self._pending_growth_bytes = 0
+        # The keys that these writes free. No other write may count them as freed too.
         self._pending_credited_keys: set[bytes] = set()
 
     @property
@@ -102,28 +105,31 @@ class QuotaExemptionPolicy:
         return self._store.size_bytes + self._quota.overhead_bytes
 
     def find_exemption(self, command: RequestCommand, adds_bytes: int) -> QuotaExemptWrite | None:
-        """Return the exemption that ``command`` needs, or None if the ordinary quota check decides.
+        """Return the exemption that ``command`` needs, or None to leave it to the ordinary quota check.
 
-        The result is None if the command fits, adds nothing, or isn't exempt. ``adds_bytes`` is the size of
-        the keys and values that the command may store, excluding leases, claims and accounts. If the command
-        fits, the store no longer counts as full.
+        ``adds_bytes`` is the size of the client keys and values that the command may store. It doesn't
+        include leases, job claims or accounts. If the command fits, this also records that the store is no
+        longer full.
         """
+        # ``_used_bytes`` is inlined here, because this is on the hot path of writes.
         if self._store.size_bytes + self._quota.overhead_bytes + adds_bytes <= self._quota.limit_bytes:
             self._min_bytes_while_full = None
             return None
         if adds_bytes:
+            # Client data is only exempt in a transaction that also frees space.
             txn = _unwrap_single_txn(command, adds_bytes)
             return None if txn is None else self._find_space_freeing_exemption(txn, adds_bytes)
         # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED_MARKER``.
         if isinstance(command, Txn) and ACCOUNTS_CHANGED_MARKER in command.then:
             return self._find_account_exemption(command)
+        # Any other command needs an exemption only if it claims jobs or grants leases.
         strictest_kind = min(map(_classify_claim_or_grant, _iter_claims_and_grants(command)), default=None)
         if strictest_kind is None:
             return None
         return QuotaExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
 
     def can_admit(self, write: QuotaExemptWrite) -> bool:
-        """Record the full store's size, and return whether ``write`` is within the limit of its exemption."""
+        """Return whether ``write`` is within its exemption's limit. Updates ``_min_bytes_while_full``."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
         self._min_bytes_while_full = min(used_bytes, self._min_bytes_while_full or used_bytes)
@@ -145,7 +151,7 @@ class QuotaExemptionPolicy:
 
     @contextmanager
     def track_pending(self, write: QuotaExemptWrite) -> Iterator[None]:
-        """Count the growth and the credited keys of ``write`` as in flight during the ``with`` block."""
+        """Count the growth and the freed keys of ``write`` as in flight during the ``with`` block."""
         self._pending_growth_bytes += write.growth_bytes
         self._pending_credited_keys |= write.credited_keys
         try:
@@ -161,37 +167,38 @@ class QuotaExemptionPolicy:
     def _find_space_freeing_exemption(self, txn: Txn, adds_bytes: int) -> QuotaExemptWrite | None:
         """Return the exemption that ``txn`` qualifies for by deleting or replacing keys, or None.
 
-        Only single-key operations earn credit, and only if they run whenever ``txn`` writes anything.
+        Only puts and single-key deletes in the ``then`` branch count as freeing space. The ``otherwise``
+        branch must be read-only, or it could store data without freeing any.
         """
         has_else_branch_writes = any(span.writes for operation in txn.otherwise for span in operation.spans())
         if has_else_branch_writes:
             return None
-        freed_bytes_by_key = {
-            operation.key: size_bytes
-            for operation in txn.then
-            if isinstance(operation, Put | Delete)
-            and operation.key not in self._pending_credited_keys
-            and (size_bytes := self._existing_row_bytes(operation.key))
-        }
-        credited_keys = frozenset(freed_bytes_by_key)
-        freed_overhead_bytes = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES) * len(credited_keys)
-        credit_bytes = sum(freed_bytes_by_key.values()) + freed_overhead_bytes
-        growth_bytes = self._estimate_stored_bytes(txn) - credit_bytes
+        freed_bytes_by_key: dict[bytes, int] = {}
+        for operation in txn.then:
+            if isinstance(operation, Put | Delete) and operation.key not in self._pending_credited_keys:
+                existing_bytes = self._existing_row_bytes(operation.key)
+                if existing_bytes:
+                    freed_bytes_by_key[operation.key] = existing_bytes
+        freed_keys = frozenset(freed_bytes_by_key)
+        freed_overhead_bytes = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES) * len(freed_keys)
+        freed_bytes = sum(freed_bytes_by_key.values()) + freed_overhead_bytes
+
+        growth_bytes = self._estimate_stored_bytes(txn) - freed_bytes
         unused_quota_bytes = max(0, self._quota.limit_bytes - self._used_bytes - self._pending_growth_bytes)
         if growth_bytes <= unused_quota_bytes:
             return QuotaExemptWrite(
-                QuotaExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), credited_keys
+                QuotaExemptionKind.CREDITED_TRANSACTIONS, max(0, growth_bytes), freed_keys
             )
 
-        # The credit isn't enough. The transaction is still exempt if it deletes as much as it stores, because
-        # moving a value to another key may add a few bytes, for a longer key or for a lease.
+        # Moving a value to another key may grow the store by a few bytes, for a longer key or a lease. Treat
+        # the transaction as such a move if its client data is no larger than what it deletes.
         deleted_keys = {operation.key for operation in txn.then if isinstance(operation, Delete)}
         deleted_bytes = sum(freed_bytes_by_key.get(key, 0) for key in deleted_keys)
         if adds_bytes > deleted_bytes:
             return None
         other_kinds = map(_classify_claim_or_grant, _iter_claims_and_grants(txn))
         strictest_kind = min([QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES, *other_kinds])
-        return QuotaExemptWrite(strictest_kind, growth_bytes, credited_keys)
+        return QuotaExemptWrite(strictest_kind, growth_bytes, freed_keys)
 
     def _find_account_exemption(self, txn: Txn) -> QuotaExemptWrite | None:
         """Return the exemption that an account change needs, or None.
@@ -203,6 +210,7 @@ class QuotaExemptionPolicy:
             for operation in txn.then
             if isinstance(operation, Put) and operation != ACCOUNTS_CHANGED_MARKER
         ]
+        # An empty value isn't an account, but the flag that turns on authentication.
         growth_bytes = sum(
             _estimate_row_bytes(put.key, put.value) - self._existing_row_bytes(put.key)
             for put in puts
@@ -214,21 +222,22 @@ class QuotaExemptionPolicy:
         """Estimate the bytes that all branches of ``command`` store, ignoring any data that they replace."""
         key_overhead = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES)
         match command:
-            case Put(key, value, content_type, _, lease, ttl_ms):
+            case Put(key=key, value=value, content_type=content_type, lease=lease, ttl_ms=ttl_ms):
                 lease_bytes = self._counted_overhead_bytes(LEASE_OVERHEAD_BYTES) if ttl_ms else 0
                 row_bytes = _estimate_row_bytes(key, value, content_type, is_leased=bool(lease or ttl_ms))
                 return row_bytes + key_overhead + lease_bytes
             case Increment():
                 return _estimate_row_bytes(command.key, _LONGEST_INCREMENT_VALUE) + key_overhead
             case Claim():
-                # The claimed key isn't known yet, so estimate with the first key in the range.
+                # A claim stores one key: a marker next to the job or, if there is no job, an entry for the
+                # waiting worker. The job isn't known yet, so estimate with the first key in the range.
                 first_key = next((key for key, _ in self._store.iter_rows(command.start, command.end)), b"")
                 claim_key = first_key + CLAIM_SUFFIX
                 waiter_key = command.waiter_prefix + command.waiter
                 claim_bytes = _estimate_row_bytes(max(claim_key, waiter_key, key=len))
 
-                # A claim without a lease hands the job to a waiter, and notifies it with a *receipt* key.
-                # That key replaces the waiter's key, so only its value counts.
+                # A claim without a lease hands the job to a waiting worker, whose entry is replaced by a
+                # notification (the receipt). Only the receipt's value takes additional space.
                 return claim_bytes + key_overhead + (0 if command.lease else MAX_RECEIPT_BYTES)
             case Txn():
                 return sum(map(self._estimate_stored_bytes, (*command.then, *command.otherwise)))
@@ -255,11 +264,7 @@ class QuotaExemptionPolicy:
 
 
 def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
-    """Return the transaction if the whole request consists of a single transaction, and otherwise None.
-
-    A large batch is split into several commands, and the ``adds_bytes`` of the first covers all of them. An
-    ``adds_bytes`` that exceeds the transaction's own size therefore indicates that more commands may follow.
-    """
+    """Return the transaction if the whole request consists of a single transaction, and otherwise None."""
     match command:
         case Txn():
             return command
@@ -269,7 +274,10 @@ def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
                 for operation in txn.then
                 if isinstance(operation, Put)
             )
-            return txn if adds_bytes <= txn_bytes else None
+            # This may be only the first part of a large batch that was split. If so, ``adds_bytes`` also
+            # covers the other parts.
+            is_whole_batch = adds_bytes <= txn_bytes
+            return txn if is_whole_batch else None
         case _:
             return None
 
@@ -300,9 +308,7 @@ def _iter_claims_and_grants(command: RequestCommand) -> Iterator[RequestCommand]
 
 
 def _classify_claim_or_grant(command: RequestCommand) -> QuotaExemptionKind:
-    is_plain_claim = isinstance(command, Claim) and not command.waiter
-    return (
-        QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES
-        if is_plain_claim
-        else QuotaExemptionKind.LEASES_AND_WAITERS
-    )
+    """Return the kind of exemption. A claim that may register a waiting worker gets the lower limit."""
+    if isinstance(command, Claim) and not command.waiter:
+        return QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES
+    return QuotaExemptionKind.LEASES_AND_WAITERS

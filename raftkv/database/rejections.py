@@ -109,9 +109,14 @@ def encode_text_or_base64(field_name: str, data: bytes) -> dict[str, Any]:
     A large value also uses base64 if at least a quarter of it is control characters, such as NUL bytes. JSON
     escapes each such character as six bytes, which takes 40 ms per MiB.
     """
-    if len(data) <= ALWAYS_TEXT_BYTES or len(data.translate(None, _CONTROL_CHARS)) > len(data) * 3 // 4:
+    if len(data) <= ALWAYS_TEXT_BYTES or _has_few_control_chars(data):
         try:
             return {field_name: data.decode()}
         except UnicodeDecodeError:
             pass
     return {f"{field_name}_base64": b64encode(data).decode()}
+
+
+def _has_few_control_chars(data: bytes) -> bool:
+    without_control_chars = data.translate(None, _CONTROL_CHARS)
+    return len(without_control_chars) > len(data) * 3 // 4

@@ -68,12 +68,17 @@ class KeyRangeSet:
         for start, end in sorted(ranges, key=lambda bounds: bounds[0]):
             if end is not None and end <= start:
                 continue
-            # Merge with the previous range if the two overlap or touch.
-            if self._ends and ((last_end := self._ends[-1]) is None or start <= last_end):
-                self._ends[-1] = None if last_end is None or end is None else max(last_end, end)
-            else:
-                self._starts.append(start)
-                self._ends.append(end)
+            if self._ends:
+                previous_end = self._ends[-1]
+                if previous_end is None:
+                    # The previous range is unbounded, so it contains this one.
+                    continue
+                if start <= previous_end:
+                    # The ranges overlap or touch, so merge them.
+                    self._ends[-1] = None if end is None else max(previous_end, end)
+                    continue
+            self._starts.append(start)
+            self._ends.append(end)
 
     def __bool__(self) -> bool:
         return bool(self._starts)
@@ -121,26 +126,30 @@ class PermissionSet:
 
     def denied_ranges(self, action: Action) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the complement of ``permitted_ranges``."""
-        gap_start: bytes | None = b""
+        gap_start = b""
         for start, end in self.permitted_ranges(action):
-            yield gap_start or b"", start
+            yield gap_start, start
+            if end is None:
+                return
             gap_start = end
-        if gap_start is not None:
-            yield gap_start, None
+        yield gap_start, None
 
     def permits_key(self, action: Action, key: bytes) -> bool:
-        # Fast path for keys whose first byte isn't NUL. The others may be reserved, and need the mapping in
-        # ``permits_range``.
-        if self.is_admin or (key and key[0] != 0 and key in self._ranges_by_action[action]):
+        if self.is_admin:
             return True
-        return key[:1] == b"\0" and self.permits_range(action, key, key + b"\0")
+        if not key:
+            return False
+        if key[0] == 0:
+            # A key that starts with NUL may be reserved, so it needs the slower check that maps such keys.
+            return self.permits_range(action, key, key + b"\0")
+        return key in self._ranges_by_action[action]
 
     def permits_range(self, action: Action, start: bytes, end: bytes | None) -> bool:
         """Return whether ``action`` is permitted on all keys in ``[start, end)``."""
         if self.is_admin:
             return True
-        effective_range = to_ordinary_key_range(start, end)
-        return effective_range is not None and self._ranges_by_action[action].covers(*effective_range)
+        ordinary_range = to_ordinary_key_range(start, end)
+        return ordinary_range is not None and self._ranges_by_action[action].covers(*ordinary_range)
 
 
 ADMIN_PERMISSIONS = PermissionSet([Permission(frozenset({Action.ADMIN}))])
@@ -220,19 +229,20 @@ def range_to_selector(start: bytes, end: bytes | None) -> dict[str, bytes]:
         return {"prefix": to_client_key(start)}
     client_start = b"" if start == FIRST_KEY else to_client_key(start)
     if end is None:
-        return {"start" if client_start else "prefix": client_start}
+        return {"start": client_start} if client_start else {"prefix": b""}
     return {"start": client_start, "end": to_client_key(end)}
 
 
 def format_missing_permission(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
     """Format a permission like ``format_permission``, but widen a range within a recipe to all its keys."""
-    effective_range = to_ordinary_key_range(start, end)
-    if effective_range is not None:
-        effective_start, effective_end = effective_range
-        if (match := _RECIPE_PREFIX_RE.match(effective_start)) is not None:
+    ordinary_range = to_ordinary_key_range(start, end)
+    if ordinary_range is not None:
+        ordinary_start, ordinary_end = ordinary_range
+        if (match := _RECIPE_PREFIX_RE.match(ordinary_start)) is not None:
             recipe_start = match.group()
-            recipe_end = prefix_end(recipe_start) or b""
-            if effective_end is not None and effective_end <= recipe_end:
+            recipe_end = prefix_end(recipe_start)
+            assert recipe_end is not None  # The prefix ends with a slash.
+            if ordinary_end is not None and ordinary_end <= recipe_end:
                 return format_permission(actions, recipe_start, recipe_end)
     return format_permission(actions, start, end)
 
@@ -240,9 +250,9 @@ def format_missing_permission(actions: Iterable[Action], start: bytes, end: byte
 def format_permission(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
     """Format a permission in CLI syntax: ``admin``, ``read,write:app/*``, ``read:key`` or ``read:a..b``."""
     sorted_actions = sorted(actions, key=list(Action).index)
-    if Action.ADMIN in sorted_actions or (effective_range := to_ordinary_key_range(start, end)) is None:
+    if Action.ADMIN in sorted_actions or (ordinary_range := to_ordinary_key_range(start, end)) is None:
         return Action.ADMIN
-    match range_to_selector(*effective_range):
+    match range_to_selector(*ordinary_range):
         case {"key": key}:
             keys = key
         case {"prefix": prefix}:

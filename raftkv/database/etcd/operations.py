@@ -92,7 +92,7 @@ class EtcdOperations:
     # -- open to every user --------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Return whether the store is initialized for etcd's API, and no import is loading.
+        """Return whether the store is initialized for etcd's API, and no import is still copying keys.
 
         If so, ``ensure_initialized`` can be skipped. Raises ``CrossShard`` if the store is sharded.
         """
@@ -181,9 +181,10 @@ class EtcdOperations:
             rows, cursor = await view.read_rows(row_limit, cursor, reverse=collector.needs_reverse_scan)
             if memory is not None and is_first_read and rows:
                 memory.reserve_for_range(min(count, collector.rows_needed), rows)
-            for page in map(collector.add, paginate_rows(rows)):
+            for page in paginate_rows(rows):
+                matching_rows = collector.add(page)
                 if memory is not None:
-                    memory.charge_page(page, self._machine.store, view.revision)
+                    memory.charge_page(matching_rows, self._machine.store, view.revision)
                 await slicer.maybe_yield()
             if cursor is None:
                 break

@@ -14,7 +14,10 @@ from raftkv.state_machine.engine.etcd.ranges import RowPage
 from raftkv.state_machine.store.store import Store
 
 ChargeMemory = Callable[[int, int], None]
-"""Callback that charges a result for additional items and bytes. Raises if memory is exhausted."""
+"""Called with (item count, bytes) to add to a response's memory usage. Raises if memory is exhausted.
+
+Each item, such as a copied row, adds a fixed overhead to the bytes.
+"""
 
 # The size of the references to a key and its row.
 _REFERENCE_BYTES = 16
@@ -28,16 +31,15 @@ _RECOUNT_INTERVAL_PER_PAGE_S = 0.002
 
 
 class RowMemoryTracker:
-    """Tracks the memory used by the rows of one response.
+    """Counts the rows of one response against the node's buffer limit (``--max-buffer-bytes``).
 
-    To *reserve* is to set memory aside in advance, for the response's expected total size. To *charge* is to
-    report additional memory that the response now actually holds.
+    A response first *reserves* its expected size, so that it can wait its turn if memory is short. As it
+    reads rows, it is *charged* for the memory that it actually holds.
 
     For example, take a response with 100,000 rows of 1 KiB:
 
-    - Roughly the first 256 rows (``LARGE_PAYLOAD_BYTES``) are encoded, and thus copied, immediately. They are
-      charged
-      in full.
+    - Roughly the first 256 rows (``LARGE_PAYLOAD_BYTES``) are encoded immediately. That copies them, so they
+      are charged in full.
     - The other rows are shared with the store or the in-memory history, so each is charged as a 16-byte
       reference.
     - If 50,000 of the keys are then overwritten and compacted, only the response keeps their old rows alive.
@@ -83,14 +85,15 @@ class RowMemoryTracker:
         """Whether the response is still small enough for further rows to be copied instead of referenced."""
         return self._copied_bytes <= LARGE_PAYLOAD_BYTES
 
-    def reserve_for_range(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
-        """Reserve memory for a range of ``count`` keys, extrapolating from its first ``rows``."""
-        sample_bytes = sum([len(key) + len(row) for key, row in rows])
-        range_bytes = sample_bytes * count // len(rows)
+    def reserve_for_range(self, key_count: int, sample_rows: Sequence[tuple[bytes, bytes]]) -> None:
+        """Reserve memory for a range of ``key_count`` keys, extrapolating from its first (key, row) pairs."""
+        sample_bytes = sum([len(key) + len(row) for key, row in sample_rows])
+        range_bytes = sample_bytes * key_count // len(sample_rows)
         buffered_bytes = min(range_bytes, _SEND_BUFFER_BYTES)
-        self.reserve_total_bytes(self._copied_bytes + buffered_bytes + _REFERENCE_BYTES * count)
+        self.reserve_total_bytes(self._copied_bytes + buffered_bytes + _REFERENCE_BYTES * key_count)
 
     def charge_copied_rows(self, item_count: int, size_bytes: int) -> None:
+        """Charge for rows that were copied, after making sure that the reservation covers all copies."""
         self._copied_bytes += size_bytes
         self.reserve_total_bytes(self._copied_bytes)
         self._charge_additional(item_count, size_bytes)
@@ -102,7 +105,7 @@ class RowMemoryTracker:
             return
         unshared_bytes = _count_unshared_bytes(page, revision, store)
         self._unshared_bytes += unshared_bytes
-        # The whole page counts as one item.
+        # The per-item overhead applies once to the page, because its rows aren't copied.
         self._charge_additional(1, _REFERENCE_BYTES * len(page.keys) + unshared_bytes)
         self._referenced_pages.append((page, revision))
         if self._recount_task is None:
@@ -123,6 +126,7 @@ class RowMemoryTracker:
                     self._charge_additional(0, growth_bytes)  # no new items
                     self._unshared_bytes = unshared_bytes
         except RaftkvError as error:
+            # Drop the traceback, whose frames would keep the rows alive.
             self._abort_request(error.with_traceback(None))
 
     def close(self) -> None:
@@ -136,5 +140,6 @@ def _count_unshared_bytes(page: RowPage, revision: int, store: Store) -> int:
     if revision >= store.history.compacted_revision:
         # The in-memory history still holds every row that was replaced since ``revision``.
         return 0
+    # Compare by identity: a row is shared only if the store holds the very same object.
     rows = zip(page.keys, page.rows, strict=True)
     return sum([len(key) + len(row) for key, row in rows if store.get_row(key) is not row])

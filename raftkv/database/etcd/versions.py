@@ -24,7 +24,8 @@ from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 # iterated.
 _SORT_RUN_ROWS = 1_500
 
-# A stored key differs from the client's key only if it starts with this byte.
+# Client keys that start with this byte are stored escaped, to keep them apart from internal keys. Testing for
+# it avoids a call to ``to_client_key`` for all other keys.
 _ESCAPE_BYTE = 0
 
 
@@ -73,6 +74,7 @@ class MvccSnapshot:
                 # A chunk alternates between keys and rows.
                 for key, row in zip(chunk[::2], chunk[1::2], strict=True):
                     self._maybe_add_base_row(key, row)
+                    # Checking first avoids creating a coroutine for every row.
                     if slicer.should_yield:
                         await slicer.maybe_yield()
         finally:
@@ -81,7 +83,7 @@ class MvccSnapshot:
     async def _collect_replaced_base_rows(self, slicer: TimeSlicer) -> None:
         """Add the base rows that have since been replaced or deleted, from the history."""
         for changes in self._change_blocks:
-            for revision, key, old_row, _ in changes:
+            for revision, key, old_row, _new_row in changes:
                 if old_row is not None and self._maybe_add_base_row(key, old_row):
                     self._replacing_revision_by_key[key] = revision
             await slicer.maybe_yield()
@@ -112,6 +114,7 @@ class MvccSnapshot:
         if key_count > len(self._replacing_revision_by_key):
             # At least one base row has never changed.
             return True
+        # Replay the creations and deletions up to ``revision``.
         for changes in self._change_blocks:
             for change_revision, key, old_row, new_row in changes:
                 if change_revision <= revision and key >= FIRST_KEY:
@@ -131,6 +134,8 @@ class MvccSnapshot:
         """
         previous_revision = 0
         sub_revision = 0
+
+        # First the base rows, which are older than all changes.
         for row_revision, stored_sub_revision, key, row in merge(*self._base_row_runs):
             # REST API transactions record no sub-revisions, so number their rows consecutively.
             next_sub_revision = sub_revision + 1 if row_revision == previous_revision else 0
@@ -142,13 +147,15 @@ class MvccSnapshot:
                 and self._replacing_revision_by_key[key] <= revision
             )
             if not is_omitted:
-                is_escaped = key[0] == _ESCAPE_BYTE
-                yield row_revision, sub_revision, to_client_key(key) if is_escaped else key, row
-        for change_revision, key, _, new_row in chain(*self._change_blocks):
+                client_key = to_client_key(key) if key[0] == _ESCAPE_BYTE else key
+                yield row_revision, sub_revision, client_key, row
+
+        # Then the changes, numbered from 0 within each revision.
+        for change_revision, key, _old_row, new_row in chain(*self._change_blocks):
             if change_revision > revision:
                 return
             if key >= FIRST_KEY:
                 sub_revision = sub_revision + 1 if change_revision == previous_revision else 0
                 previous_revision = change_revision
-                is_escaped = key[0] == _ESCAPE_BYTE
-                yield change_revision, sub_revision, to_client_key(key) if is_escaped else key, new_row
+                client_key = to_client_key(key) if key[0] == _ESCAPE_BYTE else key
+                yield change_revision, sub_revision, client_key, new_row

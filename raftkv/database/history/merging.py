@@ -11,9 +11,8 @@ A *gap* marks changes that were removed from a group's history, for one key (``K
 (``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased``, only the changes of
 leased keys. A state that depends on removed changes is *unavailable*.
 
-In a ``HistoryPage``, ``moments`` are the requested points in time, ``formers`` the past rows for each of
-them, and ``rest`` the key at which the next page continues. A query without points in time lists deleted
-keys.
+A query asks for the keys' states at some points in time (``HistoryPage.moments``). If it names none, it asks
+for the deleted keys instead.
 """
 
 from __future__ import annotations
@@ -100,45 +99,53 @@ def merge_key_states(
     example, if all changes under ``logs/`` were evicted, the result has one unavailable state, for the key
     ``logs/``, and no other key with that prefix.
     """
-    # The result ends where the shortest page ends.
-    next_keys = [page.rest for page in pages if page.rest is not None]
-    next_key = max(next_keys, default=None) if reverse else min(next_keys, default=None)
+    next_page_key = _find_end_of_shortest_page(pages, reverse=reverse)
     current_rows = {key: row for page in pages for key, row in page.rows}
     past_ranges = _merge_historical_ranges(pages)
     keys = set(current_rows)
-    for past in past_ranges:
-        keys.update(past.changes, past.unavailable_keys)
+    for past_range in past_ranges:
+        keys.update(past_range.changes, past_range.unavailable_keys)
 
     # Skip the evicted prefixes, both in this page and when choosing where the next page starts.
-    prefix_gaps = sorted(gap for past in past_ranges for gap in past.gaps if not gap.is_leased)
+    prefix_gaps = sorted(gap for past_range in past_ranges for gap in past_range.gaps if not gap.is_leased)
     for gap in prefix_gaps:
         keys = {key for key in keys if not gap.contains_key(key)}
-        if not reverse and next_key is not None and gap.start < next_key < gap.end:
-            next_key = gap.end if end is None or gap.end < end else None
+        if not reverse and next_page_key is not None and gap.start < next_page_key < gap.end:
+            range_continues_after_gap = end is None or gap.end < end
+            next_page_key = gap.end if range_continues_after_gap else None
 
     # Add one key to represent each gap.
-    page_start = next_key if reverse and next_key is not None else start
-    for past in past_ranges:
-        gap_keys = past.iter_first_unavailable_key_per_gap(current_rows, page_start)
+    lowest_key = next_page_key if reverse and next_page_key is not None else start
+    for past_range in past_ranges:
+        gap_keys = past_range.iter_first_unavailable_key_per_gap(current_rows, lowest_key)
         keys.update(key for key in gap_keys if end is None or key < end)
 
     states = []
     for key in sorted(keys, reverse=reverse):
-        if next_key is not None and (key < next_key if reverse else key >= next_key):
-            break
+        if next_page_key is not None:
+            belongs_to_next_page = key < next_page_key if reverse else key >= next_page_key
+            if belongs_to_next_page:
+                break
         current = _decode_optional_row(current_rows.get(key))
-        past_states = [past.compute_key_state(key, current) for past in past_ranges]
+        past_states = [past_range.compute_key_state(key, current) for past_range in past_ranges]
         states.append(KeyStatesOverTime(key, current, past_states))
-    return states, next_key
+    return states, next_page_key
+
+
+def _find_end_of_shortest_page(pages: Sequence[HistoryPage], *, reverse: bool) -> bytes | None:
+    """Return the key up to which all ``pages`` are complete, or None if all reach the end of the range."""
+    next_page_keys = [page.rest for page in pages if page.rest is not None]
+    return max(next_page_keys, default=None) if reverse else min(next_page_keys, default=None)
 
 
 def _merge_historical_ranges(pages: Sequence[HistoryPage]) -> list[_MergedHistoricalRange]:
     """Combine the groups' past rows into one range for each point in time."""
     has_point_in_time = bool(pages[0].moments)
-    ranges_by_group = [page.formers for page in pages]
+    # Each group has one range per point in time. Transpose them, to get all groups' ranges for each time.
+    past_ranges_by_group = [page.formers for page in pages]
     past_ranges = [
         _MergedHistoricalRange.from_ranges(ranges_at_time, has_point_in_time=has_point_in_time)
-        for ranges_at_time in zip(*ranges_by_group, strict=True)
+        for ranges_at_time in zip(*past_ranges_by_group, strict=True)
     ]
     if not has_point_in_time:
         # A query for deleted keys has a single range, whose changes are the deletions.
@@ -174,15 +181,15 @@ class _MergedHistoricalRange(NamedTuple):
     def from_ranges(
         ranges: Sequence[HistoricalRangePage], *, has_point_in_time: bool
     ) -> _MergedHistoricalRange:
-        records = [record for past in ranges for record in past.records]
+        records = [record for page in ranges for record in page.records]
 
         # Each key's last record wins in the dict below: its earliest change after the point in time, or its
         # latest deletion in a query for deleted keys.
         records.sort(key=_BY_REVISION, reverse=has_point_in_time)
         return _MergedHistoricalRange(
             changes={record.key: record for record in records},
-            unavailable_keys={key for past in ranges for key in past.unknown_keys},
-            gaps=[gap for past in ranges for gap in past.range_gaps] if has_point_in_time else [],
+            unavailable_keys={key for page in ranges for key in page.unknown_keys},
+            gaps=[gap for page in ranges for gap in page.range_gaps] if has_point_in_time else [],
         )
 
     def compute_key_state(self, key: bytes, current: Item | None) -> PastKeyState:
@@ -208,16 +215,13 @@ class _MergedHistoricalRange(NamedTuple):
         """Yield each gap's first unavailable key at or after ``start``."""
         for gap in self.gaps:
             key = max(start, gap.start)
-            while (
-                gap.contains_key(key)
-                and not self.compute_key_state(
-                    key, _decode_optional_row(current_rows.get(key))
-                ).is_unavailable
-            ):
-                # The next possible key.
+            while gap.contains_key(key):
+                current = _decode_optional_row(current_rows.get(key))
+                if self.compute_key_state(key, current).is_unavailable:
+                    yield key
+                    break
+                # This key had no lease, so the gap doesn't affect it. Try the next possible key.
                 key += b"\0"
-            if gap.contains_key(key):
-                yield key
 
 
 def _decode_optional_row(row: bytes | None) -> Item | None:
@@ -262,8 +266,9 @@ def merge_versions(
         versions.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
 
-    oldest_version_exceeds_limit = row is not None and len(versions) == limit
-    has_next_page = not is_change_missing and (has_older_records or oldest_version_exceeds_limit)
+    # ``row`` is now the version before the last one listed. It either starts the next page or ends the list.
+    has_no_room_for_row = row is not None and len(versions) == limit
+    has_next_page = not is_change_missing and (has_older_records or has_no_room_for_row)
     if versions and has_next_page:
         return versions, versions[-1].revision
     if row is not None:

@@ -5,6 +5,10 @@ A *group* is one Raft cluster of a sharded store, or the whole of an unsharded s
 so removing a group loses part of the history. A *row* is a key's encoded value and metadata, and a *gap*
 marks changes that were removed from an archive.
 
+To read the past, a group resolves the user's ``PointInTime`` (such as "10m" ago) to a ``HistoryPosition`` in
+its own history, and then looks up the revision at that position. It returns the current rows, plus the past
+rows of the keys that changed after that revision.
+
 - Current rows are read before the archive, so that if a key changes in between, the archive has its previous
   row.
 - A result never reveals a key outside the queried range, because the user may only be permitted to read that
@@ -39,7 +43,7 @@ from raftkv.state_machine.store.row import format_stored_key
 MAX_PAGE_KEYS = 1_000
 _PAGE_BYTES = 1 << 20
 _MIN_RECORDS_PER_PAGE = 2  # Even if they exceed the byte limit; see ``KeyChanges``.
-_UNCHANGED = HistoricalRangePage(records=[], unknown_keys=[], next_key=None)
+_PAGE_WITHOUT_CHANGES = HistoricalRangePage(records=[], unknown_keys=[], next_key=None)
 
 
 class _GroupRemovalPosition(NamedTuple):
@@ -77,14 +81,15 @@ class HistoryPage(Struct):
     now_ms: int
     # The requested points in time, with ages converted to timestamps.
     moments: list[PointInTime]
-    # This group's position for each point in time.
+    # This group's position for each point in time. Later requests send it back in ``PointInTime.pins``, to
+    # read the same state.
     pins: list[HistoryPosition]
-    # The revision for each point in time, or 0 if this member doesn't know it exactly.
+    # The revision for each point in time, or 0 if this node doesn't know it exactly.
     revisions: list[int]
     # The current (key, row) pairs of the shards that this group serves.
     rows: list[tuple[bytes, bytes]]
-    # For each point in time, the former rows of the keys that have changed since. In a query for deleted
-    # keys, a single item with the last deletions.
+    # For each point in time, a page with the former rows of the keys that have changed since. In a query for
+    # deleted keys, a single page with the last deletions.
     formers: list[HistoricalRangePage]
     # The key at which the next page continues, or None on the last page. ``rows`` and ``formers`` are
     # complete up to this key, and may extend beyond it.
@@ -171,18 +176,12 @@ class HistoryReader:
         """
         archive = self._archive
         now_ms = self._machine.wall_clock()
-        start = query.start
-        end = query.end
-        points = [point.to_absolute_time(now_ms) for point in query.moments]
-        positions = [self._resolve_position(point, start, end, now_ms) for point in points]
+        moments = [moment.to_absolute_time(now_ms) for moment in query.moments]
+        positions = [self._resolve_position(moment, query.start, query.end, now_ms) for moment in moments]
         try:
             revisions = [await self._position_to_revision(position, deadline) for position in positions]
         except RevisionCompacted as error:
-            # The error suggests the oldest readable revision. Cap it at the revision at which the range's
-            # shard left, because this group's later revisions are meaningless for that shard's keys.
-            oldest = error.extra.get("oldest")
-            if isinstance(oldest, int) and (left_at_revision := self._revision_when_shard_left(start, end)):
-                error.extra["oldest"] = min(oldest, left_at_revision)
+            self._cap_suggested_revision(error, query.start, query.end)
             raise
         exact_revisions = []
         for position, revision in zip(positions, revisions, strict=True):
@@ -193,7 +192,7 @@ class HistoryReader:
             serving=self._shard_locator.visibility.serving,
             epochs=self._shard_epochs,
             now_ms=now_ms,
-            moments=points,
+            moments=moments,
             pins=positions,
             revisions=exact_revisions,
             rows=[],
@@ -204,13 +203,22 @@ class HistoryReader:
         # A sharded store needs all current rows, because other groups may have changed any of them.
         is_sharded = bool(page.serving)
         changed_only = query.changed_only and not is_sharded
-        if points:
+        if moments:
             await self._fill_page_with_past_rows(page, query, revisions, changed_only=changed_only)
+            for position, past in zip(positions, page.formers, strict=True):
+                _require_unambiguous_time(position, past)
         else:
             await self._fill_page_with_deletions(page, query, deadline, changed_only=changed_only)
-        for position, past in zip(positions, page.formers, strict=False):
-            _require_unambiguous_time(position, past)
         return page
+
+    def _cap_suggested_revision(self, error: RevisionCompacted, start: bytes, end: bytes | None) -> None:
+        """Cap the oldest readable revision in ``error`` at the revision at which the range's shard left.
+
+        This group's later revisions are meaningless for that shard's keys.
+        """
+        oldest = error.extra.get("oldest")
+        if isinstance(oldest, int) and (left_at_revision := self._revision_when_shard_left(start, end)):
+            error.extra["oldest"] = min(oldest, left_at_revision)
 
     async def _fill_page_with_past_rows(
         self, page: HistoryPage, query: HistoryPageQuery, revisions: list[int], *, changed_only: bool
@@ -246,7 +254,7 @@ class HistoryReader:
     ) -> HistoricalRangePage:
         """Return the rows at ``revision`` of the keys that changed since, no further than ``stop_key``."""
         if revision >= self._store.revision:
-            return _UNCHANGED
+            return _PAGE_WITHOUT_CHANGES
         if query.reverse:
             start = stop_key or query.start
             end = query.end
@@ -292,14 +300,15 @@ class HistoryReader:
         return rows, None
 
     def _resolve_position(
-        self, point: PointInTime, start: bytes, end: bytes | None, now_ms: int
+        self, moment: PointInTime, start: bytes, end: bytes | None, now_ms: int
     ) -> HistoryPosition:
         """Resolve a point in time to this group's position, without checking that the archive has it."""
-        if point.revision is not None:
-            return HistoryPosition(self._choose_read_revision(point.revision, start, end))
-        if point.wall_ms is None:
+        if moment.revision is not None:
+            return HistoryPosition(self._choose_read_revision(moment.revision, start, end))
+        # Neither a revision nor a timestamp means now.
+        if moment.wall_ms is None:
             return HistoryPosition(self._store.revision)
-        position = self._resolve_wall_time(point, point.wall_ms, now_ms)
+        position = self._resolve_wall_time(moment, moment.wall_ms, now_ms)
         if (removal := self._last_group_removal) is not None:
             if position.revision is None:
                 is_before_removal = position.earliest_ms < removal.history_time_ms
@@ -309,27 +318,28 @@ class HistoryReader:
                 raise self._make_history_lost_error()
         return position
 
-    def _resolve_wall_time(self, point: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
+    def _resolve_wall_time(self, moment: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
         """Return this group's position for a timestamp.
 
-        An earlier request may have *pinned* ``point``, by recording each group's position in ``point.pins``.
+        An earlier request may have *pinned* ``moment``, by recording each group's position in its ``pins``.
         """
         timeline = self._machine.timeline
-        if (position := point.pins.get(self._shard_locator.identity.incarnation)) is not None:
+        if (position := moment.pins.get(self._shard_locator.identity.incarnation)) is not None:
             return position
-        if point.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
+        if moment.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
             raise make_pinned_to_other_store_error()
 
-        # The point is pinned, but not for this group. The group therefore joined (or rejoined) after the
+        # The moment is pinned, but not for this group. The group therefore joined (or rejoined) after the
         # pinning, and all its changes are later. If it has lost history since, by leaving or being restored,
         # the home cluster rejects the query in ``_resolve_position``.
-        if point.pins:
+        if moment.pins:
             return HistoryPosition(timeline.start_after_revision)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
-            wall_ms, now_ms, is_age=point.age_ms is not None
+            wall_ms, now_ms, is_age=moment.age_ms is not None
         )
         if earliest_ms >= timeline.last_entry_history_ms and timeline.covers_time(earliest_ms):
-            # Pin the revision, because a later write may still get the same time.
+            # Nothing was written after that time. Use the revision, because a later write may still get the
+            # same time.
             return HistoryPosition(self._store.revision)
         return HistoryPosition(
             revision=None, earliest_ms=earliest_ms, latest_ms=min(latest_ms, timeline.last_entry_history_ms)
@@ -351,7 +361,7 @@ class HistoryReader:
         if (shards := self._shard_locator.shards) is None:
             return 0
         try:
-            shard = shard_of_range(start, end) or 0
+            shard = _find_shard(start, end)
         except CrossShardError:
             return 0
         return 0 if shards.serves_shard[shard] else shards.local_shards[shard].frozen_revision
@@ -367,32 +377,42 @@ class HistoryReader:
         if shards is None:
             return revision
         try:
-            shard = shard_of_range(start, end) or 0
+            shard = _find_shard(start, end)
         except CrossShardError:
             raise CrossShard(
                 "these keys are in different shards, whose revisions differ: give a time or an age"
             ) from None
         local_shard = shards.local_shards[shard]
-        is_owner = shards.serves_shard[shard]
-        if not is_owner:
-            was_never_here = local_shard == LocalShardState()
-            had_already_left = 0 < local_shard.frozen_revision <= revision
-            if was_never_here or had_already_left:
-                # This group has no later changes to the shard, so it reads at its current revision.
-                revision = self._store.revision
-            else:
-                revision = min(revision, self._store.revision)
-        elif self._group_removed_at_ms and revision < local_shard.departure_revision:
-            # The shard was still with a previous owner at ``revision``, which may be the removed group.
+        if shards.serves_shard[shard]:
+            return self._choose_revision_as_owner(revision, local_shard)
+        return self._choose_revision_as_non_owner(revision, local_shard)
+
+    def _choose_revision_as_owner(self, revision: int, local_shard: LocalShardState) -> int:
+        was_with_previous_owner = revision < local_shard.departure_revision
+        if self._group_removed_at_ms and was_with_previous_owner:
+            # That owner may be the removed group, whose history is lost.
             error = self._make_history_lost_error()
             error.extra["oldest"] = local_shard.departure_revision
             raise error
 
-        # A revision from before this group's history is normally rejected later. It is safe to read at the
-        # start of the history instead if nothing is missing, or if the shard's owner makes the check above.
+        # The archive rejects a revision from before its history. If this group has lost no changes, reading
+        # at the start of its history is equivalent.
         timeline = self._machine.timeline
-        owner_checks_for_lost_history = self._group_removed_at_ms != 0 and not is_owner
-        if timeline.covers_all_times or owner_checks_for_lost_history:
+        return max(revision, timeline.start_after_revision) if timeline.covers_all_times else revision
+
+    def _choose_revision_as_non_owner(self, revision: int, local_shard: LocalShardState) -> int:
+        was_never_here = local_shard == LocalShardState()
+        had_already_left = 0 < local_shard.frozen_revision <= revision
+        if was_never_here or had_already_left:
+            # This group has no later changes to the shard, so it reads at its current revision.
+            revision = self._store.revision
+        else:
+            revision = min(revision, self._store.revision)
+
+        # Like the owner, skip ahead to the start of a complete history. That is also safe after a group was
+        # removed, because the owner then rejects the revisions that may be lost.
+        timeline = self._machine.timeline
+        if timeline.covers_all_times or self._group_removed_at_ms:
             return max(revision, timeline.start_after_revision)
         return revision
 
@@ -403,6 +423,7 @@ class HistoryReader:
         )
 
     async def read_key_changes(self, query: KeyChangesQuery, deadline: float) -> KeyChanges:
+        """Return a key's current row, and a page of its changes, reading the archive backwards."""
         archive = self._archive
         key = query.key
         is_hidden = self._shard_locator.make_hidden_key_filter()
@@ -414,8 +435,8 @@ class HistoryReader:
         before_revision = (self._store.revision if query.until is None else query.until) + 1
         size_bytes = 0
         while changes.has_more:
-            wanted_records = query.limit if size_bytes < _PAGE_BYTES else _MIN_RECORDS_PER_PAGE
-            if len(changes.records) >= wanted_records:
+            wanted_count = query.limit if size_bytes < _PAGE_BYTES else _MIN_RECORDS_PER_PAGE
+            if len(changes.records) >= wanted_count:
                 break
             records, changes.gap = await archive.read_key_history(key, before_revision, query.limit, deadline)
             changes.records += self._convert_to_wall_times(records)
@@ -436,6 +457,11 @@ class HistoryReader:
             # The clocks were never set back, so both times are the same.
             return records
         return [record._replace(wall_ms=timeline.to_wall_ms(record.wall_ms)) for record in records]
+
+
+def _find_shard(start: bytes, end: bytes | None) -> int:
+    """Return a range's shard. Internal keys have none, and count as shard 0. Raises ``CrossShardError``."""
+    return shard_of_range(start, end) or 0
 
 
 def _require_unambiguous_time(position: HistoryPosition, past: HistoricalRangePage) -> None:

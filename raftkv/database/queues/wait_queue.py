@@ -1,11 +1,11 @@
-"""The wait queue for requests that long-poll for a job on this node. Waiting causes no writes.
+"""The requests that long-poll for a job on this node, in arrival order. Waiting causes no writes.
 
-Only the first waiter watches the job queue. It leaves the wait queue when there is a job that none of this
-node's in-flight *claims* (writes that assign a job to a worker) is about to get. A new job therefore wakes
-only one request per node, however many are waiting.
+Only the first waiter watches the stored jobs. When a job is available, it stops waiting and starts a *claim*:
+a write that assigns a job to its worker. The next waiter takes over, but keeps waiting until there are more
+jobs than in-flight claims. A new job therefore wakes only one request per node, however many are waiting.
 
-A job that is added through this node is *announced* to the first waiter before the put is proposed, so that
-the put and the claim can share a log entry.
+As a shortcut, a job that is added through this node is announced to the first waiter before it is written
+(``announce_jobs``), so that the job and its claim can share a log entry.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class WorkerWaitQueue:
         self._watch_hub = watch_hub
         self._keys = keys
 
-        # The dicts whose values are None serve as ordered sets.
+        # An ordered set, like the other dicts below whose values are None.
         self._waiters = OrderedDict[_JobWaiter, None]()
 
         # For ``JobQueue``: the last sort position (see ``keys.py``) that this node allocated for each
@@ -96,31 +96,35 @@ class WorkerWaitQueue:
             waiter.announced_bytes = size_bytes
             waiter.wakeup.set()
 
-        # In the next event loop iteration, the waiters create their claim tasks and the caller proposes its
-        # put. The claim tasks then run before the driver's next turn, which batches all pending proposals
+        # Yield once, so that the waiters start their claims in the same event loop iteration in which the
+        # caller proposes its jobs. The claims are then proposed before the node batches all pending proposals
         # into one log entry.
         await asyncio.sleep(0)
 
     async def enqueue_and_wait(
-        self, get_wait_s: Callable[[], float], until: float, *, in_front: bool = False
+        self, get_time_to_next_job_s: Callable[[], float], deadline: float, *, in_front: bool = False
     ) -> int | None:
-        """Join the wait queue (at its head if ``in_front``). Once first, act like ``wait_for_available_job``.
+        """Wait to become the first waiter, and then for a job, as in ``wait_for_available_job``.
 
-        An announced job also ends the wait. Return its size in bytes, or None if no job was announced.
+        ``in_front`` skips ahead of the other waiters.
+
+        If ``announce_jobs`` ends the wait, return the job's size in bytes, which the caller can't look up
+        because the job isn't stored yet. Otherwise, return None.
         """
         waiter = _JobWaiter()
         self._waiters[waiter] = None
         self._waiters.move_to_end(waiter, last=not in_front)
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     while waiter.announced_bytes is None:
                         waiter.wakeup.clear()
                         if waiter is not self._first_waiter:
                             await waiter.wakeup.wait()
-                        elif (wait_s := get_wait_s()) > 0:
+                        elif (wait_s := get_time_to_next_job_s()) > 0:
                             await self._wait_for_change(waiter.wakeup, wait_s)
                         else:
+                            # A job is available.
                             break
         finally:
             self._waiters.pop(waiter, None)
@@ -134,15 +138,17 @@ class WorkerWaitQueue:
     def _first_waiter(self) -> _JobWaiter | None:
         return next(iter(self._waiters), None)
 
-    async def wait_for_available_job(self, get_wait_s: Callable[[], float], until: float) -> None:
-        """Wait until ``get_wait_s`` returns 0, or until the loop time ``until``. Raises ``ShuttingDown``.
+    async def wait_for_available_job(
+        self, get_time_to_next_job_s: Callable[[], float], deadline: float
+    ) -> None:
+        """Wait until a job is available, or until the loop time ``deadline``. Raises ``ShuttingDown``.
 
-        ``get_wait_s`` returns how long it will take until a job is available. It is called again whenever the
-        job queue or the permissions change, and when the time that it returned has elapsed.
+        ``get_time_to_next_job_s`` returns 0 if a job is available. It is called again whenever the jobs or
+        the permissions change, and when the time that it returned has elapsed.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(until):
-                while (wait_s := get_wait_s()) > 0:
+            async with asyncio.timeout_at(deadline):
+                while (wait_s := get_time_to_next_job_s()) > 0:
                     await self._wait_for_change(asyncio.Event(), wait_s)
 
     async def _wait_for_change(self, event: asyncio.Event, timeout_s: float) -> None:

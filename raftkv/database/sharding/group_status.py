@@ -5,8 +5,8 @@ from a backup. The replaced incarnation is then *fenced*: it permanently stops s
 docs/decisions/48-identity-of-groups.md.
 
 One group, the *home cluster*, copies its table of shard owners and its accounts (users, roles and tokens) to
-the other groups. It also *confirms* new or restored groups, which makes them members. The other groups report
-their addresses, and learn from the response whether they are still members.
+the other groups. It also *confirms* new or restored groups, which makes them members of the store. The other
+groups periodically announce their addresses, and learn from the response whether they are still members.
 
 Several nodes may do all of this concurrently, even with an outdated table, because each *step* (a sharding
 command) identifies the state that it expects.
@@ -30,7 +30,7 @@ from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 
 logger = get_logger(__name__)
 
-# How often a group reports to the home cluster.
+# How often a group announces its addresses to the home cluster.
 REPORT_INTERVAL_S = 1.0
 _RPC_TIMEOUT_S = 5.0
 
@@ -68,15 +68,15 @@ async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T
 
 async def fetch_state_reports(groups: GroupClients, deadline: float) -> dict[str, GroupStateReport]:
     """Query the state of each group. Omit groups that don't respond or aren't sharded."""
-    states, errors = await gather_group_calls(
+    responses, errors = await gather_group_calls(
         {name: group.get_state(deadline=deadline) for name, group in groups.items()}
     )
     for name, error in errors.items():
         logger.debug("Group didn't respond", group=name, reason=error.detail)
     return {
-        name: GroupStateReport(state, shards)
-        for name, state in states.items()
-        if (shards := state.decode_shards())
+        name: GroupStateReport(response, shard_state)
+        for name, response in responses.items()
+        if (shard_state := response.decode_shards())
     }
 
 
@@ -102,7 +102,7 @@ async def apply_sharding_step_or_raise(
 
 
 async def save_shard_owners(
-    change_table: TableUpdater, base_table: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
+    update_table: TableUpdater, base_table: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
 ) -> ShardOwnerTable:
     """Store ``owners``, which were derived from ``base_table``, and return the resulting table.
 
@@ -121,7 +121,7 @@ async def save_shard_owners(
             }
         )
 
-    return await change_table(update_unchanged_owners, deadline)
+    return await update_table(update_unchanged_owners, deadline)
 
 
 # -- tasks of the home cluster -----------------------------------------------------------------------------
@@ -155,16 +155,16 @@ async def publish_table_and_accounts(
 
 
 async def confirm_waiting_groups(
-    groups: GroupClients, reports: Mapping[str, GroupStateReport], change_table: TableUpdater, deadline: float
+    groups: GroupClients, reports: Mapping[str, GroupStateReport], update_table: TableUpdater, deadline: float
 ) -> list[str]:
     """Confirm the table's groups that aren't members yet, and tell them which shards they own.
 
     Return the names of the unresponsive groups that block the confirmation. Even if there are none, a
     concurrent change may leave a group unconfirmed until the next call.
     """
-    # The table must be read after the reports were fetched. They stay accurate in the meantime, because a
-    # group neither gains nor loses a shard while it isn't a member.
-    table = await _read_current_table(change_table, deadline)
+    # The table must be read after the reports were fetched. A waiting group's report can't become outdated in
+    # between, because a group neither gains nor loses a shard while it isn't a member.
+    table = await _read_current_table(update_table, deadline)
     # Ignore the reports of incarnations that aren't the current ones in the table.
     reports = {
         name: report
@@ -176,8 +176,8 @@ async def confirm_waiting_groups(
         for name, report in reports.items()
         if needs_confirmation(table, name, report.shards)
     }
-    if aborting_owners := _plan_move_aborts(table, waiting_groups):
-        table = await save_shard_owners(change_table, table, aborting_owners, deadline)
+    if move_aborts := _plan_move_aborts(table, waiting_groups):
+        table = await save_shard_owners(update_table, table, move_aborts, deadline)
     # All groups must learn of a new incarnation first, or they could still send requests to the old one.
     errors = await publish_table_and_accounts(table, groups, reports, deadline)
     unresponsive = [
@@ -185,15 +185,18 @@ async def confirm_waiting_groups(
         for name in table.groups
         if (name in errors or name not in reports) and not _is_group_drained(table, name)
     ]
-    if unresponsive or _plan_move_aborts(table, waiting_groups):
+    if unresponsive:
         return unresponsive
+    if _plan_move_aborts(table, waiting_groups):
+        # The table changed concurrently, so some moves still need to be aborted. The next call does that.
+        return []
     await _send_confirmations(table, groups, waiting_groups, deadline)
     return []
 
 
-async def _read_current_table(change_table: TableUpdater, deadline: float) -> ShardOwnerTable:
+async def _read_current_table(update_table: TableUpdater, deadline: float) -> ShardOwnerTable:
     """Read the table linearizably. An update that changes nothing writes nothing."""
-    return await change_table(lambda table: table, deadline)
+    return await update_table(lambda table: table, deadline)
 
 
 def _is_group_drained(table: ShardOwnerTable, name: str) -> bool:
@@ -212,14 +215,15 @@ async def _send_confirmations(
 
     # The home cluster comes last, because clients wait for it.
     for name in sorted(waiting_groups, key=lambda name: name == table.home):
-        shards = waiting_groups[name]
+        shard_state = waiting_groups[name]
         plans = (
             plan_shard_confirmation(table.owners[shard], name, local_shard)
-            for shard, local_shard in enumerate(shards.local_shards)
+            for shard, local_shard in enumerate(shard_state.local_shards)
         )
         # One byte per shard: its ``ShardStage`` in this group, such as SERVING.
         stages = bytes(stage for stage, _ in plans)
-        step = steps.ConfirmGroup(shards.membership.changed_revision, epochs, stages)
+        # The group rejects this step if its membership has changed since its report.
+        step = steps.ConfirmGroup(shard_state.membership.changed_revision, epochs, stages)
         rejections = await apply_sharding_steps(
             groups[name], table.home_incarnation, [step], deadline=deadline
         )
@@ -227,9 +231,9 @@ async def _send_confirmations(
             logger.info("Group confirmed", group=name)
 
 
-def needs_confirmation(table: ShardOwnerTable, name: str, shards: GroupShardState) -> bool:
+def needs_confirmation(table: ShardOwnerTable, name: str, shard_state: GroupShardState) -> bool:
     """Return whether a group in the table awaits confirmation, or was added back after its removal."""
-    status = shards.membership.status
+    status = shard_state.membership.status
     return status is GroupStatus.WAITING or (
         status is GroupStatus.REMOVED and not table.groups[name].is_leaving
     )
@@ -243,9 +247,9 @@ def _plan_move_aborts(
     They must be stored before those groups can be confirmed.
     """
     updates = {}
-    for name, shards in waiting_groups.items():
+    for name, shard_state in waiting_groups.items():
         for shard, owner in enumerate(table.owners):
-            _, new_owner = plan_shard_confirmation(owner, name, shards.local_shards[shard])
+            _, new_owner = plan_shard_confirmation(owner, name, shard_state.local_shards[shard])
             if new_owner != owner:
                 updates[shard] = new_owner
     return updates
@@ -255,21 +259,23 @@ def _plan_move_aborts(
 
 
 async def report_and_check_membership(
-    table: ShardOwnerTable, name: str, groups: GroupClients, successors: GroupClients
+    table: ShardOwnerTable, local_name: str, groups: GroupClients, groups_at_any_incarnation: GroupClients
 ) -> None:
-    """Report the addresses of the local group ``name``, and stop it serving if it is no longer a member.
+    """Announce the local group's addresses, and stop it serving if it is no longer a member.
 
-    The clients in ``groups`` only reach the incarnations in ``table``. The clients in ``successors``, one for
-    each other group, also reach a newer incarnation that runs at the same addresses.
+    The clients in ``groups`` only reach the incarnations in ``table``. Those in
+    ``groups_at_any_incarnation``, one for each other group, also reach a newer incarnation that runs at the
+    same addresses.
     """
-    local_report = (await fetch_state_reports({name: groups[name]}, background_rpc_deadline())).get(name)
+    reports = await fetch_state_reports({local_name: groups[local_name]}, background_rpc_deadline())
+    local_report = reports.get(local_name)
     if local_report is None or not local_report.shards.is_member:
         return
     membership = local_report.shards.membership
     # This group's status according to the others. It stays None if they can't tell.
     status = None
 
-    def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
+    def announce_to(group: GroupClient) -> Awaitable[GroupStatus]:
         return group.report_incarnation(
             local_report.state.cluster_id,
             membership.home_incarnation,
@@ -277,24 +283,25 @@ async def report_and_check_membership(
             deadline=background_rpc_deadline(),
         )
 
-    if name != table.home:
+    if local_name != table.home:
         with suppress(RaftkvError):
-            status = await report_to(groups[table.home])
+            status = await announce_to(groups[table.home])
 
-    # The home cluster itself may have been replaced, which only the groups of the new store know.
+    # This group is the home cluster, or got no answer from it. A restore may have replaced the home cluster
+    # itself, which only the groups of the restored store know, so ask all of them.
     if status is None:
-        calls = {other: report_to(group) for other, group in successors.items()}
+        calls = {other: announce_to(group) for other, group in groups_at_any_incarnation.items()}
         statuses, _ = await gather_group_calls(calls)
         if GroupStatus.REPLACED in statuses.values():
             status = GroupStatus.REPLACED
     deadline = background_rpc_deadline()
     if status is GroupStatus.REPLACED:
-        await groups[name].fence_incarnation(local_report.state.cluster_id, deadline=deadline)
+        await groups[local_name].fence_incarnation(local_report.state.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:
         await apply_sharding_step_or_raise(
-            groups[name],
+            groups[local_name],
             membership.home_incarnation,
             steps.LeaveStore(membership.changed_revision),
             deadline=deadline,
         )
-        logger.warning("Group was removed from the store, and no longer serves clients", group=name)
+        logger.warning("Group was removed from the store, and no longer serves clients", group=local_name)

@@ -1,16 +1,14 @@
-"""The RPC interface of a group, used for shard moves and administration.
+"""The RPCs between the groups (Raft clusters) of a sharded store, for shard moves and administration.
 
-A *group* is one of the Raft clusters of a sharded store. Its *incarnation* is its cluster id, which changes
-when the group is restored from a backup. One group, the *home cluster*, maintains the table of shard owners
-and the accounts, and controls the groups with commands called *steps*. A *row* is a key's stored value and
-metadata.
+One group, the *home cluster*, maintains the table of shard owners and the accounts, and copies both to the
+other groups. It moves a shard by sending them a series of steps, such as ``FreezeShard``. Groups identify
+themselves by their *incarnation*: their cluster id, which changes with each restore from a backup.
 
 ``GroupRpcHandler`` serves the calls, and ``GroupClient`` makes them (``await group.apply_steps(...)``),
 either to the local group or to a node of another group.
 
-A call is sent as a *wire name* (the method's key in ``_RPC_METHODS``) and positional arguments. The other
-group may run an earlier release, so these names, and the order of arguments and result fields, must not
-change.
+A call is sent as the method's name in ``_RPC_METHODS``, and positional arguments. The other group may run an
+earlier release, so these names, and the order of arguments and result fields, must not change.
 """
 
 from __future__ import annotations
@@ -69,9 +67,9 @@ class GroupStateResponse(NamedTuple):
     held: bytes
     # The revision at which the cluster started after its last restore from a backup, or 0.
     restored_revision: int
-    # The versions of the group's copies of the shard table and of the accounts. Both are ``NO_COPY_VERSION``
-    # if the group has no copies from its current home cluster.
+    # The version of the group's copy of its current home cluster's shard table, or ``NO_COPY_VERSION``.
     version: int
+    # The same for its copy of the accounts.
     accounts_version: int
 
     def decode_shards(self) -> GroupShardState | None:
@@ -127,14 +125,14 @@ class GroupRpcHandler:
 
     async def get_state(self, *, deadline: float) -> GroupStateResponse:
         """Return the group's addresses and shard state, and the versions of its table and accounts."""
-        service = self._host.node_interface
-        shards = self._machine.shards
+        node_interface = self._host.node_interface
+        shard_state = self._machine.shards
         table = self._get_home_table_copy()
-        members = service.status()["members"]
+        members = node_interface.status()["members"]
         return GroupStateResponse(
-            cluster_id=service.cluster_id,
-            urls=tuple(url for member in members if (url := service.client_url(member))),
-            held=b"" if shards is None else shards.encode(),
+            cluster_id=node_interface.cluster_id,
+            urls=tuple(url for member in members if (url := node_interface.client_url(member))),
+            held=b"" if shard_state is None else shard_state.encode(),
             restored_revision=self._machine.store.restored_revision,
             version=NO_COPY_VERSION if table is None else table.version,
             accounts_version=NO_COPY_VERSION if table is None else table.accounts_version,
@@ -147,8 +145,11 @@ class GroupRpcHandler:
 
     async def is_empty(self, *, deadline: float) -> bool:
         """Return whether the group has neither keys nor leases."""
-        has_keys = next(self._machine.store.iter_rows(FIRST_KEY, None), None) is not None
-        return not (has_keys or self._machine.leases.list_page(after=MIN_ID - 1, limit=1))
+        first_row = next(self._machine.store.iter_rows(FIRST_KEY, None), None)
+        if first_row is not None:
+            return False
+        before_first_lease_id = MIN_ID - 1
+        return not self._machine.leases.list_page(after=before_first_lease_id, limit=1)
 
     async def apply_steps(
         self, home_incarnation: str, encoded_steps: Sequence[bytes], /, *, deadline: float
@@ -176,7 +177,7 @@ class GroupRpcHandler:
     async def read_rows(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> copying.ShardRowChunk:
-        """Return the next chunk of the shards' rows, from the cursor ``after``."""
+        """Return the next chunk of the shards' keys, values and metadata, from the cursor ``after``."""
         return copying.read_rows(self._machine, frozenset(shards), after)
 
     async def list_pinned_shards(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
@@ -188,9 +189,10 @@ class GroupRpcHandler:
 
     async def get_pin_details(self, *, deadline: float) -> dict[int, ShardPinSummary]:
         """Return the details of all pinned shards, by number. Version 0.3.0 lacks this method."""
-        shards: dict[int, ShardPinSummary] = {}
-        await TimeSlicer().collect(collect_pins(self._machine, shards))
-        return shards
+        pins_by_shard: dict[int, ShardPinSummary] = {}
+        # ``collect_pins`` fills in the dict. The slicer lets other tasks run during a long scan.
+        await TimeSlicer().collect(collect_pins(self._machine, pins_by_shard))
+        return pins_by_shard
 
     async def read_changes(
         self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
@@ -241,7 +243,7 @@ class GroupRpcHandler:
     async def list_leftover_keys(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
-        """Return a page of the leftover keys of ``shards``, which this group doesn't serve, by shard.
+        """Return a page of the keys still stored for ``shards``, which have left this group, by shard.
 
         Also return the next page's cursor, or None on the last page.
         """
@@ -257,7 +259,8 @@ class GroupRpcHandler:
         # If authentication is required because of a root token, this key may not have been written yet.
         if self._host.accounts.auth_required:
             values[AUTH_REQUIRED_KEY] = b""
-        return store.mod_revision(CHANGE_MARKER_KEY), list(values.items())
+        accounts_version = store.mod_revision(CHANGE_MARKER_KEY)
+        return accounts_version, list(values.items())
 
     async def get_accounts_version(self, *, deadline: float) -> int:
         """Return the version of the accounts: the revision of a marker key that every change rewrites."""
@@ -271,8 +274,11 @@ class GroupRpcHandler:
         If ``accounts`` is given, wait until the group's nodes have applied them. Raises ``InvalidMoveStep``
         if the group follows another home cluster.
         """
-        while not await self._try_store_table_and_accounts(ShardOwnerTable.decode(table), accounts, deadline):
-            pass
+        is_stored = False
+        while not is_stored:
+            is_stored = await self._try_store_table_and_accounts(
+                ShardOwnerTable.decode(table), accounts, deadline
+            )
         if accounts is not None:
             await self._host.accounts.wait_for_propagation(deadline)
 
@@ -284,9 +290,9 @@ class GroupRpcHandler:
         ``accounts`` are at the version ``table.accounts_version``.
         """
         store = self._machine.store
-        shards = self._machine.shards
+        shard_state = self._machine.shards
         local_table = self._get_home_table_copy()
-        if shards is None or shards.membership.home_incarnation != table.home_incarnation:
+        if shard_state is None or shard_state.membership.home_incarnation != table.home_incarnation:
             raise InvalidMoveStep("this cluster follows another home cluster")
         accounts_version = NO_COPY_VERSION if local_table is None else local_table.accounts_version
         changes: list[Put | Delete] = []
@@ -298,19 +304,22 @@ class GroupRpcHandler:
         if newest_table == local_table:
             return True
 
-        # Each command is conditional on the table and accounts being as the previous command left them, so
-        # that two concurrent copies can't interleave.
+        # Write the accounts in batches, each of which updates their change marker, and write the table last.
+        # Each command requires that nobody else has written the marker or the table, so that two concurrent
+        # copies can't interleave.
         expected_revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
         commands: list[list[Put | Delete]] = [
             [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _split_into_batches(changes)
         ]
         commands.append([Put(TABLE_KEY, newest_table.encode())])
         for operations in commands:
-            unchanged = [
+            conditions = [
                 Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
                 for key, revision in expected_revisions.items()
             ]
-            result = await self._host.node_interface.propose(encode(Txn(unchanged, operations, [])), deadline)
+            result = await self._host.node_interface.propose(
+                encode(Txn(conditions, operations, [])), deadline
+            )
             if not result.succeeded:
                 return False
             expected_revisions[CHANGE_MARKER_KEY] = result.revision
@@ -319,11 +328,11 @@ class GroupRpcHandler:
     def _get_home_table_copy(self) -> ShardOwnerTable | None:
         """Return the local copy of the table, or None unless it is from this group's current home cluster."""
         table = self._host.sharding.table
-        shards = self._machine.shards
+        shard_state = self._machine.shards
         is_current = (
             table is not None
-            and shards is not None
-            and table.home_incarnation == shards.membership.home_incarnation
+            and shard_state is not None
+            and table.home_incarnation == shard_state.membership.home_incarnation
         )
         return table if is_current else None
 
@@ -339,13 +348,12 @@ class GroupRpcHandler:
     ) -> GroupStatus:
         """Handle another group's periodic report, and return that group's status.
 
-        The group sends its own incarnation, that of the home cluster that it follows, and its addresses. Only
-        the home cluster records the addresses, and only it can determine that the group was removed. Other
-        groups return MEMBER unless they know that the group was replaced.
+        The group sends its own incarnation, that of the home cluster that it follows, and its addresses.
         """
         sharding = self._host.sharding
         table = self._get_home_table_copy()
 
+        # Any group can tell from its copy of the table that the sender was replaced by a restored cluster.
         if table is not None and not table.find_group_name(incarnation):
             was_replaced = incarnation in table.fenced_incarnations
             # An unknown group that follows a replaced home cluster was added after the backups from which the
@@ -354,6 +362,8 @@ class GroupRpcHandler:
             if was_replaced or follows_replaced_home:
                 return GroupStatus.REPLACED
         sharding.require_store_membership()
+
+        # Only the home cluster can tell that the sender was removed, and only it records addresses.
         if table is None or not sharding.is_home:
             return GroupStatus.MEMBER
         if table.find_group_name(incarnation) is None:

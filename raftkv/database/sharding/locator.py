@@ -1,11 +1,11 @@
-"""Shard ownership checks, and the interface for forwarding requests to other groups.
+"""Decides whether this node may serve a request, and defines the interface for forwarding it otherwise.
 
-A *group* is one of the Raft clusters of a sharded store. It may only serve clients while it is a *member* of
-the store: not before it is confirmed, nor after it was removed or replaced.
+A sharded store consists of several Raft clusters, called *groups*. One of them, the *home cluster*, maintains
+the shard table, which says which group to contact for each shard. Which shards the local group serves is
+determined by its own replicated state (``state_machine/engine/shards.py``).
 
-The local group's replicated state determines which shards it serves (``state_machine/engine/shards.py``). The
-shard table, which one group (the *home cluster*) maintains, says which group to contact for the others. An
-unsharded store has no table, and incurs no overhead.
+A group may only serve clients while it is a member of the store: from when the home cluster confirms that it
+has joined, until it is removed or replaced. An unsharded store has no table, and incurs no overhead.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ class ShardLocator:
         self._cluster_id = cluster_id
         self._store = machine.store
         # Returns a client for each group, by name. Until the node's ``Database`` sets it, there are none.
-        self.get_group_clients: Callable[[], Mapping[str, _GroupStateClient]] = dict
+        self.get_group_clients: Callable[[], Mapping[str, _GroupStateClient]] = lambda: {}
         # The row (the stored value and metadata) from which the cached ``_table`` was decoded.
         self._table_row: bytes | None = None
         self._table: ShardOwnerTable | None = None
@@ -216,6 +216,7 @@ class ShardLocator:
     def is_current_or_replaced_group(self, cluster_id: str) -> bool:
         """Return whether ``cluster_id`` is a group of the store, or was one until a restore replaced it."""
         table = self.table
+        # A replaced cluster is fenced: the table keeps its id, so that it can't come back.
         return table is not None and (
             table.find_group_name(cluster_id) is not None or cluster_id in table.fenced_incarnations
         )
@@ -254,8 +255,7 @@ class ShardLocator:
     def admit_key_request(self, key: bytes) -> None:
         """Check that this group serves ``key``, and count the request in the shard's load."""
         shards = self._machine.shards
-        # Internal keys start with a zero byte. ``shard_of_stored_key`` returns None for those that are in no
-        # shard.
+        # Fast path for ordinary keys. A key with a leading zero byte may be internal, and in no shard.
         shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_stored_key(key)
         if shards is None or shard is None:
             return
@@ -318,6 +318,7 @@ class ShardLocator:
         """Count a batch's commands in the load of the shard that they all belong to."""
         if not commands:
             return
+        # Load statistics are best effort. An invalid command is rejected later, when it is applied.
         with suppress(CrossShardError, IndexError):
             shard = shards.shard_of_command(commands[0])
             # Commands without a shard count towards shard 0.
@@ -404,12 +405,7 @@ class ShardLocator:
         Return None if there are no such keys.
         """
         shards = self.shards
-        # ``may_have_rows`` indicates leftovers of an earlier move, and ``last_chunk_number`` a partially
-        # imported copy.
-        if shards is None or not any(
-            (local_shard.may_have_rows or local_shard.last_chunk_number) and not is_serving
-            for local_shard, is_serving in zip(shards.local_shards, shards.serves_shard, strict=True)
-        ):
+        if shards is None or not _stores_unserved_keys(shards):
             return None
         serving = shards.serves_shard
 
@@ -418,6 +414,15 @@ class ShardLocator:
             return shard is not None and not serving[shard]
 
         return is_hidden
+
+
+def _stores_unserved_keys(shards: GroupShardState) -> bool:
+    """Return whether a shard that the group doesn't serve may have keys in its store."""
+    for local_shard, is_serving in zip(shards.local_shards, shards.serves_shard, strict=True):
+        # The keys are left over from an earlier move, or are the first chunks of an incoming copy.
+        if not is_serving and (local_shard.may_have_rows or local_shard.last_chunk_number):
+            return True
+    return False
 
 
 def _require_single_shard(start: bytes, end: bytes | None) -> int | None:

@@ -3,10 +3,10 @@
 The store consists of Raft clusters, called *groups*. One of them, the *home cluster*, maintains the table of
 groups and shard owners. Each group *follows* one home cluster: it accepts only that cluster's commands.
 
-Restoring a group creates a new *incarnation*: a cluster with a new id, which follows no home cluster (""),
-and serves no clients until it is confirmed. An incarnation that it replaces is *fenced*: it permanently stops
-serving. This module decides which clusters form the store, and which of them owns each shard
-(docs/decisions/48-identity-of-groups.md).
+Restoring a group gives it a new cluster id, also called its *incarnation*. The restored cluster follows no
+home cluster, and serves no clients until it is confirmed. The cluster that it replaces is *fenced*: it
+permanently stops serving. This module decides which clusters form the store, and which of them owns each
+shard (docs/decisions/48-identity-of-groups.md).
 
 Example: the home cluster g1 is running, and g2 (cluster id B) was lost and restored as cluster C. With
 ``--replace``, the command probes the groups, makes C follow g1, and fences B if it still responds. It then
@@ -180,14 +180,7 @@ class RestoreConfirmer:
             error.detail = f"the confirmation isn't complete, so repeat it: {error.detail}"
             error.outcome = Outcome.UNKNOWN
             raise
-        shards_by_group = {
-            name: report.shards.local_shards for name, report in reports.items() if name in restored_groups
-        }
-        incomplete_shards = [
-            shard
-            for shard, owner in enumerate(table.owners)
-            if owner.group in shards_by_group and not shards_by_group[owner.group][shard].has_complete_copy
-        ]
+        incomplete_shards = _find_incomplete_shards(table, reports, restored_groups)
         logger.warning(
             "Restore confirmed",
             groups=restored_groups,
@@ -209,23 +202,18 @@ class RestoreConfirmer:
         table = home.table
         # A restored home cluster has no table, or a table that still names its previous incarnation.
         is_home_restored = home.table is None or home.table.home_incarnation != home.state.cluster_id
+        replaces_old_home = is_home_restored and self._replaces_old_groups
+        forms_separate_store = is_home_restored and not self._replaces_old_groups
         clusters_by_urls: dict[_Urls, DiscoveredCluster] = {}
         probe_errors: dict[_Urls, RaftkvError] = {}
         while True:
-            table_urls = {} if table is None else {name: group.urls for name, group in table.groups.items()}
-            group_urls = {name: tuple(urls) for name, urls in {**table_urls, **addresses}.items()}
-            if table is not None:
-                if table.home in addresses:
-                    raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
-                del group_urls[table.home]
-                if is_home_restored and not self._replaces_old_groups:
-                    has_new_addresses = set(home.urls).isdisjoint(table_urls[table.home])
-                    if has_new_addresses:
-                        _raise_if_addresses_missing([name for name in group_urls if name not in addresses])
-            # The clusters being replaced may still be running, and may know of groups that are in no backup.
+            group_urls = _collect_other_group_urls(table, addresses)
+            if forms_separate_store and table is not None:
+                _require_addresses_if_home_moved(home, table, addresses)
             candidate_urls = list(group_urls.values())
-            if self._replaces_old_groups and is_home_restored:
-                candidate_urls.extend(table_urls.values())
+            if replaces_old_home and table is not None:
+                # The old clusters may still be running, and may know of groups that are in no backup.
+                candidate_urls += [group.urls for group in table.groups.values()]
             unprobed = [
                 urls
                 for urls in dict.fromkeys(candidate_urls)
@@ -248,14 +236,14 @@ class RestoreConfirmer:
         clusters = {name: clusters_by_urls[urls] for name, urls in group_urls.items()}
 
         # A removed group's own copy of the table still lists it, and may be the copy that was selected.
-        if self._replaces_old_groups and is_home_restored:
+        if replaces_old_home:
             clusters = {name: cluster for name, cluster in clusters.items() if not cluster.is_removed}
         return table, {table.home: home, **clusters}
 
     def _select_latest_table(
         self, home: DiscoveredCluster, others: Sequence[DiscoveredCluster]
     ) -> ShardOwnerTable | None:
-        """Return this store's latest table, preferring the tables of live groups to those from backups."""
+        """Return this store's latest table, preferring those of running groups to those from backups."""
         # A group's id is the cluster id of its first incarnation. If this cluster's backup predates sharding,
         # it has no group id, so any of its ancestors may have become the home cluster.
         home_group_ids = self._ancestor_cluster_ids if home.membership is None else [home.membership.group_id]
@@ -293,10 +281,10 @@ class RestoreConfirmer:
             if reason := self._find_rejection_reason(old_table, name, cluster, home_incarnation):
                 raise ChangeRefused(f"nothing was changed: the cluster at {','.join(cluster.urls)} {reason}")
         if restored_groups and not self._replaces_old_groups:
-            if live := [name for name in clusters if name not in restored_groups]:
+            if running := [name for name in clusters if name not in restored_groups]:
                 raise ChangeRefused(
                     f"nothing was changed: {', '.join(restored_groups)} would serve together with "
-                    f"{', '.join(live)} of the running store. To replace the old groups permanently, add "
+                    f"{', '.join(running)} of the running store. To replace the old groups permanently, add "
                     "--replace. For a separate store, restore all groups, and name them with "
                     "--group NAME=URLS"
                 )
@@ -337,9 +325,9 @@ class RestoreConfirmer:
             return f"is not group {name} of this store"
 
         follows_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_incarnation)
-        can_be_adopted = membership.status is GroupStatus.WAITING and not follows_other_home
+        can_follow_this_home = membership.status is GroupStatus.WAITING and not follows_other_home
         is_already_in_table = old_table.find_group_name(cluster_id) == name
-        if can_be_adopted or is_already_in_table:
+        if can_follow_this_home or is_already_in_table:
             return None
         return "belongs to another store, or was removed"
 
@@ -362,7 +350,8 @@ class RestoreConfirmer:
         # The revision that the clusters skip ahead to, past any that clients may remember from an old group.
         start_revision = max(cluster.state.restored_revision for cluster in clusters.values())
         if any(cluster.membership is None for name, cluster in clusters.items() if name != old_table.home):
-            # An empty cluster starts at an unused revision, as it would after a restore.
+            # An empty cluster starts at an unused revision, as it would after a restore. A table's version is
+            # a revision of the home cluster, so it counts as used.
             start_revision = choose_unused_revision(max(start_revision, old_table.version), time.time())
         for name, cluster in clusters.items():
             step: ShardingStep
@@ -419,9 +408,9 @@ class RestoreConfirmer:
 
         if not is_home_restored:
             # The shard owners and the pending group removals are still valid.
+            leaving_groups = {name for name, group in current_table.groups.items() if group.is_leaving}
             groups = {
-                name: group._replace(is_leaving=current_table.groups.get(name, group).is_leaving)
-                for name, group in groups.items()
+                name: group._replace(is_leaving=name in leaving_groups) for name, group in groups.items()
             }
             return current_table._replace(groups=groups, fenced_incarnations=fenced)
         # The home cluster itself was restored, so recover the shard owners from the groups' states.
@@ -458,6 +447,33 @@ class RestoreConfirmer:
             )
 
 
+def _collect_other_group_urls(
+    table: ShardOwnerTable | None, addresses: Mapping[str, Sequence[str]]
+) -> dict[str, _Urls]:
+    """Return the URLs of each group except the home cluster. ``addresses`` override those in the table."""
+    given_urls = {name: tuple(urls) for name, urls in addresses.items()}
+    if table is None:
+        return given_urls
+    if table.home in addresses:
+        raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
+    table_urls = {name: tuple(group.urls) for name, group in table.groups.items() if name != table.home}
+    return table_urls | given_urls
+
+
+def _find_incomplete_shards(
+    table: ShardOwnerTable, reports: Mapping[str, GroupStateReport], restored_groups: Sequence[str]
+) -> list[int]:
+    """Return the shards whose owner was restored from a backup that lacks their data."""
+    shards_by_group = {
+        name: report.shards.local_shards for name, report in reports.items() if name in restored_groups
+    }
+    return [
+        shard
+        for shard, owner in enumerate(table.owners)
+        if owner.group in shards_by_group and not shards_by_group[owner.group][shard].has_complete_copy
+    ]
+
+
 def _list_fenced_cluster_ids(
     old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
 ) -> tuple[str, ...]:
@@ -477,11 +493,11 @@ def _list_fenced_cluster_ids(
 def _recover_shard_owners(
     old_table: ShardOwnerTable, reports: Mapping[str, GroupStateReport]
 ) -> list[ShardOwner]:
-    member_groups = [name for name, report in reports.items() if report.shards.is_member]
+    running_groups = [name for name, report in reports.items() if report.shards.is_member]
     owners = []
     for shard, old_owner in enumerate(old_table.owners):
         state_by_group = {name: report.shards.local_shards[shard] for name, report in reports.items()}
-        owners.append(recover_owner(old_owner, old_table.home, state_by_group, member_groups))
+        owners.append(recover_owner(old_owner, old_table.home, state_by_group, running_groups))
     return owners
 
 
@@ -520,13 +536,17 @@ def _require_all_groups_responded(
             )
 
 
-def _raise_if_addresses_missing(missing_groups: Sequence[str]) -> None:
-    """Raise ``ChangeRefused`` if there are groups whose addresses weren't given.
+def _require_addresses_if_home_moved(
+    home: DiscoveredCluster, table: ShardOwnerTable, addresses: Mapping[str, Sequence[str]]
+) -> None:
+    """Raise ``ChangeRefused`` if the home cluster has new addresses, and another group's weren't given.
 
     A copy of the store on other machines never tries the old addresses, because the clusters there aren't
     part of the copy.
     """
-    if missing_groups:
+    has_home_moved = set(home.urls).isdisjoint(table.groups[table.home].urls)
+    missing_groups = [name for name in table.groups if name != table.home and name not in addresses]
+    if has_home_moved and missing_groups:
         options = " ".join(f"--group {name}=URLS" for name in missing_groups)
         raise ChangeRefused(
             "nothing was changed: this home cluster was restored at new addresses. For a separate store, "
