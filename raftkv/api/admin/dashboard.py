@@ -90,8 +90,8 @@ async def get_overview(request: Request) -> Response:
                 "url": peer.client_url,
                 "connected": peer.connected,
                 "age_ms": peer.status_age_ms,
+                **{name: (peer.status or {}).get(name) for name in _PEER_FIELDS},
             }
-            | {name: (peer.status or {}).get(name) for name in _PEER_FIELDS}
             for peer in database.privileged_node.peers()
         ],
         # The number of commits and their total duration, from the latency histogram.

@@ -225,8 +225,6 @@ def _build_role_response(role: account_rows.Role) -> RoleResponse:
 
 def _build_permission_document(permission: permissions.Permission) -> Permission:
     actions = sorted(permission.actions)
-    start = permission.start
-    end = permission.end
     if Action.ADMIN in actions:
         return Permission(actions)
-    return Permission(actions, **permissions.range_to_selector(start, end))
+    return Permission(actions, **permissions.range_to_selector(permission.start, permission.end))

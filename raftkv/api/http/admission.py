@@ -1,6 +1,6 @@
-"""Admission control: authentication and per-user limits for all APIs on the client port (decision 1).
+"""Admission control: authentication and per-user limits for all APIs on the client port.
 
-A request goes through these steps:
+A request goes through these steps (decision 1 in docs/decisions):
 
 1. ``AdmissionController.admit`` authenticates the user and applies the user's limits. Each API only supplies
    its own ``RequestCredentials``. Permissions are checked by the database view that ``admit`` returns.
@@ -93,10 +93,10 @@ class AdmissionController:
 
         If this node may have missed account changes, it first catches up, for at most ``timeout_s``. A
         request that ``reports_status`` of the node or cluster waits only briefly, and needs no quorum unless
-        its credentials require an account lookup (decision 119).
+        its credentials require an account lookup (decision 119, on monitoring).
 
-        While ``accounts.allows_anonymous`` is true, this returns the unrestricted database, so callers may
-        skip the call.
+        While authentication is known to be off (``accounts.allows_anonymous``), this returns the unrestricted
+        database, so callers may skip the call.
 
         Raises ``NoQuorum``, ``UserLimitExceeded``, ``PermissionDenied`` for a user without any role, and the
         errors of ``RequestCredentials.authenticate``, ``AccountStore.catch_up`` and
@@ -117,7 +117,8 @@ class AdmissionController:
             try:
                 await self._catch_up_accounts(deadline)
             except RaftkvError:
-                # Only a status request may proceed without catching up, and only if authentication is off.
+                # Only a status request may proceed without catching up, and only if authentication is off and
+                # no unapplied log entry may enable it.
                 if accounts.may_require_auth or not reports_status:
                     raise
         if not accounts.auth_required:
@@ -130,22 +131,9 @@ class AdmissionController:
         try:
             user_database = await credentials.authenticate(deadline)
         except (Unauthenticated, PermissionDenied):
-            # Password hashing may have used up the timeout. If the leader is reachable, restart the timeout,
-            # so that a wrong password isn't reported as a timeout. Accounts are only recent enough for a
-            # write if this node has heard from the leader recently.
-            has_recent_leader_contact = accounts.can_check_credentials(for_write=True)
-            if has_recent_leader_contact:
-                deadline = asyncio.get_running_loop().time() + timeout_s
-
-            # The credentials may have been created since this node last heard from a leader.
-            accounts_may_be_stale = credentials.may_be_newly_created() or not has_recent_leader_contact
-            caught_up_before_attempt = must_catch_up
-            if accounts_may_be_stale and not caught_up_before_attempt and credentials.needs_account_lookup():
-                await self._catch_up_accounts(deadline)
-
-            # In a sharded store, they may also have been created since the last sync with the home cluster.
-            if self._database.sharding.shards is not None and credentials.may_be_newly_created():
-                await self._database.shard_admin.accounts_barrier.catch_up(deadline)
+            deadline = await self._catch_up_after_rejection(
+                credentials, deadline, timeout_s, has_just_caught_up=must_catch_up
+            )
 
             # Retry only if the accounts have changed, because rechecking a wrong password would count as a
             # second guess.
@@ -159,6 +147,27 @@ class AdmissionController:
         if session.usage_limiter is not None:
             enforce_user_limits(session.usage_limiter, connection)
         return user_database
+
+    async def _catch_up_after_rejection(
+        self, credentials: RequestCredentials, deadline: float, timeout_s: float, *, has_just_caught_up: bool
+    ) -> float:
+        """Fetch the account changes that could make ``credentials`` valid. Return the retry's deadline."""
+        # Accounts are only recent enough for a write if this node has heard from the leader recently.
+        has_recent_leader_contact = self._accounts.can_check_credentials(for_write=True)
+        if has_recent_leader_contact:
+            # Password hashing may have used up the timeout. Restart it, so that a wrong password isn't
+            # reported as a timeout.
+            deadline = asyncio.get_running_loop().time() + timeout_s
+
+        # The credentials may have been created since this node last heard from a leader.
+        accounts_may_be_stale = credentials.may_be_newly_created() or not has_recent_leader_contact
+        if accounts_may_be_stale and not has_just_caught_up and credentials.needs_account_lookup():
+            await self._catch_up_accounts(deadline)
+
+        # In a sharded store, they may also have been created since the last sync with the home cluster.
+        if self._database.sharding.shards is not None and credentials.may_be_newly_created():
+            await self._database.shard_admin.accounts_barrier.catch_up(deadline)
+        return deadline
 
     async def _catch_up_accounts(self, deadline: float) -> None:
         """Wait until this node has applied all committed account changes."""

@@ -9,10 +9,10 @@ client's address in ``FORWARDED_HEADER``. It carries the user's original ``Autho
 ``CERT_NAME_HEADER``, the name that the forwarding node read from the user's certificate. The forwarding
 node's own certificate grants such a request no permissions.
 
-Authentication yields a ``AuthorizedDatabase``, a view of the database with the user's permissions. Views are
-cached by header value, so that credentials aren't verified for each request. The cache needs no invalidation,
-because a view's ``Session`` always reflects the current permissions, and detects when its credentials are no
-longer valid.
+Authentication yields the *user's database*: an ``AuthorizedDatabase``, which wraps the node's database and
+enforces the user's permissions. It is cached by header value, so that credentials aren't verified for each
+request. The cache needs no invalidation, because the wrapper's ``Session`` always reflects the current
+permissions, and detects when its credentials are no longer valid.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import binascii
 from base64 import b64decode
-from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, cast
 from urllib.parse import quote, unquote
@@ -46,8 +46,8 @@ AUTHORIZATION_HEADER = "Authorization"
 _MAX_NODE_TOKENS = 16
 _MAX_CACHED_CREDENTIALS = 10_000
 
-# Cache keys for credentials other than an ``Authorization`` header. No header value can contain these
-# characters, so a header can't match such an entry.
+# The cache is keyed by the ``Authorization`` header. Other credentials get keys that start with a character
+# that is illegal in headers, so that a forged header can't match them.
 _COMMON_NAME_KEY_PREFIX = "\0"
 _NODE_CERTIFICATE_KEY = "\0\0"
 _ETCD_LOGIN_KEY_PREFIX = "\n"
@@ -83,9 +83,20 @@ class RequestAuthenticator:
         """Return the database for a verified certificate's common name, or None if ``name`` is empty."""
         if not name:
             return None
-        return self._get_or_create_database(
-            _COMMON_NAME_KEY_PREFIX + name, self._credential_verifier.authenticate_certificate, name
-        )
+        cache_key = _COMMON_NAME_KEY_PREFIX + name
+        cached = self._database_cache.get(cache_key)
+        if cached is not None and cached.session.is_valid:
+            return cached
+        session = self._credential_verifier.authenticate_certificate(name)
+        return self._create_and_cache_database(cache_key, session)
+
+    def _authenticate_node(self) -> AuthorizedDatabase:
+        """Return the database for a caller with a verified node certificate."""
+        cached = self._database_cache.get(_NODE_CERTIFICATE_KEY)
+        if cached is not None and cached.session.is_valid:
+            return cached
+        session = self._credential_verifier.create_node_session()
+        return self._create_and_cache_database(_NODE_CERTIFICATE_KEY, session)
 
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
         """Return whether a node forwarded the request, as proven by a node certificate or the root token."""
@@ -143,19 +154,21 @@ class RequestAuthenticator:
         auth_headers = http.headers.getall(AUTHORIZATION_HEADER, ())
         if CERT_NAME_HEADER in http.headers and not self.is_forwarded_by_node(http):
             raise Unauthenticated(f"only nodes may send {CERT_NAME_HEADER}, with requests that they forward")
-        is_forwarded = FORWARDED_HEADER in http.headers
-        if is_forwarded:
+
+        # A false claim gains nothing: only a node can have set ``CERT_NAME_HEADER``, as checked above.
+        claims_forwarded = FORWARDED_HEADER in http.headers
+        if claims_forwarded:
             certificate_name = http.headers.get(CERT_NAME_HEADER)
         else:
             certificate_name = _get_encoded_certificate_name(http.transport)
 
         # In an RPC between groups (``SENDER_HEADER`` names the calling group), the node certificate takes
         # precedence, because the token may be valid only in the sender's group.
-        is_group_rpc = SENDER_HEADER in http.headers and not is_forwarded
+        is_group_rpc = SENDER_HEADER in http.headers and not claims_forwarded
         if certificate_name == NODE_URI and (is_group_rpc or not auth_headers):
-            return self._get_or_create_database(
-                _NODE_CERTIFICATE_KEY, self._credential_verifier.create_node_session
-            )
+            return self._authenticate_node()
+
+        # Without a header, only a user's certificate remains.
         if not auth_headers:
             database = self._authenticate_common_name(unquote(certificate_name or ""))
             if database is None:
@@ -163,6 +176,7 @@ class RequestAuthenticator:
                     "this cluster requires credentials: send a token, or a user and a password"
                 )
             return database
+
         if len(auth_headers) > 1:
             raise Unauthenticated(
                 f"the request has {len(auth_headers)} {AUTHORIZATION_HEADER} headers: send one"
@@ -246,15 +260,6 @@ class RequestAuthenticator:
         _ = database.session.permissions
         return database
 
-    def _get_or_create_database(
-        self, cache_key: str, create_session: Callable[..., Session], *args: str
-    ) -> AuthorizedDatabase:
-        """Return the cached database if its session is valid, or cache one for ``create_session(*args)``."""
-        cached = self._database_cache.get(cache_key)
-        if cached is not None and cached.session.is_valid:
-            return cached
-        return self._create_and_cache_database(cache_key, create_session(*args))
-
     def _create_and_cache_database(self, cache_key: str, session: Session) -> AuthorizedDatabase:
         if len(self._database_cache) >= _MAX_CACHED_CREDENTIALS:
             self._database_cache.clear()
@@ -278,6 +283,7 @@ class HttpCredentials:
         return self._authenticator.needs_account_lookup(self._http)
 
     def may_be_newly_created(self) -> bool:
+        """Return whether the credentials could belong to an account that hasn't reached this node yet."""
         scheme, _, token = self._http.headers.get(AUTHORIZATION_HEADER, "").partition(" ")
         if scheme.lower() == "bearer":
             return looks_like_token(token.strip())
@@ -341,11 +347,8 @@ def _get_peer_certificate(transport: Any) -> Any:
 
 def _parse_basic_auth(credentials: str) -> tuple[str, str]:
     """Return the user and the password in Basic credentials (RFC 7617)."""
-    try:
-        name, separator, password = b64decode(credentials.strip(), validate=True).decode().partition(":")
-    except (binascii.Error, ValueError):
-        # Rejected below, like credentials without a colon.
-        separator = ""
-    if not separator:
-        raise Unauthenticated(f"{AUTHORIZATION_HEADER}: Basic must be followed by USER:PASSWORD in base64")
-    return name, password
+    with suppress(binascii.Error, ValueError):
+        name, colon, password = b64decode(credentials.strip(), validate=True).decode().partition(":")
+        if colon:
+            return name, password
+    raise Unauthenticated(f"{AUTHORIZATION_HEADER}: Basic must be followed by USER:PASSWORD in base64")

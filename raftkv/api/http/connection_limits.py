@@ -62,7 +62,7 @@ _CLEANUP_BACKLOG_DIVISOR = 128
 _MAX_LINGERING_REJECTIONS = 32
 _REJECTION_LINGER_S = 2.0
 
-# A ``struct linger`` with a timeout of 0, which makes the kernel discard unsent data on close.
+# The ``SO_LINGER`` socket option (enabled, timeout 0) that makes the kernel discard unsent data on close.
 _SO_LINGER_DISCARD_UNSENT = struct.pack("ii", 1, 0)
 
 

@@ -40,7 +40,7 @@ PAGE_BYTES = 4 << 20
 # The memory overhead per key in a response.
 ITEM_OVERHEAD_BYTES = 400
 
-# The fraction of its remaining time that a request saves for execution when it waits for memory.
+# A request stops waiting for memory when this fraction of its time is left, so that it can still execute.
 _WORK_TIME_SHARE = 0.25
 
 
@@ -78,8 +78,8 @@ class RequestMemoryTracker:
             self.resize_reservation(0)
         if self._user_charged_bytes:
             self.release_user_charge()
-        if counted_bytes := self.received_bytes + self.response_bytes:
-            self.budget.adjust_used_bytes(-counted_bytes)
+        if charged_bytes := self.received_bytes + self.response_bytes:
+            self.budget.adjust_used_bytes(-charged_bytes)
             self.received_bytes = 0
             self.response_bytes = 0
 
@@ -101,12 +101,12 @@ class RequestMemoryTracker:
             self._user_charged_bytes = 0
 
     def adjust_received_bytes(self, delta_bytes: int) -> None:
-        """Adjust the memory counted for messages from the client. ``delta_bytes`` may be negative."""
+        """Adjust the memory charged for messages from the client. ``delta_bytes`` may be negative."""
         self.received_bytes += delta_bytes
         self.budget.adjust_used_bytes(delta_bytes)
 
     def adjust_response_bytes(self, delta_bytes: int) -> None:
-        """Adjust the memory counted for the response in progress. ``delta_bytes`` may be negative."""
+        """Adjust the memory charged for the response in progress. ``delta_bytes`` may be negative."""
         self.response_bytes += delta_bytes
         self.budget.adjust_used_bytes(delta_bytes)
 
@@ -142,6 +142,7 @@ class RequestMemoryTracker:
             return
         pool = self._pool
         loop = asyncio.get_running_loop()
+        # When it is this request's turn, the pool makes the reservation and resolves this future.
         granted = loop.create_future()
         pool.waiters[self] = size_bytes, granted
         try:

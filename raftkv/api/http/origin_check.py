@@ -3,7 +3,7 @@
 **Cluster id.** Every response carries the cluster's id in ``Raftkv-Cluster``, and clients send it back in
 later requests. This stops a client from mixing two clusters if its endpoints are taken over by a new cluster
 or a restored copy. A sharded store consists of several clusters, called *groups*. Requests between them
-identify both their sender and their receiver (decision 48).
+identify both their sender and their receiver (docs/decisions/48-identity-of-groups.md).
 
 **Browsers.** A web page can send requests to any address that the browser's machine can reach, including
 private networks. Two checks restrict access to the members' own pages and explicitly allowed sites:
@@ -76,43 +76,47 @@ class OriginChecker:
         )
         self._allowed_origins = frozenset(allowed_origins)
 
-    def check(self, http: web.BaseRequest) -> None:
+    def check(self, request: web.BaseRequest) -> None:
         """Reject a request with a disallowed host or origin, or one that is meant for another cluster.
 
         Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``.
         """
-        headers = http.headers
+        headers = request.headers
         host_headers = headers.getall("Host", ())
-        if len(host_headers) > 1 or (not host_headers and http.version == HttpVersion11):
+        if len(host_headers) > 1 or (not host_headers and request.version == HttpVersion11):
             raise BadRequest("a request must have one Host header")
         # The host in an absolute request target overrides the Host header (RFC 9112 section 3.2.2).
-        is_absolute = not http.raw_path.startswith(("/", "*"))
+        is_absolute = not request.raw_path.startswith(("/", "*"))
         header_host = host_headers[0] if host_headers else ""
-        host = http.url.raw_authority if is_absolute else header_host
+        host = request.url.raw_authority if is_absolute else header_host
         self._check_host(host)
-        is_forbidden_site = is_cross_site(headers, host) and not self._is_origin_allowed(
-            headers.get("Origin")
-        )
-        if is_forbidden_site and not _is_dashboard_navigation(http):
-            raise _build_cross_site_error(headers.get("Origin"))
-        if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
-            self._check_sender_and_receiver(headers, http.path)
 
-        # The client may name this cluster, or any other group of the same store.
-        service = self._service
-        requested_id = headers.get(CLUSTER_HEADER, service.cluster_id)
-        if requested_id != service.cluster_id and not self._sharding.is_current_or_replaced_group(
-            requested_id
-        ):
-            # An id is certainly wrong if this cluster was restored from that cluster, or has replaced it. Any
-            # other id may belong to a group that this node doesn't know about yet.
-            previous_ids = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
-            if requested_id not in previous_ids:
-                self._require_initial_catch_up()
-            raise WrongCluster(
-                f"this node belongs to cluster {service.cluster_id}, not to {headers[CLUSTER_HEADER][:64]!r}",
-                extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous_ids},
-            )
+        if is_cross_site(headers, host):
+            origin = headers.get("Origin")
+            if not self._is_origin_allowed(origin) and not _is_dashboard_navigation(request):
+                raise _build_cross_site_error(origin)
+
+        if FORWARDED_HEADER in headers or RECEIVER_HEADER in headers:
+            self._check_sender_and_receiver(headers, request.path)
+
+        requested_id = headers.get(CLUSTER_HEADER)
+        if requested_id is not None and requested_id != self._service.cluster_id:
+            self._require_group_of_this_store(requested_id)
+
+    def _require_group_of_this_store(self, requested_id: str) -> None:
+        """Reject the id of another cluster, unless that cluster is a group of the same store."""
+        if self._sharding.is_current_or_replaced_group(requested_id):
+            return
+        # An id is certainly wrong if this cluster was restored from that cluster, or has replaced it on these
+        # nodes. Any other id may belong to a group that this node doesn't know about yet.
+        node = self._service
+        obsolete_ids = [*node.previous_cluster_ids, *node.replaced_cluster_ids]
+        if requested_id not in obsolete_ids:
+            self._require_initial_catch_up()
+        raise WrongCluster(
+            f"this node belongs to cluster {node.cluster_id}, not to {requested_id[:64]!r}",
+            extra={"cluster_id": node.cluster_id, "previous_cluster_ids": obsolete_ids},
+        )
 
     def _check_sender_and_receiver(self, headers: MultiMapping[str], path: str) -> None:
         """Check the sender and the receiver of a request from another group.
@@ -150,7 +154,8 @@ class OriginChecker:
         Call this before rejecting an unknown cluster: the shard table, which lists the groups, may still be
         in log entries that aren't applied yet.
         """
-        if self._service.staleness_ms() is None:
+        has_caught_up = self._service.staleness_ms() is not None
+        if not has_caught_up:
             detail = "this node has just started, and doesn't know yet which groups its store has"
             raise NoQuorum(detail, retry_after_ms=100) from None
 
@@ -166,9 +171,9 @@ class OriginChecker:
             or hostname.endswith(self._allowed_host_suffixes)
         ):
             return
-        service = self._service
-        addresses = [service.client_url(service.node_id)]
-        for peer in service.peers():
+        node = self._service
+        addresses = [node.client_url(node.node_id)]
+        for peer in node.peers():
             addresses += [peer.client_url, peer.address]
         member_hosts = {
             _parse_hostname(address.rpartition("://")[2].rstrip("/")) for address in addresses if address
@@ -224,14 +229,14 @@ def get_member_origins(database: Database) -> set[str]:
 _extract_origins_cached = lru_cache(maxsize=8)(extract_origins)
 
 
-def _is_dashboard_navigation(http: web.BaseRequest) -> bool:
+def _is_dashboard_navigation(request: web.BaseRequest) -> bool:
     """Return whether this is a top-level navigation to the dashboard.
 
     Other sites may link to the dashboard, because it changes nothing without user action.
     """
-    is_top_level = http.headers.get("Sec-Fetch-Dest", "document") == "document"
-    is_navigation = http.method == "GET" and http.headers.get("Sec-Fetch-Mode") == "navigate"
-    return is_top_level and is_navigation and http.rel_url.raw_path in ("/ui", "/ui/")
+    is_top_level = request.headers.get("Sec-Fetch-Dest", "document") == "document"
+    is_navigation = request.method == "GET" and request.headers.get("Sec-Fetch-Mode") == "navigate"
+    return is_top_level and is_navigation and request.rel_url.raw_path in ("/ui", "/ui/")
 
 
 def is_browser_request(headers: MultiMapping[str]) -> bool:

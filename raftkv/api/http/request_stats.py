@@ -92,8 +92,9 @@ class _TimeBucket:
 
     Attributes:
         number: The interval's start on the event loop's clock, divided by ``_BUCKET_S``.
-        total_requests: The number of all requests, which sets the sampling rate.
-        reported_requests: The number shown in the statistics. It excludes forwarded requests, for example.
+        total_requests: The estimated number of all requests, which sets the sampling rate.
+        reported_requests: The part of the total that ``raftkv top`` shows. It excludes forwarded requests,
+            for example.
     """
 
     def __init__(self, number: int) -> None:
@@ -113,6 +114,7 @@ class _TimeBucket:
         counts[name] += weight
         if len(counts) > 2 * _TOP_NAME_COUNT:
             decrement = sorted(counts.values())[-_TOP_NAME_COUNT]
+            # This updates the counter in place, and removes the names whose count is no longer positive.
             counts -= Counter(dict.fromkeys(counts, decrement))
 
 
@@ -222,15 +224,18 @@ class RequestStats:
         if is_sampled:
             self._count_request(user, client, keys, weight)
         if should_log_as_slow:
-            end_time = datetime.fromtimestamp(time(), UTC).isoformat(timespec="milliseconds")
-            phases_ms = self._compute_phases_ms(record, ended_at_s, "read" if is_read else "commit")
-            first_key = next(iter(keys), None)
-            duration_ms = round(duration_s * 1000)
-            self.slow_requests.append(
-                SlowRequest(
-                    end_time, self._node_id, user, client, request, first_key, status, duration_ms, phases_ms
-                )
+            slow_request = SlowRequest(
+                time=datetime.fromtimestamp(time(), UTC).isoformat(timespec="milliseconds"),
+                node=self._node_id,
+                user=user,
+                client=client,
+                request=request,
+                key=keys[0] if keys else None,
+                status=status,
+                duration_ms=round(duration_s * 1000),
+                phases_ms=self._compute_phases_ms(record, ended_at_s, "read" if is_read else "commit"),
             )
+            self.slow_requests.append(slow_request)
 
     def count_recent_requests(self) -> int:
         """Return the number of requests in the last minute."""
@@ -323,9 +328,11 @@ def _iter_request_keys(record: AuditRecord, explicit_key: bytes | None) -> Itera
     for action, start, end, lease in islice(permissions, _MAX_SAMPLED_KEYS):
         if action is Action.ADMIN or lease:
             continue
+        # A lock's internal keys map to the lock's name, and other internal keys to None.
         key_range = to_ordinary_key_range(start, end)
         if key_range is not None:
-            yield to_client_key(key_range[0])
+            first_key, _ = key_range
+            yield to_client_key(first_key)
 
 
 def _format_key(key: bytes) -> str:
@@ -342,4 +349,6 @@ def _extract_prefixes(key: str) -> Iterable[str]:
     segments = _KEY_SEGMENT.findall(key)[:_MAX_PREFIX_DEPTH]
     if segments:
         return accumulate(segments)
-    return _NO_PREFIX, key.strip("\0") or _NO_PREFIX
+    # The start key of a range may be empty, or consist only of NUL bytes.
+    own_name = key.strip("\0") or _NO_PREFIX
+    return _NO_PREFIX, own_name

@@ -95,7 +95,7 @@ def build_item_headers(item: Item, etag_suffix: str = "") -> Headers:
 
     ``etag_suffix`` gives each response format its own ETag, so that a browser cache can't confuse them.
     """
-    _, create_revision, mod_revision, version, _, lease = item
+    _value, create_revision, mod_revision, version, _content_type, lease = item
     headers = {
         "ETag": f'"{mod_revision}{etag_suffix}"',
         "Vary": "Accept, Origin",

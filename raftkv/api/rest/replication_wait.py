@@ -41,17 +41,17 @@ async def wait_for_replication(request: Request, revision: int) -> None:
     """
     if request[REPLICATED] != "all":
         return
-    service = request.database.node_interface
-    shards = request.database.sharding.shards
-    if unconfirmed_members := await service.wait_for_members_to_apply(request.deadline):
+    local_node = request.database.node_interface
+    local_group = request.database.sharding.shards
+    if unconfirmed_members := await local_node.wait_for_members_to_apply(request.deadline):
         members_phrase = (
             f"member{'s' if len(unconfirmed_members) > 1 else ''} {', '.join(unconfirmed_members)}"
         )
-        group_suffix = "" if shards is None else f" of group {shards.group_name}"
-        when = "before this node stopped" if service.stopping else "in time"
+        group_suffix = "" if local_group is None else f" of group {local_group.group_name}"
+        when = "before this node stopped" if local_node.stopping else "in time"
         reason = f"{members_phrase}{group_suffix} did not confirm it {when}"
         raise _make_not_replicated_error(
-            [reason], unconfirmed_members, [] if shards is None else [shards.group_name], revision
+            [reason], unconfirmed_members, [] if local_group is None else [local_group.group_name], revision
         )
 
 
@@ -60,33 +60,31 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
 
     This is ``wait_for_replication`` for a sharded store. The groups are queried concurrently.
     """
-    shards = request.database.sharding.shards
-    if request[REPLICATED] != "all" or shards is None:
+    local_group = request.database.sharding.shards
+    if request[REPLICATED] != "all" or local_group is None:
         return
     group_names = sorted(groups)
     confirmations = (
         wait_for_replication(request, revision)
-        if name == shards.group_name
+        if name == local_group.group_name
         else request.context.forwarder.call_group(request, name, {"ops": []}, route=_CONFIRMATION_ROUTE)
         for name in group_names
     )
-    reasons = list[str]()
-    unconfirmed_members = list[str]()
-    failed_groups = list[str]()
-    for group_name, result in zip(
-        group_names, await asyncio.gather(*confirmations, return_exceptions=True), strict=True
-    ):
+    results = await asyncio.gather(*confirmations, return_exceptions=True)
+
+    reasons: list[str] = []
+    unconfirmed_members: list[str] = []
+    failed_groups: list[str] = []
+    for group_name, result in zip(group_names, results, strict=True):
         if isinstance(result, NotReplicated):
+            failed_groups.append(group_name)
             reasons.append(result.detail.removeprefix(_ERROR_MESSAGE_PREFIX))
             unconfirmed_members += cast(list[str], result.extra["members"])
         elif isinstance(result, RaftkvError):
+            failed_groups.append(group_name)
             reasons.append(f"group {group_name} could not confirm it ({result.title.lower()})")
         elif isinstance(result, BaseException):
             raise result
-        else:
-            # This group has confirmed the write.
-            continue
-        failed_groups.append(group_name)
     if failed_groups:
         raise _make_not_replicated_error(reasons, unconfirmed_members, failed_groups, revision)
 

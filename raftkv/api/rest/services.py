@@ -129,20 +129,21 @@ async def list_services(request: Request) -> Response:
     """List services that have instances."""
 
     async def read_local_names() -> tuple[list[bytes], int]:
-        # In a sharded store, ``partial`` limits the view to the keys of this node's Raft group.
+        # In a sharded store, ``allow_partial`` limits the view to the keys of this node's Raft group.
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), allow_partial=True)
-        # An instance's key starts with ``SERVICE``, the service name and a NUL byte (see
+        # An instance's key starts with the prefix ``SERVICE``, the service name and a NUL byte (see
         # ``state_machine/store/locks.py``), so grouping by NUL yields one common prefix (folder) per service.
         page = await read_page_with_reservation(request, view, limit=None, prefix=SERVICE, delimiter=b"\0")
         return [prefix[len(SERVICE) : -1] for prefix in page.folders], view.revision
 
-    # Each group's part is (service names, revision). Only the revision of the first part, the local one, is
-    # used.
-    parts = await gather_from_groups(
-        request, read_local_names, lambda document: ([service["name"] for service in document["services"]], 0)
-    )
-    sorted_names = merge(*(names for names, _ in parts))
-    _, revision = parts[0]
+    def parse_remote_names(document: dict[str, Any]) -> tuple[list[bytes], int]:
+        unused_revision = 0
+        return [service["name"] for service in document["services"]], unused_revision
+
+    group_results = await gather_from_groups(request, read_local_names, parse_remote_names)
+    sorted_names = merge(*(names for names, _ in group_results))
+    # The response has the revision of the local group, whose result comes first.
+    _local_names, revision = group_results[0]
     services = await TimeSlicer().collect(map(Service, sorted_names))
     return request.respond(ListServicesResponse(services, revision), revision)
 
@@ -158,6 +159,21 @@ async def list_instances(request: Request) -> AnyResponse:
     """List the instances of a service."""
     await request.ensure_fresh()
     service = LockId(SERVICE, request[SERVICE_NAME])
+    if request[_WATCH]:
+        return await _stream_instances(request, service)
+    entries_view = request.database.locks.get_entries(service)
+    request.reserve_memory(entries_view.size_bytes + ITEM_OVERHEAD_BYTES * len(entries_view))
+    # Copy the entries, because they may change while they are decoded in time slices.
+    entries = list(entries_view)
+    revision = request.database.revision
+    instances = await TimeSlicer().collect(
+        _decode_instance(service, entry, request.response_format) for entry in entries
+    )
+    return request.respond(ListInstancesResponse(service.name, instances, revision), revision)
+
+
+async def _stream_instances(request: Request, service: LockId) -> AnyResponse:
+    """Send an event with all instances of ``service``, now and after each change."""
 
     def build_event() -> InstancesEvent:
         entries = request.database.locks.get_entries(service)
@@ -165,16 +181,6 @@ async def list_instances(request: Request) -> AnyResponse:
             service.name, [_decode_instance(service, entry, JSON_FORMAT) for entry in entries]
         )
 
-    if not request[_WATCH]:
-        entries_view = request.database.locks.get_entries(service)
-        request.reserve_memory(entries_view.size_bytes + ITEM_OVERHEAD_BYTES * len(entries_view))
-        # Copy the entries, because they may change while they are decoded in time slices.
-        entries = list(entries_view)
-        revision = request.database.revision
-        instances = await TimeSlicer().collect(
-            _decode_instance(service, entry, request.response_format) for entry in entries
-        )
-        return request.respond(ListInstancesResponse(service.name, instances, revision), revision)
     with open_watch(request, service.prefix, service.range_end) as watch:
         return await stream_events(request, StateStreamSource(request, watch, "instances", build_event))
 
@@ -232,6 +238,7 @@ def _decode_instance(service: LockId, entry: LockEntry, response_format: Respons
     # The stored JSON can be embedded in a JSON response without being decoded.
     meta = stored.meta if response_format is JSON_FORMAT else msgspec.json.decode(stored.meta)
     instance_id = entry.key[len(service.prefix) :].decode()
+    # An entry's fencing token is the revision that created it.
     return ServiceInstance(instance_id, stored.address, meta, entry.lease, create_revision=entry.token)
 
 

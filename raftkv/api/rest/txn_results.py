@@ -121,8 +121,8 @@ def serialize_txn_result(
     if result.results is None:
         return TxnOpResult(result.succeeded, None)
     operations = txn_request.then if result.succeeded else txn_request.otherwise
-    # Report the transaction's revision for every put. If the transaction ends up changing nothing, the
-    # revision in a put's own result will be assigned to another request.
+    # Report the transaction's revision for every put. A put's own revision is only provisional: if the
+    # transaction ends up changing nothing, the next write gets that revision.
     txn_revision = result.revision if revision is None else revision
     return TxnOpResult(result.succeeded, serialize_results(operations, result.results, txn_revision))
 

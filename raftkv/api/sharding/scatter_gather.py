@@ -8,8 +8,8 @@ Because a shard may move during the read, the read is retried until every shard 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from raftkv.api.http.parameters import CONSISTENCY, MAX_STALENESS, MIN_REVISION
 from raftkv.api.http.request import Request
@@ -19,6 +19,21 @@ from raftkv.errors import NoQuorum, RaftkvError, ShardMoved
 from raftkv.state_machine.store.ring import SHARDS
 
 T = TypeVar("T")
+
+
+class _GroupResponse(NamedTuple):
+    document: dict[str, Any]
+    # Header names are lowercase.
+    headers: Mapping[str, str]
+
+    @property
+    def serving(self) -> bytes:
+        """One byte per shard, which is 1 if the group serves that shard."""
+        return bytes.fromhex(self.headers[SERVED_SHARDS_HEADER.lower()])
+
+    @property
+    def staleness_ms(self) -> float:
+        return float(self.headers["raftkv-staleness-ms"])
 
 
 async def gather_from_groups(
@@ -32,9 +47,9 @@ async def gather_from_groups(
     extracts the part from another group's response. Raises the errors of both callbacks, the errors that
     other groups respond with, and ``NoQuorum``.
     """
-    sharding = request.database.sharding
     # ``shards`` is None if the store isn't sharded.
-    if sharding.shards is None:
+    shards_before = request.database.sharding.shards
+    if shards_before is None:
         await request.ensure_fresh()
         local_part = await read_local()
 
@@ -45,35 +60,48 @@ async def gather_from_groups(
     _replace_min_revision_with_fresh_read(request)
     backoff = RetryBackoff(request.deadline)
     while True:
-        freshness = await request.ensure_fresh()
-        layout_before = sharding.visibility
-        local_part = await read_local()
-        # The local part is valid only if this group's shards didn't change during the read.
-        if layout_before == sharding.visibility:
-            if request.is_forwarded:
-                request.exchange.extra_headers[SERVED_SHARDS_HEADER] = layout_before.serving.hex()
-                return [local_part]
-            responses, owner_error = await _query_other_groups(
-                request, include_empty_groups=backoff.failed_attempts > 0
-            )
-
-            remote_serving = [
-                bytes.fromhex(headers[SERVED_SHARDS_HEADER.lower()]) for _, headers in responses
-            ]
-            if is_each_shard_served_once([layout_before.serving, *remote_serving]):
-                # A stale read reports the staleness of its stalest part.
-                if freshness.staleness_ms is not None:
-                    remote_staleness_ms = [float(headers["raftkv-staleness-ms"]) for _, headers in responses]
-                    request.freshness = freshness._replace(
-                        staleness_ms=max([freshness.staleness_ms, *remote_staleness_ms])
-                    )
-                return [local_part, *(parse_remote(document) for document, _ in responses)]
-            if owner_error is not None:
-                raise owner_error
+        is_retry = backoff.failed_attempts > 0
+        parts = await _try_gather(request, read_local, parse_remote, include_empty_groups=is_retry)
+        if parts is not None:
+            return parts
         if not await backoff.wait_before_retry():
             raise NoQuorum(
                 "no group currently serves some of the keys: shards are moving", retry_after_ms=100
             )
+
+
+async def _try_gather(
+    request: Request,
+    read_local: Callable[[], Awaitable[T]],
+    parse_remote: Callable[[dict[str, Any]], T],
+    *,
+    include_empty_groups: bool,
+) -> list[T] | None:
+    """Read every group's part once. Return None if a shard move has made the result invalid."""
+    sharding = request.database.sharding
+    freshness = await request.ensure_fresh()
+    visibility_before = sharding.visibility
+    local_part = await read_local()
+    # The local part is valid only if this group's shards didn't change during the read.
+    if sharding.visibility != visibility_before:
+        return None
+    local_serving = visibility_before.serving
+    if request.is_forwarded:
+        request.exchange.extra_headers[SERVED_SHARDS_HEADER] = local_serving.hex()
+        return [local_part]
+
+    responses, group_error = await _query_other_groups(request, include_empty_groups=include_empty_groups)
+    if not is_each_shard_served_once([local_serving, *(response.serving for response in responses)]):
+        # A group's failure only matters if the other groups don't cover its shards.
+        if group_error is not None:
+            raise group_error
+        return None
+
+    # A stale read reports the staleness of its stalest part.
+    if freshness.staleness_ms is not None:
+        staleness_ms = max([freshness.staleness_ms, *(response.staleness_ms for response in responses)])
+        request.freshness = freshness._replace(staleness_ms=staleness_ms)
+    return [local_part, *(parse_remote(response.document) for response in responses)]
 
 
 def is_each_shard_served_once(serving_by_group: Sequence[Sequence[int]]) -> bool:
@@ -101,11 +129,11 @@ def _replace_min_revision_with_fresh_read(request: Request) -> None:
 
 async def _query_other_groups(
     request: Request, *, include_empty_groups: bool
-) -> tuple[list[Any], RaftkvError | None]:
+) -> tuple[list[_GroupResponse], RaftkvError | None]:
     """Send the request concurrently to the other groups that own shards.
 
-    Returns the responses as (document, headers) pairs, and the error of a failed shard owner, if any. With
-    ``include_empty_groups``, groups without shards are queried too, in case the shard table is out of date.
+    Returns the responses, and the error of one such group if any failed. With ``include_empty_groups``,
+    groups without shards are queried too, in case the shard table is out of date.
     """
     table = request.database.sharding.table
     shards = request.database.sharding.shards
@@ -120,13 +148,13 @@ async def _query_other_groups(
         if name != shards.group_name and (include_empty_groups or name in owning_groups)
     ]
     calls = (request.context.forwarder.call_group(request, name) for name in group_names)
-    responses: list[Any] = []
-    owner_error = None
+    responses: list[_GroupResponse] = []
+    group_error = None
     for name, result in zip(group_names, await asyncio.gather(*calls, return_exceptions=True), strict=True):
         if not isinstance(result, BaseException):
-            responses.append(result)
+            responses.append(_GroupResponse(*result))
         elif not isinstance(result, RaftkvError):
             raise result
         elif name in owning_groups and not isinstance(result, ShardMoved):
-            owner_error = result
-    return responses, owner_error
+            group_error = result
+    return responses, group_error
