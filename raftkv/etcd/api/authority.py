@@ -57,6 +57,7 @@ class AuthorityHeaderRewriter:
         output = bytearray()
         buffer += data
         while True:
+            # Pass through the rest of the current frame, and then inspect the header of the next one.
             chunk = buffer[: self._passthrough_bytes]
             output += chunk
             del buffer[: len(chunk)]
@@ -68,7 +69,8 @@ class AuthorityHeaderRewriter:
             elif (block_and_end := self._peek_header_block()) is None:
                 return bytes(output)
             else:
-                self._rewrite_header_block(*block_and_end)
+                block, end = block_and_end
+                self._rewrite_header_block(block, end)
 
     def _peek_header_block(self) -> tuple[bytes, int] | None:
         """Return the header block at the start of the buffer, and the offset at which its last frame ends.

@@ -11,9 +11,8 @@ handler calls ``send``, and returns None.
 The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
 call's ``memory`` tracks its share. For example, a read of 2 MiB goes through these stages:
 
-- The handler *reserves* memory in advance. If there is none, it raises ``MemoryUnavailableError``, and the
-  server
-  retries the handler later.
+- The handler *reserves* an estimate. If that much isn't free, ``MemoryUnavailableError`` is raised, and the
+  server retries the handler later.
 - The handler *charges* the memory that the response really uses (``charge_response_memory``).
 - The response is encoded in *chunks*, say 8 of 256 KiB, so that other calls can run in between.
 - The chunks are written in 4 *parts* of 512 KiB. After each part, the call waits for the client to read it.
@@ -57,11 +56,11 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 # request gets the clearer error from ``check_write_request_size``.
 _REQUEST_SIZE_MARGIN_BYTES = 512 << 10
 
-# Maximum size of a streamed request, excluding its ``key`` and ``range_end``.
+# Maximum size of one request message on a stream, excluding its ``key`` and ``range_end``.
 _MAX_STREAM_FIELDS_BYTES = 4 << 10
 # Memory overhead of a queued request, in addition to its own bytes.
 _MESSAGE_OVERHEAD_BYTES = 64
-# If a client has unread responses, its next response already counts as large above this size.
+# When memory runs out, a client that has unread responses gets no further response above this size.
 _SLOW_READER_RESPONSE_BYTES = 4 << 10
 
 # A large message is sent in parts of about this size, waiting for the client to read each part.
@@ -132,16 +131,16 @@ def rpc_method(name: str, *json_paths: str, **flags: bool) -> Callable[[Handler]
     gateway, relative to ``/v3/``. ``flags`` are passed to ``RpcMethod``.
     """
     descriptor = POOL.FindMethodByName(name)
-    signature = (
-        descriptor.input_type,
-        descriptor.output_type,
-        descriptor.client_streaming,
-        descriptor.server_streaming,
-    )
 
     def register(handler: Handler) -> Handler:
         method = RpcMethod(
-            f"/{descriptor.containing_service.full_name}/{descriptor.name}", handler, *signature, **flags
+            grpc_path=f"/{descriptor.containing_service.full_name}/{descriptor.name}",
+            handler=handler,
+            request_type=descriptor.input_type,
+            response_type=descriptor.output_type,
+            client_streaming=descriptor.client_streaming,
+            server_streaming=descriptor.server_streaming,
+            **flags,
         )
         GRPC_METHODS[method.grpc_path.encode()] = method
         JSON_METHODS.update(
@@ -191,8 +190,13 @@ class EtcdServerContext:
 class EtcdCall:
     """Base class for one call of etcd's API, with a subclass for each transport.
 
-    A transport delivers requests with ``feed_request`` and ``feed_eof``, and implements ``write_part`` and
-    ``finish``.
+    Three parties use a call:
+
+    - The transport delivers requests with ``feed_request`` and ``feed_eof``, and implements ``write_part``
+      and ``finish``.
+    - The server authenticates the call, runs its handler, records it in the audit log, and releases its
+      memory.
+    - The handler accesses the store through ``database``, and streams with ``receive`` and ``send``.
     """
 
     # -- Set by the transport --
@@ -321,9 +325,9 @@ class EtcdCall:
         self.audit_query = ""
 
     def _make_audit_record(self, error: GrpcError | None) -> AuditRecord:
-        # The record takes the user from ``database``, which is unset if the call failed before
-        # authentication.
-        database = None if self.method.allows_anonymous and error else getattr(self, "database", None)
+        # The record takes its user from ``database``. A call that failed before or while logging in has none.
+        is_failed_anonymous_call = self.method.allows_anonymous and error is not None
+        database = None if is_failed_anonymous_call else getattr(self, "database", None)
         commands: list[RequestCommand] = [] if self.operation is None else [EtcdEnvelope(self.operation)]
         record = AuditRecord(
             self.connection.client, "POST", self.method.grpc_path, self.audit_query, database, commands
@@ -336,7 +340,7 @@ class EtcdCall:
             record.phase_end_times = (("login", self.admitted_at_s),)
         return record
 
-    # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
+    # -- authentication (implements ``admission.RequestCredentials``) --------------------------------------
 
     def needs_account_lookup(self) -> bool:
         """Return whether this node's accounts must be up to date before the credentials are checked."""
@@ -371,7 +375,7 @@ class EtcdCall:
         try:
             database = self.context.authenticator.authenticate_certificate(self.connection.transport)
         except Unauthenticated as error:
-            # etcd treats such a certificate as a user without permissions.
+            # The certificate names no known user. etcd reports that as a lack of permissions.
             raise PermissionDenied(error.detail) from None
         if database is None:
             # This is etcd's message for missing credentials.
@@ -387,10 +391,10 @@ class EtcdCall:
         self.queued_requests.append(request)
         if self.method.client_streaming:
             self.memory.adjust_received_bytes(len(request) + _MESSAGE_OVERHEAD_BYTES)
-            max_bytes = (
-                MAX_UNRESERVED_BYTES if self.context.budget.is_exhausted else _MAX_QUEUED_REQUEST_BYTES
-            )
-            if self.memory.received_bytes > min(max_bytes, self.max_queued_request_bytes):
+            is_memory_exhausted = self.context.budget.is_exhausted
+            node_limit_bytes = MAX_UNRESERVED_BYTES if is_memory_exhausted else _MAX_QUEUED_REQUEST_BYTES
+            limit_bytes = min(node_limit_bytes, self.max_queued_request_bytes)
+            if self.memory.received_bytes > limit_bytes:
                 self.abort(
                     GrpcError(StatusCode.UNAVAILABLE, "raftkv: too many requests of this stream are waiting")
                 )
@@ -414,11 +418,14 @@ class EtcdCall:
 
     async def receive_batch(self, max_count: int) -> list[Message]:
         """Wait for requests, and return as many as the rate limit allows, or [] at the end of the stream."""
-        while not (admitted_count := self.admit_within_rate_limit(min(max_count, len(self.queued_requests)))):
+        while True:
+            available_count = min(max_count, len(self.queued_requests))
+            admitted_count = self.admit_within_rate_limit(available_count)
+            if admitted_count:
+                return [self.pop_request() for _ in range(admitted_count)]
             if self.is_half_closed and not self.queued_requests:
                 return []
             await self.wait_until_woken()
-        return [self.pop_request() for _ in range(admitted_count)]
 
     async def receive(self) -> Message | None:
         """Wait for the next request and return it, or None if there are no more."""
@@ -505,7 +512,7 @@ class EtcdCall:
             if self.task is not None:
                 self.task.cancel()
 
-    # -- responses -----------------------------------------------------------------------------------------
+    # -- memory for responses ------------------------------------------------------------------------------
 
     def charge_response_memory(self, item_count: int, size_bytes: int) -> None:
         """Charge additional keys and bytes of the next response to the byte budget."""
@@ -515,7 +522,9 @@ class EtcdCall:
         """Like ``charge_response_memory``, but fail a large response if the budget runs out."""
         self.memory.adjust_response_bytes(size_bytes + item_count * ITEM_OVERHEAD_BYTES)
         if self.context.budget.is_exhausted and self._is_response_large:
-            if self.memory.response_bytes > self.context.limits.max_buffer_bytes // 2:
+            half_budget_bytes = self.context.limits.max_buffer_bytes // 2
+            if self.memory.response_bytes > half_budget_bytes:
+                # This response is the main cause of the shortage, so don't suggest a retry.
                 text = (
                     "raftkv: the response needs too much memory, for its number of keys or for values that "
                     "have been replaced: read in pages (limit), or raise --max-buffer-bytes"
@@ -562,15 +571,19 @@ class EtcdCall:
         self.release_all_memory()
         self.memory.adjust_received_bytes(received_bytes)
 
+    # -- encoding and sending responses --------------------------------------------------------------------
+
     @property
     def is_response_chunked(self) -> bool:
         """Whether the next response is encoded in chunks, so that it may contain a ``LazyRepeatedField``."""
         return self.memory.response_bytes > MAX_UNRESERVED_BYTES
 
     async def encode_response(self, response: Fields) -> list[Chunk]:
+        """Encode a small response as one chunk, and a large one as many, yielding between them."""
         if self.memory.response_bytes <= MAX_UNRESERVED_BYTES:
             return [self.codec.encode(self.method.response_type, response)]
         chunks = self.codec.encode_chunks(self.method.response_type, response, self.encode_or_defer_chunk)
+        # Drop the empty chunks that a codec may yield.
         return list(filter(None, await TimeSlicer().collect(chunks)))
 
     def encode_or_defer_chunk(self, encode: Callable[[], bytes]) -> Chunk:
@@ -582,10 +595,10 @@ class EtcdCall:
         data = encode()
         budget_bytes = self.context.limits.max_buffer_bytes
         response_bytes = self.memory.response_bytes
-        node_has_capacity = self.context.budget.used_bytes < budget_bytes // 2
+        is_half_of_budget_free = self.context.budget.used_bytes < budget_bytes // 2
         is_small_response = response_bytes <= MAX_UNRESERVED_BYTES
         is_within_share = response_bytes < budget_bytes // _CHUNK_BUDGET_DIVISOR
-        if is_small_response or (node_has_capacity and is_within_share):
+        if is_small_response or (is_half_of_budget_free and is_within_share):
             self.charge_response_memory(item_count=0, size_bytes=len(data))
             return data
         # Charge only the overhead of the ``DeferredChunk``.
@@ -608,6 +621,7 @@ class EtcdCall:
         part: list[bytes] = []
         part_bytes = 0
         for chunk in chunks:
+            # Write a full part only once a non-empty chunk follows, so that the last part is never empty.
             if part_bytes >= PART_BYTES and chunk:
                 remaining_bytes -= part_bytes
                 await self._write_pausable_part(part, remaining_bytes)
@@ -631,6 +645,8 @@ class EtcdCall:
             self.context.budget.paused_stream_bytes -= self.paused_bytes
             self.paused_bytes = 0
             self._bytes_to_reserve_on_resume = 0
+
+    # -- pausing a stream whose client has stopped reading -------------------------------------------------
 
     @property
     def is_paused(self) -> bool:
@@ -657,6 +673,8 @@ class EtcdCall:
                 self._bytes_to_reserve_on_resume, self.memory.reserved_bytes
             )
             self.memory.release_reservation()
+
+    # -- output, implemented by each transport -------------------------------------------------------------
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain.

@@ -53,6 +53,7 @@ class JsonGateway:
         self._origin_check = port_context.origin_check
 
     async def handle(self, exchange: HttpExchange) -> web.StreamResponse:
+        """Respond to ``exchange``, which holds aiohttp's request, its connection and its audit record."""
         http_request = exchange.http
         path = exchange.http.rel_url.raw_path
         try:
@@ -69,7 +70,9 @@ class JsonGateway:
             exchange.audit_record.skip_audit_log = True
             if http_request.method not in ("GET", "HEAD"):
                 return _make_status_text_response(405, Allow="GET")
-            return await self._handle_version_or_health(http_request)
+            if path == "/version":
+                return _make_version_response()
+            return await self._handle_health(http_request)
         # Redirect a path with repeated slashes, or a bare ``/v3`` or ``/v3beta``, to its canonical form.
         if "//" in path or path.count("/") == 1:
             canonical_path = re.sub("/+", "/", path) if "//" in path else f"{path}/"
@@ -87,14 +90,7 @@ class JsonGateway:
         call_class = _WebSocketCall if is_websocket else _HttpCall
         return await call_class(self.server, method, exchange).serve()
 
-    async def _handle_version_or_health(self, http_request: web.BaseRequest) -> web.Response:
-        if http_request.path == "/version":
-            versions = {
-                "etcdserver": ETCD_VERSION,
-                "etcdcluster": ETCD_CLUSTER_VERSION,
-                "storage": ETCD_CLUSTER_VERSION,
-            }
-            return web.Response(headers=_JSON_HEADERS, body=msgspec.json.encode(versions))
+    async def _handle_health(self, http_request: web.BaseRequest) -> web.Response:
         unhealthy_reason = ""
         context = self.server.context
         try:
@@ -105,7 +101,7 @@ class JsonGateway:
             unhealthy_reason = "RAFT MEMBER BEHIND"
         except RaftkvError:
             unhealthy_reason = "RAFT NO LEADER"
-        for _, alarm_type in context.database.etcd.alarms:
+        for _member_id, alarm_type in context.database.etcd.alarms:
             if ALARM_NAMES[alarm_type] not in http_request.query.getall("exclude", ()):
                 unhealthy_reason = f"ALARM {ALARM_NAMES[alarm_type]}"
         body = msgspec.json.encode(
@@ -117,7 +113,11 @@ class JsonGateway:
 
 
 class _HttpCall(EtcdCall):
-    """An etcd call whose messages are JSON documents in the body of an HTTP request and its response."""
+    """An etcd call whose messages are JSON documents in the body of an HTTP request and its response.
+
+    This class passes requests to ``EtcdCall`` with ``feed_request`` and ``feed_eof``, after which the call
+    ``is_half_closed``. Responses come back through ``write_part`` and ``finish``.
+    """
 
     codec = JsonCodec()
     # Closes the ``{"result":`` wrapper around each message of a stream.
@@ -195,7 +195,8 @@ class _HttpCall(EtcdCall):
         except (ConnectionError, web.RequestPayloadError) as error:
             # aiohttp holds on to the error, so its traceback would keep the body alive in a reference cycle.
             error.__traceback__ = None
-            if self.connection.transport is not None:
+            is_client_connected = self.connection.transport is not None
+            if is_client_connected:
                 self.abort(BadRequest("the body can't be read"))
             self.feed_eof()
         except Exception:
@@ -205,14 +206,17 @@ class _HttpCall(EtcdCall):
 
     async def _read_requests(self) -> None:
         """Read the body and queue its requests: each JSON object of a stream, or else the whole body."""
-        http = self._http_request
+        http_request = self._http_request
+        # Without a stream, nothing is split, and the splitter's buffer just collects the body.
         splitter = JsonStreamSplitter()
         is_stream = self.method.client_streaming
         self._exchange.send_100_continue_if_expected()
         # Only buffer growth beyond this size counts against the node's memory limit (``--max-buffer-bytes``).
-        high_water_bytes = _READ_BYTES
-        while chunk := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
-            if http.content.is_eof():
+        accounted_bytes = _READ_BYTES
+        while chunk := await (
+            http_request.content.read(_READ_BYTES) if is_stream else http_request.content.readany()
+        ):
+            if http_request.content.is_eof():
                 # Reading the body makes aiohttp resume the transport, even if the connection had paused it.
                 self.connection.reapply_read_pause()
             if is_stream:
@@ -222,12 +226,12 @@ class _HttpCall(EtcdCall):
             else:
                 splitter.buffer += chunk
             if len(splitter.buffer) > _JSON_SIZE_FACTOR * self.max_message_bytes:
-                body_bytes = http.content_length or len(splitter.buffer)
+                body_bytes = http_request.content_length or len(splitter.buffer)
                 base64_decoded_bytes = body_bytes * 3 // 4
                 raise message_too_large_error(base64_decoded_bytes, self.max_message_bytes)
-            if len(splitter.buffer) > high_water_bytes and not self.method.has_small_requests:
-                self._exchange.memory.charge_to_user(len(splitter.buffer) - high_water_bytes)
-                high_water_bytes = len(splitter.buffer)
+            if len(splitter.buffer) > accounted_bytes and not self.method.has_small_requests:
+                self._exchange.memory.charge_to_user(len(splitter.buffer) - accounted_bytes)
+                accounted_bytes = len(splitter.buffer)
         if splitter.buffer.strip() or not is_stream:
             self.feed_request(bytes(splitter.buffer))
 
@@ -242,6 +246,7 @@ class _HttpCall(EtcdCall):
         self.connection.has_pausable_streams = self.method.is_long_running
 
     def pause_if_memory_allows(self) -> None:
+        """Keep the connection of a client that has stopped reading, if the unsent data fits in memory."""
         super().pause_if_memory_allows()
         self.connection.has_pausable_streams = self.is_paused
 
@@ -292,6 +297,7 @@ class _WebSocketCall(_HttpCall):
         async for frame in self._socket:
             if frame.type in (WSMsgType.TEXT, WSMsgType.BINARY) and not self.is_half_closed:
                 self.feed_request(frame.data.encode() if frame.type == WSMsgType.TEXT else frame.data)
+                # A call without client streaming takes only one request.
                 self.is_half_closed = not self.method.client_streaming
         # The socket was closed, which cancels the call.
         raise GrpcError(StatusCode.CANCELED, "context canceled")
@@ -324,6 +330,15 @@ def _make_websocket_frame_header(size_bytes: int, *, is_first: bool, is_last: bo
     if size_bytes < 1 << 16:
         return bytes([flags, 126]) + size_bytes.to_bytes(2)
     return bytes([flags, 127]) + size_bytes.to_bytes(8)
+
+
+def _make_version_response() -> web.Response:
+    versions = {
+        "etcdserver": ETCD_VERSION,
+        "etcdcluster": ETCD_CLUSTER_VERSION,
+        "storage": ETCD_CLUSTER_VERSION,
+    }
+    return web.Response(headers=_JSON_HEADERS, body=msgspec.json.encode(versions))
 
 
 def _make_error_response(error: GrpcError) -> web.Response:

@@ -5,7 +5,7 @@ nghttp2 implements all of HTTP/2, and replies to pings however frequent they are
 framing: a five-byte prefix before each message, and a status after the last message.
 
 The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
-call's ``reservation`` tracks its share of that budget.
+call's ``memory`` tracks its share of that budget.
 
 See https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md and docs/decisions/71-etcds-api.md.
 """
@@ -79,14 +79,16 @@ class GrpcConnection(asyncio.Protocol):
     is needed for other clients (``ConnectionRegistry.evict_idle_connections``).
     """
 
-    # Flags of the ``ManagedConnection`` interface.
+    # Required by ``ManagedConnection``. These two are only ever true for HTTP/1.
     has_sent_nothing = False
     is_watcher = False
+    # Set by the registry if the node requires a client certificate, and the client has presented none.
     lacks_certificate = False
 
     def __init__(self, server: EtcdServer, registry: ConnectionRegistry, client: str) -> None:
         self.client = client
         self.transport: Any = None
+        # The response bytes that the client hasn't read yet. Set by the registry.
         self.unread_bytes = 0
         self.usage_limiter: UsageLimiter | None = None
         self.http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
@@ -176,6 +178,7 @@ class GrpcConnection(asyncio.Protocol):
                 call.cancel()
 
     def _start_or_reject_call(self, stream_id: int, headers: dict[Any, Any], *, is_half_closed: bool) -> None:
+        """Handle a new stream. ``is_half_closed`` means that the client will send nothing more on it."""
         server = self.server
         method = GRPC_METHODS.get(headers.get(b":path", b""))
         if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
@@ -187,9 +190,8 @@ class GrpcConnection(asyncio.Protocol):
             self._reject_stream(
                 stream_id, GrpcError(StatusCode.UNIMPLEMENTED, f"unknown method {name} for service {service}")
             )
-        elif server.context.budget.is_exhausted and (
-            len(self.calls) >= _GUARANTEED_CALLS or self.unread_bytes
-        ):
+        elif server.context.budget.is_exhausted and not self._accepts_call_over_budget:
+            # This particular message makes etcd's Go client retry the call.
             self._reject_stream(stream_id, GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
         else:
             call = _GrpcCall(server.context, method, self)
@@ -203,6 +205,11 @@ class GrpcConnection(asyncio.Protocol):
             if not method.is_long_running:
                 call.memory.adjust_received_bytes(_BASE_CALL_BYTES)
             server.start_call(call)
+
+    @property
+    def _accepts_call_over_budget(self) -> bool:
+        """Whether the client has few calls, and has read all of its responses."""
+        return len(self.calls) < _GUARANTEED_CALLS and not self.unread_bytes
 
     def _reject_stream(self, stream_id: int, error: GrpcError) -> None:
         # Sending fails if the client has cancelled the call.
@@ -230,6 +237,7 @@ class GrpcConnection(asyncio.Protocol):
             self.transport.abort()
             return
         self.transport.write(data)
+        # Sending can close streams, which produces events.
         self._handle_events()
         self.update_unread_bytes()
         for call in self.blocked_calls:
@@ -298,7 +306,7 @@ class GrpcConnection(asyncio.Protocol):
 
 
 class _GzippedRequest(bytes):
-    """A request that is still compressed. It is decompressed only when popped, after authentication."""
+    """A request that is still compressed, because decompression waits until the client is authenticated."""
 
 
 class _GrpcCall(EtcdCall):
@@ -320,8 +328,9 @@ class _GrpcCall(EtcdCall):
         if self.abort_error is None and not self.is_half_closed:
             if self._partial_message is not None:
                 self._partial_message += data
+            unparsed_data = self._partial_message or data
             try:
-                self._queue_complete_requests(self._partial_message or data)
+                self._queue_complete_requests(unparsed_data)
             except (GrpcError, Overloaded) as error:
                 self.abort(error)
         if is_last:
@@ -378,15 +387,16 @@ class _GrpcCall(EtcdCall):
         )
 
     def cancel(self) -> None:
-        """Cancel the call. It has no ``task`` if it hasn't started, or is waiting in a batch of reads."""
-        if self.task is None and self.connection.server.read_batcher.try_move_to_own_task(self):
-            # The call has just been given its own task, which will have started by the next loop iteration.
+        if self.task is not None:
+            if not self._is_cancelled:
+                self._is_cancelled = True
+                self.task.cancel()
+        elif self.connection.server.read_batcher.try_move_to_own_task(self):
+            # The call was sharing a task with other reads. Cancel its new task once that has started.
             asyncio.get_running_loop().call_soon(self.cancel)
-        elif self.task is None:
+        else:
+            # The call hasn't started, so the client can safely retry it.
             self.abort(GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
-        elif not self._is_cancelled:
-            self._is_cancelled = True
-            self.task.cancel()
 
     def _queue_response_data(self, chunks: list[bytes], remaining_bytes: int = 0) -> None:
         """Pass a part of a message to nghttp2, after which ``remaining_bytes`` of the message remain."""
@@ -407,6 +417,7 @@ class _GrpcCall(EtcdCall):
             self.connection.update_unread_bytes()
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+        """Send the next part of a message, and wait until the client has read nearly all of it."""
         connection = self.connection
         try:
             self._queue_response_data(chunks, remaining_bytes)
@@ -431,15 +442,18 @@ class _GrpcCall(EtcdCall):
         budget = self.context.budget
         stall_timeout_ms = limits.max_watch_stall_ms if self.method.is_long_running else limits.max_stall_ms
         stall_timeout_s = stall_timeout_ms / 1000
+        check_interval_s = min(stall_timeout_s, LOW_MEMORY_STALL_TIMEOUT_S)
         deadline = self.context.time() + stall_timeout_s
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(stall_timeout_s, LOW_MEMORY_STALL_TIMEOUT_S)):
+                async with asyncio.timeout(check_interval_s):
                     while http2.queued_body_size(self.stream_id) >= queued_bytes:
                         await self.wait_until_woken()
                     return
-            holds_awaited_memory = budget.has_waiters and self.memory.reserved_bytes > 0
-            blocks_other_calls = budget.is_exhausted or holds_awaited_memory
+
+            # The client has read nothing for a whole interval. Decide whether to keep waiting.
+            holds_memory_that_others_need = budget.has_waiters and self.memory.reserved_bytes > 0
+            blocks_other_calls = budget.is_exhausted or holds_memory_that_others_need
             if not self.is_paused and (blocks_other_calls or self.context.time() >= deadline):
                 # etcd's Go client resumes the stream after this error code.
                 http2.reset_stream(self.stream_id, ngh2.ErrorCode.INTERNAL_ERROR)
@@ -447,6 +461,7 @@ class _GrpcCall(EtcdCall):
                 raise ConnectionResetError("the client doesn't read")
 
     def finish(self, response: list[bytes], error: GrpcError | None) -> None:
+        """End the stream: send ``response``, unless it is empty, and then the gRPC status."""
         connection = self.connection
         http2 = self.connection.http2
         del connection.calls[self.stream_id]
@@ -471,7 +486,8 @@ class _GrpcCall(EtcdCall):
     def _make_retryable_if_safe(self, error: GrpcError) -> GrpcError:
         """Return the error to send, reworded if the client can safely retry a write on another node.
 
-        The message ``NO_CONNECTION_AVAILABLE`` triggers that retry.
+        The message ``NO_CONNECTION_AVAILABLE`` triggers that retry. ``NO_LEADER`` is never reworded, because
+        the client has asked for that error with the ``hasleader`` header.
         """
         is_write = not (self.method.is_read or self.method.server_streaming)
         is_safe_to_retry = error.grpc_code == StatusCode.UNAVAILABLE and error.outcome is Outcome.NOT_APPLIED

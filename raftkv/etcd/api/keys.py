@@ -3,9 +3,9 @@
 Requests are validated as in etcd, with etcd's error messages, and converted to the operations that
 ``state_machine.engine.etcd`` runs. Handlers set ``call.operation`` for the audit log.
 
-The node's *byte budget* limits the memory of requests and responses. A handler first *reserves* the memory
-that it expects to need. If that fails, the server waits for the memory, and calls the handler again. The
-handler then *charges* the memory that its response really uses.
+Responses count towards the node's memory limit. A handler first reserves an estimate. If that fails, the
+server waits for the memory, and calls the handler again. Once the result is known, the handler charges its
+actual size.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ MAX_OPERATIONS = 5_000
 # Yield to the event loop before converting a result with at least this many keys.
 _YIELD_THRESHOLD_ITEMS = 100
 _STALE = Consistency("stale")
+_DEFAULT_SORT = (SortOrder.NONE, SortTarget.KEY)
 
 # The next three tables are keyed by the numeric values of etcd's protobuf enums.
 _SORT_OPTIONS = {(int(order), int(target)): (order, target) for order in SortOrder for target in SortTarget}
@@ -88,16 +89,15 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
     await _wait_for_consistency(call, is_serializable=request.serializable)
     kvs: list[Fields] | LazyRepeatedField = []
 
-    # Try the fast path for a single key first. It returns None if the query needs a range read.
-    if (result := call.database.etcd.try_read_single_key(query)) is None:
-        result = await call.database.etcd.read_range(query, call.get_row_memory_tracker())
-        kvs = await _build_kvs_field(call, result.items)
-    else:
-        # The result has at most one item.
+    if (result := call.database.etcd.try_read_single_key(query)) is not None:
+        # Fast path: the result has at most one item.
         for key, item in result.items:
             call.memory.reserve(len(item.value))
             call.charge_response_memory_or_fail(item_count=1, size_bytes=len(item.value))
             kvs = [make_key_value(key, item)]
+    else:
+        result = await call.database.etcd.read_range(query, call.get_row_memory_tracker())
+        kvs = await _build_kvs_field(call, result.items)
     return {
         "header": call.make_header(result.revision),
         "kvs": kvs,
@@ -147,9 +147,8 @@ async def delete_range(call: EtcdCall, request: Message) -> Fields:
     call.operation = operation
     _reserve_result_memory(call, operation)
     await check_alarms_allow_write(call, needs_space=False)
-    result = await _charge_result_memory(
-        call, await call.database.etcd.write(operation, call.deadline_from_now)
-    )
+    result = await call.database.etcd.write(operation, call.deadline_from_now)
+    await _charge_result_memory(call, result)
     return await _build_response(call, operation, result, call.make_header(result.revision))
 
 
@@ -183,7 +182,7 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     database.etcd.require_admin()
     await database.node_interface.read_barrier(call.deadline_from_now)
-    # ``oldest_revision`` is 0 if nothing was compacted yet.
+    # Compaction must go beyond the previous one. If there was none, even revision 0 is accepted.
     compacted_revision = database.etcd.oldest_revision
     min_revision = compacted_revision + 1 if compacted_revision else 0
     if request.revision < min_revision:
@@ -203,17 +202,17 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
     if database.etcd.alarms:
         await check_alarms_allow_write(call, needs_space=adds_bytes > 0)
     try:
-        match operation:
-            # Use the native ``Put`` command if possible, because it is cheaper for every node to apply.
-            case EtcdPut() if (
-                operation.value is not None and operation.lease == 0 and not operation.with_previous
-            ):
-                return await database.execute(
-                    Put(operation.key, operation.value), deadline=call.deadline_from_now
-                )
-        return await _charge_result_memory(
-            call, await database.etcd.write(operation, call.deadline_from_now, adds_bytes)
-        )
+        # Use the native ``Put`` command if possible, because it is cheaper for every node to apply.
+        if (
+            isinstance(operation, EtcdPut)
+            and operation.value is not None
+            and operation.lease == 0
+            and not operation.with_previous
+        ):
+            native_put = Put(operation.key, operation.value)
+            return await database.execute(native_put, deadline=call.deadline_from_now)
+        result = await database.etcd.write(operation, call.deadline_from_now, adds_bytes)
+        return await _charge_result_memory(call, result)
     except QuotaExceeded:
         await activate_no_space_alarm(call)
         raise
@@ -224,7 +223,7 @@ def _reserve_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
 
 
 async def _charge_result_memory(call: EtcdCall, result: Any) -> Any:
-    """Charge a write's result to the byte budget, and return the result.
+    """Charge the size of a write's result to the node's memory limit, and return the result.
 
     Reads don't need this, because their results are charged as they are read.
     """
@@ -235,9 +234,10 @@ async def _charge_result_memory(call: EtcdCall, result: Any) -> Any:
         # A ``RangeCollector`` holds the items in pages, which only refer to the store's keys and values.
         if isinstance(items, RangeCollector):
             sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.iter_pages())
-            # Charge the overhead of at most two pages of items, because they are converted page by page. Two
-            # pages are enough for the response to be treated as large, and so encoded in chunks.
-            call.charge_response_memory(min(len(items), 2 * PAGE_ROWS), sum(sizes))
+            # Items are converted one page at a time, so cap their per-item overhead. The cap is two pages,
+            # which is enough to make ``call.is_response_chunked`` true.
+            item_count = min(len(items), 2 * PAGE_ROWS)
+            call.charge_response_memory(item_count, sum(sizes))
         else:
             call.charge_response_memory(len(items), sum(map(_key_value_size_bytes, items)))
     return result
@@ -247,7 +247,10 @@ def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable
     """Wait until a read may run: a stale read if ``is_serializable``, and otherwise a linearizable one."""
     if is_serializable:
         return call.database.wait_until_fresh(_STALE, call.deadline_from_now)
-    return call.shared_read_barrier or call.context.service.read_barrier(call.deadline_from_now)
+    if call.shared_read_barrier is not None:
+        # ``ReadBatcher`` has already started one barrier for several calls.
+        return call.shared_read_barrier
+    return call.context.service.read_barrier(call.deadline_from_now)
 
 
 # -- requests ----------------------------------------------------------------------------------------------
@@ -279,7 +282,7 @@ def parse_writable_key(call: EtcdCall, key: bytes) -> bytes:
 def _parse_range_request(request: Message) -> EtcdRange:
     start, end = parse_key_range(request.key, request.range_end)
     # Unknown enum values fall back to the protobuf defaults.
-    order, sort_by = _SORT_OPTIONS.get((request.sort_order, request.sort_target)) or _SORT_OPTIONS[0, 0]
+    order, sort_by = _SORT_OPTIONS.get((request.sort_order, request.sort_target), _DEFAULT_SORT)
     return EtcdRange(
         start,
         end,
@@ -398,7 +401,7 @@ class _TxnParser:
 
 
 async def _collect_and_check_write_set(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
-    """Return a branch's write set. Raise if one operation puts a key that another puts or deletes.
+    """Raise if one operation puts a key that another puts or deletes. Return the branch's write set.
 
     For example, ``[put b, delete a..c]`` conflicts. ``[txn(then: put b, else: delete a..c)]`` doesn't,
     because both writes belong to one operation, and only one of them runs.
@@ -423,15 +426,16 @@ async def _collect_and_check_write_set(branch: Sequence[EtcdOperation], slicer: 
     if len(write_sets) == 1:
         return write_sets[0]
     all_puts = sorted(key for keys, _ in write_sets for key in keys)
+    # Two operations conflict if they put the same key, or if one deletes a key that the other puts.
     has_conflict = len(set(all_puts)) < len(all_puts)
     for put_keys, deleted_ranges in write_sets:
-        # If a deleted range covers more of ``all_puts`` than of ``operation_puts``, then it covers another
-        # operation's put.
-        operation_puts = sorted(put_keys)
-        has_conflict |= any(
-            _count_keys_in_range(all_puts, *key_range) > _count_keys_in_range(operation_puts, *key_range)
-            for key_range in deleted_ranges
-        )
+        own_puts = sorted(put_keys)
+        for start, end in deleted_ranges:
+            put_count = _count_keys_in_range(all_puts, start, end)
+            puts_by_other_operations = put_count - _count_keys_in_range(own_puts, start, end)
+            if puts_by_other_operations > 0:
+                has_conflict = True
+                break
     if has_conflict:
         raise invalid_argument_error("duplicate key given in txn request")
     return set(all_puts), [key_range for _, deleted_ranges in write_sets for key_range in deleted_ranges]

@@ -81,10 +81,10 @@ async def unlock(call: EtcdCall, request: Message) -> Fields:
 )
 async def campaign(call: EtcdCall, request: Message) -> Fields:
     name = request.name
-    acquiring = _enqueue_and_wait(call, request.name, request.lease, request.value)
+    become_leader_coroutine = _enqueue_and_wait(call, request.name, request.lease, request.value)
     # The request may be large, so don't keep it in memory while waiting.
     del request
-    key, item = await acquiring
+    key, item = await become_leader_coroutine
     leader = {"name": name, "key": to_client_key(key), "rev": item.create_revision, "lease": item.lease}
     return {"header": call.make_header(), "leader": leader}
 
@@ -113,9 +113,9 @@ async def resign(call: EtcdCall, request: Message) -> Fields:
 async def get_leader(call: EtcdCall, request: Message) -> Fields:
     await call.database.node_interface.read_barrier(call.deadline_from_now)
     revision = call.database.revision
-    if (
-        leader := await _read_first_key_and_item(call, _make_oldest_candidate_query(call, request.name))
-    ) is None:
+    head_query = _make_oldest_candidate_query(call, request.name)
+    leader = await _read_first_key_and_item(call, head_query)
+    if leader is None:
         raise GrpcError(StatusCode.UNKNOWN, "election: no leader")
     key, item = leader
     call.memory.reserve(len(item.value))
@@ -130,82 +130,115 @@ async def observe(call: EtcdCall, request: Message) -> None:
     the cluster starts to require credentials, or becomes sharded.
     """
     await call.database.node_interface.read_barrier(call.deadline_from_now)
-    query = _make_oldest_candidate_query(call, request.name)
-    # The leader that was sent last; None while there is no leader.
-    leader: _LeaderVersion | None = None
+    head_query = _make_oldest_candidate_query(call, request.name)
+    # None while there is no leader.
+    last_sent: _LeaderVersion | None = None
+
+    async def send_leader_changes(watch: Watch) -> None:
+        nonlocal last_sent
+        while not call.is_no_longer_allowed:
+            changes, has_more = watch.pull_changes()
+            last_read_revision = 0
+            slicer = TimeSlicer()
+            for revision, key, _old_row, _new_row in changes:
+                may_affect_leader = last_sent is None or key == last_sent.key
+                # Read the leader at most once per revision.
+                if revision > last_read_revision and may_affect_leader:
+                    last_read_revision = revision
+                    query_at_revision = replace(head_query, revision=revision)
+                    last_sent = await _send_leader_if_changed(call, query_at_revision, last_sent)
+                await slicer.maybe_yield()
+            if has_more:
+                await asyncio.sleep(0)
+            else:
+                await watch.wait()
+
     while not call.is_no_longer_allowed:
-        with _open_watch(call, query.start, query.end) as watch, suppress(CompactedError, RevisionCompacted):
-            leader = await _send_leader_if_changed(call, query, leader)
-            while not call.is_no_longer_allowed:
-                changes, has_more = watch.pull_changes()
-                last_read_revision = 0
-                slicer = TimeSlicer()
-                for revision, key, _, _ in changes:
-                    may_affect_leader = leader is None or key == leader.key
-                    # Read the leader at most once per revision.
-                    if revision > last_read_revision and may_affect_leader:
-                        last_read_revision = revision
-                        leader = await _send_leader_if_changed(
-                            call, replace(query, revision=revision), leader
-                        )
-                    await slicer.maybe_yield()
-                await (asyncio.sleep(0) if has_more else watch.wait())
+        with (
+            _open_watch(call, head_query.start, head_query.end) as watch,
+            suppress(CompactedError, RevisionCompacted),
+        ):
+            last_sent = await _send_leader_if_changed(call, head_query, last_sent)
+            await send_leader_changes(watch)
+        # If the watch has fallen behind the history, let other tasks run, and start over with a new one.
         await asyncio.sleep(0)
     raise GrpcError(StatusCode.UNAVAILABLE, "raftkv: this stream can't continue: call again")
 
 
-async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> KeyItem:
+async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: bytes | None) -> KeyItem:
     """Join the wait queue, and return the caller's key and its item once that key is first.
 
-    If ``lease`` is 0, a new lease is granted. Otherwise, a retried call keeps its position. ``value`` is the
-    candidate's value in an election, or None for a lock.
+    If ``lease_id`` is 0, a new lease is granted. Otherwise, a retried call keeps its position. ``value`` is
+    the candidate's value in an election, or None for a lock.
 
-    A failed call leaves the queue before it reports the error, because many clients don't retry.
+    A failed call leaves the queue before it reports the error, because many clients don't retry. If a
+    shutdown interrupts the call when its key already holds the lock, the call may still succeed.
     """
-    query = _make_oldest_candidate_query(call, name)
+    head_query = _make_oldest_candidate_query(call, name)
 
     # A user who isn't allowed to watch the queue must not join it.
-    _require_read_access(call, query)
-    has_client_lease = bool(lease)
+    _require_read_access(call, head_query)
+    has_client_lease = bool(lease_id)
     if not has_client_lease:
         # ``lease=0`` requests a random id.
-        lease = (
-            await call.database.etcd.grant_lease(_DEFAULT_TTL_MS, lease=0, deadline=call.deadline_from_now)
-        ).lease
-    key = parse_writable_key(call, b"%b/%x" % (name, lease))
+        granted = await call.database.etcd.grant_lease(
+            _DEFAULT_TTL_MS, lease=0, deadline=call.deadline_from_now
+        )
+        lease_id = granted.lease
+    key = parse_writable_key(call, b"%b/%x" % (name, lease_id))
     enqueue_task = asyncio.ensure_future(
-        apply_write(call, _make_enqueue_txn(key, lease, value), adds_bytes=len(key) + len(value or b""))
+        apply_write(call, _make_enqueue_txn(key, lease_id, value), adds_bytes=len(key) + len(value or b""))
     )
     # The value may be large, so don't keep it in memory while waiting.
     del value
     try:
+        # Let the write finish even if the call is cancelled, because the cleanup below needs its result.
         await asyncio.shield(enqueue_task)
         # Drop the value from the audit log's copy of the operation too.
-        call.operation = _make_enqueue_txn(key, lease, value=None)
+        call.operation = _make_enqueue_txn(key, lease_id, value=None)
         call.release_request_memory()
-        return await _wait_until_first(call, query, key)
+        return await _wait_until_first(call, head_query, key)
     except NoSuchLease as error:
         raise GrpcError(StatusCode.UNKNOWN, to_grpc_error(error).detail) from None
     except (asyncio.CancelledError, RaftkvError) as error:
+        # If the cleanup fails too, report the original error.
         with suppress(RaftkvError):
             enqueue_result = await enqueue_task
-            if not has_client_lease:
-                # Revoking the lease deletes the key.
-                await call.context.database.execute(RevokeLease(lease), deadline=call.deadline_from_now)
-            elif holder_item := await _leave_queue_unless_first(call, query, key):
-                # The key wasn't deleted, because it holds the lock by now.
-                if call.context.request_metrics.is_draining:
-                    # The node is shutting down. Report success, because an error would hide from the client
-                    # that it holds the lock.
-                    _require_read_access(call, query)
-                    return key, holder_item
+            if has_client_lease:
                 was_already_enqueued = enqueue_result.succeeded
-                if isinstance(error, PermissionDenied) and not was_already_enqueued:
-                    # The user has lost the permission to unlock, so delete the key if this call created it.
-                    # An older key stays, because an earlier call may have acquired the lock with it.
-                    delete = _make_guarded_delete(key, create_revision=enqueue_result.revision)
-                    await call.context.database.etcd.write(delete, call.deadline_from_now)
+                written_revision = None if was_already_enqueued else enqueue_result.revision
+                holder_item = await _leave_queue_after_error(call, head_query, key, written_revision, error)
+                if holder_item is not None:
+                    return key, holder_item
+            else:
+                # Revoking the lease deletes the key.
+                await call.context.database.execute(RevokeLease(lease_id), deadline=call.deadline_from_now)
         raise
+
+
+async def _leave_queue_after_error(
+    call: EtcdCall, head_query: EtcdRange, key: bytes, written_revision: int | None, error: BaseException
+) -> Item | None:
+    """Delete ``key`` if that is safe. Return its item if the call must report success despite ``error``.
+
+    ``written_revision`` is the revision at which this call wrote ``key``, or None if it didn't have to.
+    """
+    holder_item = await _leave_queue_unless_first(call, head_query, key)
+    if holder_item is None:
+        return None
+
+    # The key wasn't deleted, because it holds the lock by now.
+    is_node_shutting_down = call.context.request_metrics.is_draining
+    if is_node_shutting_down:
+        # Report success, because an error would hide from the client that it holds the lock.
+        _require_read_access(call, head_query)
+        return holder_item
+    if isinstance(error, PermissionDenied) and written_revision is not None:
+        # The user has lost the permission to unlock, so delete the key if this call created it. An older key
+        # stays, because an earlier call may have acquired the lock with it.
+        delete = _make_guarded_delete(key, create_revision=written_revision)
+        await call.context.database.etcd.write(delete, call.deadline_from_now)
+    return None
 
 
 def _require_read_access(call: EtcdCall, query: EtcdRange) -> None:
@@ -213,7 +246,7 @@ def _require_read_access(call: EtcdCall, query: EtcdRange) -> None:
     call.database.open_range(query.start, query.end)
 
 
-def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
+def _make_enqueue_txn(key: bytes, lease_id: int, value: bytes | None) -> EtcdTxn:
     """Build a transaction that writes the candidate's key, unless it exists (with ``value``, if given).
 
     The put is in the failure branch, so ``succeeded`` means that nothing was written.
@@ -222,35 +255,35 @@ def _make_enqueue_txn(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
         is_enqueued = Compare(key, CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
     else:
         is_enqueued = Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, value)
-    return EtcdTxn(compares=[is_enqueued], then=[], otherwise=[EtcdPut(key, value or b"", lease)])
+    return EtcdTxn(compares=[is_enqueued], then=[], otherwise=[EtcdPut(key, value or b"", lease_id)])
 
 
-async def _leave_queue_unless_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Item | None:
+async def _leave_queue_unless_first(call: EtcdCall, head_query: EtcdRange, key: bytes) -> Item | None:
     """Delete ``key`` and return None, unless it is first in the queue by now. In that case, return its item.
 
     The first key is kept because the client may have acquired the lock through another node.
     """
     database = call.context.database
-    if (item := database.get_local(key)) is not None:
+    if (item_before := database.get_local(key)) is not None:
         # This comparison holds if no key in the queue was created before ``key``.
         is_first = Compare(
-            query.start,
+            head_query.start,
             CompareTarget.CREATE_REVISION,
             CompareOperator.GREATER,
-            item.create_revision - 1,
-            query.end,
+            item_before.create_revision - 1,
+            head_query.end,
         )
-        delete = _make_guarded_delete(key, item.create_revision)
+        delete = _make_guarded_delete(key, item_before.create_revision)
         await database.etcd.write(
             EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.deadline_from_now
         )
     item_after = database.get_local(key)
-    if item and item_after and item_after.create_revision == item.create_revision:
+    if item_before and item_after and item_after.create_revision == item_before.create_revision:
         return item_after
     return None
 
 
-async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> KeyItem:
+async def _wait_until_first(call: EtcdCall, head_query: EtcdRange, key: bytes) -> KeyItem:
     """Wait until ``key`` is first in the queue, by watching its predecessor.
 
     Values are dropped, because they may be large and the wait may take hours.
@@ -263,7 +296,7 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
 
     while (candidate_item := get_metadata(key)) is not None:
         predecessor_query = replace(
-            query, order=SortOrder.DESCEND, max_create=candidate_item.create_revision - 1, keys_only=True
+            head_query, order=SortOrder.DESCEND, max_create=candidate_item.create_revision - 1, keys_only=True
         )
         if (predecessor := await _read_first_key_and_item(call, predecessor_query)) is None:
             # Confirm with the Raft leader, because the key's lease may have expired or been revoked.
@@ -272,8 +305,8 @@ async def _wait_until_first(call: EtcdCall, query: EtcdRange, key: bytes) -> Key
             continue
         predecessor_key, predecessor_item = predecessor
         with (
-            _open_watch(call, predecessor_key, predecessor_key + b"\0") as predecessor_watch,
-            _open_watch(call, key, key + b"\0") as candidate_watch,
+            _open_watch(call, *_single_key_range(predecessor_key)) as predecessor_watch,
+            _open_watch(call, *_single_key_range(key)) as candidate_watch,
         ):
             predecessor_watch.set_wake_callback(call.wake)
             candidate_watch.set_wake_callback(call.wake)
@@ -299,11 +332,11 @@ async def _try_read_barrier(call: EtcdCall) -> bool:
 
 
 async def _send_leader_if_changed(
-    call: EtcdCall, query: EtcdRange, last_sent: _LeaderVersion | None
+    call: EtcdCall, head_query: EtcdRange, last_sent: _LeaderVersion | None
 ) -> _LeaderVersion | None:
     """Send the election's leader unless it equals ``last_sent``. Return it, or None if there is none."""
     try:
-        while (leader := await _read_first_key_and_item(call, query)) is not None:
+        while (leader := await _read_first_key_and_item(call, head_query)) is not None:
             key, item = leader
             current = _LeaderVersion(key, item.mod_revision)
             size_bytes = len(item.value)
@@ -312,7 +345,9 @@ async def _send_leader_if_changed(
             if call.memory.try_reserve(size_bytes):
                 # Both the value and the encoded message stay in memory until they are sent.
                 call.unsent_bytes = 2 * size_bytes
-                await call.send({"header": call.make_header(query.revision), "kv": make_key_value(*leader)})
+                await call.send(
+                    {"header": call.make_header(head_query.revision), "kv": make_key_value(*leader)}
+                )
                 return current
             # Drop the value while waiting for memory, and read it again afterwards.
             del leader, item
@@ -355,4 +390,9 @@ def _make_guarded_txn(key: bytes, create_revision: int, operation: EtcdOperation
 
 
 def _make_guarded_delete(key: bytes, create_revision: int) -> EtcdTxn:
-    return _make_guarded_txn(key, create_revision, EtcdDelete(key, key + b"\0"))
+    return _make_guarded_txn(key, create_revision, EtcdDelete(*_single_key_range(key)))
+
+
+def _single_key_range(key: bytes) -> tuple[bytes, bytes]:
+    """Return the start and the exclusive end of the range that contains only ``key``."""
+    return key, key + b"\0"

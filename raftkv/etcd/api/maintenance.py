@@ -36,26 +36,25 @@ _NO_QUOTA_BYTES = (1 << 63) - 1
 @rpc_method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, reports_status=True)
 async def get_status(call: EtcdCall, request: Message) -> Fields:
     database = call.database
-    service = call.database.node_interface
+    node = call.database.node_interface
     status = database.privileged_node.status()
     # Report at least one page of etcd's database format (bbolt), even for an empty store.
     size_bytes = max(bolt.PAGE_BYTES, database.statistics().size_bytes)
-    errors = [] if service.leader else ["etcdserver: no leader"]
-    errors += [
-        f"{f'memberID:{member} ' if member else ''}alarm:{ALARM_NAMES[alarm_type]} "
-        for member, alarm_type in database.etcd.alarms
-    ]
+    errors = [] if node.leader else ["etcdserver: no leader"]
+    for member, alarm_type in database.etcd.alarms:
+        member_prefix = f"memberID:{member} " if member else ""
+        errors.append(f"{member_prefix}alarm:{ALARM_NAMES[alarm_type]} ")
     return {
         "header": call.make_header(),
         "version": ETCD_VERSION,
         "dbSize": size_bytes,
-        "leader": derive_etcd_id(service.cluster_id, service.leader) if service.leader else 0,
+        "leader": derive_etcd_id(node.cluster_id, node.leader) if node.leader else 0,
         "raftIndex": status["commit_index"],
         "raftTerm": status["term"],
         "raftAppliedIndex": status["last_applied"],
         "errors": errors,
         "dbSizeInUse": size_bytes,
-        "isLearner": service.node_id in status["learners"],
+        "isLearner": node.node_id in status["learners"],
         "storageVersion": ETCD_CLUSTER_VERSION,
         "dbSizeQuota": int(min(database.quota_bytes, _NO_QUOTA_BYTES)),
         "downgradeInfo": {},
@@ -201,6 +200,7 @@ async def stream_snapshot(call: EtcdCall, request: Message) -> None:
         for page in writer.iter_pages():
             digest.update(page)
             pending += page
+            # Send only full blobs, except at the end of the file.
             while pending and len(pending) >= min(_BLOB_BYTES, remaining_bytes):
                 blob = bytes(pending[:_BLOB_BYTES])
                 del pending[:_BLOB_BYTES]

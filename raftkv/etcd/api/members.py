@@ -49,14 +49,14 @@ async def add_member(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
 async def remove_member(call: EtcdCall, request: Message) -> Fields:
-    return await _change_membership(call, RemoveMember(await _look_up_node_id_as_admin(call, request.ID)))
+    node_id = await _look_up_node_id_as_admin(call, request.ID)
+    return await _change_membership(call, RemoveMember(node_id))
 
 
 @rpc_method("etcdserverpb.Cluster.MemberUpdate", "cluster/member/update")
 async def update_member(call: EtcdCall, request: Message) -> Fields:
-    return await _change_membership(
-        call, UpdateAddress(await _look_up_node_id_as_admin(call, request.ID), _parse_peer_address(request))
-    )
+    node_id = await _look_up_node_id_as_admin(call, request.ID)
+    return await _change_membership(call, UpdateAddress(node_id, _parse_peer_address(request)))
 
 
 @rpc_method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
@@ -78,20 +78,21 @@ async def move_leader(call: EtcdCall, request: Message) -> Fields:
 
 
 def _build_member_list_response(call: EtcdCall) -> Fields:
-    service = call.database.node_interface
+    local_node = call.database.node_interface
     # Peer addresses have no scheme, so use the scheme of this node's client URL.
-    scheme = (service.client_url(service.node_id) or "http").partition(":")[0]
+    scheme = (local_node.client_url(local_node.node_id) or "http").partition(":")[0]
     members = [
         {
-            "ID": derive_etcd_id(service.cluster_id, member["id"]),
+            "ID": derive_etcd_id(local_node.cluster_id, member["id"]),
             "name": member["id"],
             "peerURLs": [f"{scheme}://{member['address']}"],
-            "clientURLs": list(filter(None, [service.client_url(member["id"])])),
+            "clientURLs": list(filter(None, [local_node.client_url(member["id"])])),
             "isLearner": member["role"] == "learner",
         }
         for member in call.database.privileged_node.members()["members"]
     ]
     return {
+        # etcd reports no revision in membership responses.
         "header": call.make_header() | {"revision": 0},
         "members": sorted(members, key=lambda member: member["ID"]),
     }

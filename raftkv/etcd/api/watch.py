@@ -160,9 +160,9 @@ class _WatchStream:
             if not self._ready_watch_ids and not has_runnable_requests:
                 await call.wait_until_woken()
                 self._time_slicer = TimeSlicer()
-            if admitted_count := call.admit_within_rate_limit(
-                min(len(call.queued_requests), _MAX_REQUESTS_PER_ROUND)
-            ):
+            request_count = min(len(call.queued_requests), _MAX_REQUESTS_PER_ROUND)
+            admitted_count = call.admit_within_rate_limit(request_count)
+            if admitted_count:
                 await self._try_catch_up_with_leader()
             for _ in range(admitted_count):
                 await self._handle_request(call.pop_request())
@@ -179,7 +179,8 @@ class _WatchStream:
         terminate the stream's other watches.
         """
         context = self._call.context
-        if not context.is_leader_overdue or context.service.leader is not None:
+        is_outage = context.is_leader_overdue and context.service.leader is None
+        if not is_outage:
             with suppress(RaftkvError):
                 await self._call.database.node_interface.read_barrier(self._call.deadline_from_now)
 
@@ -191,17 +192,20 @@ class _WatchStream:
         match request.WhichOneof("kind"):
             case "create_request":
                 await self._create_watch(request.create_request)
-            case "cancel_request" if subscription := self._subscriptions.get(request.cancel_request.watch_id):
-                await self._cancel_watch(subscription, self._call.make_header())
-            case "cancel_request" if (
-                watch_id := request.cancel_request.watch_id
-            ) in self._compacted_watch_ids:
-                self._compacted_watch_ids.remove(watch_id)
-                await self._call.send(
-                    {"header": self._call.make_header(), "watch_id": watch_id, "canceled": True}
-                )
+            case "cancel_request":
+                await self._handle_cancel_request(request.cancel_request.watch_id)
             case "progress_request":
                 await self._handle_progress_request()
+
+    async def _handle_cancel_request(self, watch_id: int) -> None:
+        """Cancel a watch, and confirm that to the client. Unknown ids are ignored."""
+        if subscription := self._subscriptions.get(watch_id):
+            await self._cancel_watch(subscription, self._call.make_header())
+        elif watch_id in self._compacted_watch_ids:
+            self._compacted_watch_ids.remove(watch_id)
+            await self._call.send(
+                {"header": self._call.make_header(), "watch_id": watch_id, "canceled": True}
+            )
 
     async def _handle_progress_request(self) -> None:
         """Send all events up to the local revision, followed by a progress notification for that revision.
@@ -232,9 +236,11 @@ class _WatchStream:
         # An empty key stands for the smallest valid key.
         key = request.key or b"\0"
         if reason := self._find_rejection_reason(request, key):
-            return await call.send(_make_rejection_response(call, reason))
+            await call.send(_make_rejection_response(call, reason))
+            return
         key_range = parse_key_range(key, request.range_end)
         start_revision = request.start_revision
+        # Tell ``record_audit_and_stats`` which keys are being watched.
         call.operation = EtcdRange(*key_range)
         compact_revision = database.etcd.client_compact_revision
         try:
@@ -254,7 +260,8 @@ class _WatchStream:
             database_watch = database.watch(*key_range, after_revision)
         except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimitExceeded) as error:
             call.record_audit_and_stats(to_grpc_error(error))
-            return await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_text))
+            await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_text))
+            return
         call.record_audit_and_stats()
         watch_id = request.watch_id or self._allocate_watch_id()
         excluded_types = {_PUT, _DELETE}.intersection(request.filters)
@@ -273,7 +280,6 @@ class _WatchStream:
         await call.send({"header": call.make_header(), "watch_id": subscription.id, "created": True})
         if initial_changes:
             await self._deliver_next_changes(subscription)
-        return None
 
     def _find_rejection_reason(self, request: Message, key: bytes) -> str | None:
         """Return why a request to create a watch is invalid, or None if it is valid."""
@@ -328,14 +334,17 @@ class _WatchStream:
         # them from its peers (backfill).
         if database_watch.is_awaiting_backfill:
             await asyncio.sleep(_POLL_INTERVAL_S)
-            return self._wake_watch(subscription.id)
+            self._wake_watch(subscription.id)
+            return
         if prefetch_bytes := database_watch.max_prefetch_bytes:
             await call.memory.wait_and_reserve(prefetch_bytes)
         try:
             await database_watch.prefetch_from_archive(with_previous=subscription.with_previous)
         except TimedOut as error:
-            return self._handle_archive_timeout(subscription, error)
+            self._handle_archive_timeout(subscription, error)
+            return
         subscription.blocked_since_s = None
+
         try:
             changes, has_more = database_watch.pull_changes(until_revision)
 
@@ -343,27 +352,36 @@ class _WatchStream:
             # so that it holds little memory if it is paused again.
             max_extra_pulls = 0 if call.was_paused else _MAX_EXTRA_PULLS
             for _ in range(max_extra_pulls):
-                if has_more and len(changes) < _MAX_MESSAGE_REVISIONS:
-                    next_changes, has_more = database_watch.pull_changes(until_revision)
-                    changes += next_changes
+                if not has_more or len(changes) >= _MAX_MESSAGE_REVISIONS:
+                    break
+                next_changes, has_more = database_watch.pull_changes(until_revision)
+                changes += next_changes
         except CompactedError as error:
-            return await self._cancel_compacted_watch(subscription, error.oldest_revision)
+            await self._cancel_compacted_watch(subscription, error.oldest_revision)
+            return
         except (PermissionDenied, Unauthenticated) as error:
-            return await self._cancel_watch(
-                subscription, call.make_header(), cancel_reason=to_grpc_error(error).go_error_text
-            )
+            reason = to_grpc_error(error).go_error_text
+            await self._cancel_watch(subscription, call.make_header(), cancel_reason=reason)
+            return
         if has_more:
             self._wake_watch(subscription.id)
         changes = [*subscription.initial_changes, *changes]
         subscription.initial_changes = ()
         await self._send_as_events(subscription, changes, min(until_revision, database_watch.position))
-        # Send the periodic progress notification, if the watch is idle and up to date.
         if database_watch.consume_heartbeat():
-            was_idle = subscription.is_idle_since_heartbeat
-            subscription.is_idle_since_heartbeat = True
-            if was_idle and subscription.wants_progress and database_watch.position == call.database.revision:
-                await call.send({"header": call.make_header(), "watch_id": subscription.id})
-        return None
+            await self._notify_progress_if_idle(subscription)
+
+    async def _notify_progress_if_idle(self, subscription: _WatchSubscription) -> None:
+        """Send the periodic progress notification, if the watch wants it, and is idle and up to date."""
+        call = self._call
+        was_idle = subscription.is_idle_since_heartbeat
+        subscription.is_idle_since_heartbeat = True
+        if (
+            was_idle
+            and subscription.wants_progress
+            and subscription.database_watch.position == call.database.revision
+        ):
+            await call.send({"header": call.make_header(), "watch_id": subscription.id})
 
     async def _cancel_compacted_watch(self, subscription: _WatchSubscription, compact_revision: int) -> None:
         """Cancel a watch, and report the oldest revision from which the client can restart it.
@@ -381,6 +399,7 @@ class _WatchStream:
         else:
             restart_revision = compact_revision + 1
         self._compacted_watch_ids.append(subscription.id)
+        # This response has a literal revision of 0, which ``make_header`` would replace with the current one.
         header = call.make_header() | {"revision": 0}
         await self._cancel_watch(subscription, header, compact_revision=restart_revision)
 
@@ -456,6 +475,7 @@ class _WatchStream:
             is_message_full = revision_count == _MAX_MESSAGE_REVISIONS or message_bytes >= _FULL_MESSAGE_BYTES
             exceeds_fragment_limit = message_bytes + event_bytes > max_fragment_bytes
             if (is_new_revision and is_message_full) or (events and exceeds_fragment_limit):
+                # Like etcd, report the store's revision in a message with the maximum number of revisions.
                 header_revision = (
                     last_revision if revision_count < _MAX_MESSAGE_REVISIONS else _CURRENT_REVISION
                 )
@@ -501,6 +521,8 @@ class _WatchStream:
         }
         with_previous = subscription.with_previous
         call.charge_response_memory(item_count=1, size_bytes=_PENDING_CHANGE_BYTES * len(events))
+        # Encode in batches, so that other tasks can run in between. If memory is scarce, a batch is only
+        # measured now, and is encoded again when it is sent.
         batches = split_into_batches(events, partial(_estimate_event_bytes, with_previous=with_previous))
         chunks = await self._time_slicer.collect(
             call.encode_or_defer_chunk(

@@ -72,6 +72,7 @@ class JsonCodec:
 
     def decode(self, descriptor: Descriptor, data: bytes) -> Message:
         """Decode the first JSON value in ``data``, ignoring the rest. Empty input is an empty message."""
+        # Each value takes at least a byte, so short requests needn't be counted.
         if len(data) > _MAX_VALUES_PER_REQUEST and _estimate_value_count(data) > _MAX_VALUES_PER_REQUEST:
             raise ValueError("etcdserver: request is too large")
         try:
@@ -79,9 +80,8 @@ class JsonCodec:
                 return self.decode_parsed_json(descriptor, msgspec.json.decode(data))
             except ValueError:
                 # Fall back to the slower parser, which allows trailing text and preserves float literals.
-                return self.decode_parsed_json(
-                    descriptor, _parse_first_json_value(data.decode("utf-8", "replace").strip() or "{}")
-                )
+                text = data.decode("utf-8", "replace").strip() or "{}"
+                return self.decode_parsed_json(descriptor, _parse_first_json_value(text))
         except RecursionError:
             raise ValueError("exceeded max depth") from None
 
@@ -202,6 +202,7 @@ def _make_field_encoder(field: Descriptor) -> Converter:
         case Field.TYPE_BOOL:
             return bool
         case _:
+            # Apart from strings, this leaves integers. Those with 64 bits are written as strings.
             return int if field.type == Field.TYPE_UINT32 else str
 
 
@@ -224,31 +225,29 @@ def _parse_first_json_value(text: str) -> Any:
     try:
         return _raw_decode(text)[0]
     except json.JSONDecodeError as error:
-        if error.pos >= len(text) or error.msg.startswith("Unterminated"):
-            raise ValueError("unexpected EOF") from None
-        position = error.pos
-        go_explanation = next(
-            (
-                go_wording
-                for python_prefix, go_wording in _GO_SYNTAX_ERRORS.items()
-                if error.msg.startswith(python_prefix)
-            ),
-            "in string literal",
-        )
-        if error.msg == "Expecting value":
-            # For a misspelled literal such as "trux", Python points at the "t", but Go at the "x".
-            for word in ("null", "true", "false"):
-                matched_length = max(
-                    size for size in range(len(word)) if text.startswith(word[:size], error.pos)
-                )
-                if matched_length:
-                    position += matched_length
-                    go_explanation = f"in literal {word} (expecting {word[matched_length]!r})"
-        raise ValueError(
-            f"invalid character {text[position]!r} {go_explanation}"
-            if position < len(text)
-            else "unexpected EOF"
-        ) from None
+        raise ValueError(_translate_syntax_error(text, error)) from None
+
+
+def _translate_syntax_error(text: str, error: json.JSONDecodeError) -> str:
+    """Return the message that Go's parser gives for the same syntax error."""
+    position, explanation = _locate_syntax_error(text, error)
+    if position >= len(text) or error.msg.startswith("Unterminated"):
+        return "unexpected EOF"
+    return f"invalid character {text[position]!r} {explanation}"
+
+
+def _locate_syntax_error(text: str, error: json.JSONDecodeError) -> tuple[int, str]:
+    """Return the position of the character that Go rejects, and Go's description of its context."""
+    if error.msg == "Expecting value":
+        # For a misspelled literal such as "trux", Python points at the "t", but Go at the "x".
+        for word in ("null", "true", "false"):
+            matched_length = max(size for size in range(len(word)) if text.startswith(word[:size], error.pos))
+            if matched_length:
+                return error.pos + matched_length, f"in literal {word} (expecting {word[matched_length]!r})"
+    for python_prefix, go_wording in _GO_SYNTAX_ERRORS.items():
+        if error.msg.startswith(python_prefix):
+            return error.pos, go_wording
+    return error.pos, "in string literal"
 
 
 def _json_to_fields(descriptor: Descriptor, document: Any) -> Fields:
@@ -335,6 +334,7 @@ def _to_int_if_exact(literal: _FloatLiteralText) -> int | _FloatLiteralText:
 def _decode_enum(descriptor: Descriptor, value: Any) -> int:
     if type(value) is not str:
         return _decode_integer("protoreflect.EnumNumber", value)
+    # Search a list of the names, because protobuf's own lookup ignores anything after a NUL.
     if not value.isascii() or value not in list(descriptor.values_by_name):
         # Quoted twice, because Go quotes the raw JSON text, which has its own quotes.
         quoted = json.dumps(json.dumps(value[:_MAX_QUOTED_CHARS]))

@@ -3,8 +3,8 @@
 The message types are loaded from the compiled descriptors in ``proto/`` (decision 47). Decoded messages are
 protobuf objects (``Message``). Messages to be encoded are plain dicts (``Fields``), which is faster.
 
-A large message is encoded as a series of byte strings, called *chunks*. The *elements* of each repeated field
-are split into *batches*, and each batch becomes one chunk.
+A large message is encoded in chunks. For example, a response with 1,000 small keys is split into five batches
+of 200 keys, and each batch is encoded as one chunk of bytes.
 """
 
 from __future__ import annotations
@@ -54,13 +54,10 @@ def find_message_class(name: str) -> Any:
 
 
 def make_key_value(key: bytes, item: Item) -> Fields:
-    """Return the fields of a ``KeyValue``.
-
-    ``key`` is in its stored form, in which a leading NUL byte is escaped. Only such keys need
-    ``to_client_key``.
-    """
-    value, create_revision, mod_revision, version, _, lease_id = item
+    """Return the fields of a ``KeyValue``, given a key in its stored form."""
+    value, create_revision, mod_revision, version, _content_type, lease_id = item
     return {
+        # Only keys that start with a NUL byte are stored escaped, so skip the call for all others.
         "key": key if key[0] else to_client_key(key),
         "create_revision": create_revision,
         "mod_revision": mod_revision,
@@ -75,18 +72,18 @@ def rows_to_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_onl
 
     Rows are unpacked directly, because creating an ``Item`` takes as long as encoding it.
     """
+    headers = map(unpack_header, rows)
     return [
         {
             "key": key if key[0] else to_client_key(key),
             "create_revision": created,
             "mod_revision": modified,
             "version": version,
-            "value": None if keys_only else row[value_offset_from_length_field(length_field) :],
+            # The value follows the optional metadata, whose size is encoded in the header's last field.
+            "value": None if keys_only else row[value_offset_from_length_field(length_and_flags) :],
             "lease": unpack_lease_id(row) or None,
         }
-        for key, row, (created, modified, version, length_field) in zip(
-            keys, rows, map(unpack_header, rows), strict=True
-        )
+        for key, row, (created, modified, version, length_and_flags) in zip(keys, rows, headers, strict=True)
     ]
 
 
@@ -190,15 +187,14 @@ class ProtobufCodec:
         if header is None:
             encoded: bytes = message_class(**fields).SerializeToString()
             return encoded
-        cached_header, encoded = self._header_cache
+        cached_header, encoded_header = self._header_cache
         if header != cached_header:
-            encoded = message_class(header=header).SerializeToString()
-            self._header_cache = header.copy(), encoded
+            encoded_header = message_class(header=header).SerializeToString()
+            self._header_cache = header.copy(), encoded_header
         other_fields = fields.copy()
         del other_fields["header"]
-        if other_fields:
-            encoded += message_class(**other_fields).SerializeToString()
-        return encoded
+        encoded_fields: bytes = message_class(**other_fields).SerializeToString() if other_fields else b""
+        return encoded_header + encoded_fields
 
     def encode_chunks(
         self, descriptor: Descriptor, fields: Fields, make_chunk: ChunkFactory

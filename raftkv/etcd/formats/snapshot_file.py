@@ -56,7 +56,8 @@ class EtcdSnapshotReader:
         if KEY_BUCKET not in self._reader:
             raise ValueError("it isn't a snapshot of etcd")
         # A file that consists only of whole pages was copied from a data directory, and has no checksum.
-        if len(data) % _PAGE_ALIGNMENT_BYTES:
+        has_checksum = len(data) % _PAGE_ALIGNMENT_BYTES != 0
+        if has_checksum:
             with memoryview(data) as view:
                 if sha256(view[:-_DIGEST_BYTES]).digest() != data[-_DIGEST_BYTES:]:
                     raise ValueError("its checksum is wrong: it is corrupt or incomplete")
@@ -114,10 +115,11 @@ def encode_key_bucket(versions: Iterable[KeyVersion]) -> Iterator[bolt.KeyValueP
             yield revision_key + b"t", _KeyValue(key=key).SerializeToString()
             continue
         if len(row) > _LARGE_ROW_BYTES or (revision + sub_revision) % _MESSAGE_REUSE_COUNT == 0:
-            # Replace the message regularly, because it never frees the memory of its earlier values.
+            # Replace the message regularly, because it never frees the memory of its earlier values. The sum
+            # of the revisions serves as a rough loop counter.
             kv = _KeyValue()
         kv.key = key
-        kv.value, kv.create_revision, kv.mod_revision, kv.version, _, kv.lease = unpack_item(row)
+        kv.value, kv.create_revision, kv.mod_revision, kv.version, _content_type, kv.lease = unpack_item(row)
         yield revision_key, kv.SerializeToString()
 
 
@@ -135,15 +137,23 @@ def make_snapshot_writer(
     ]
 
     # Bucket keys are sorted as bytes, which puts negative ids last.
-    negative_id_count = bisect_left(leases, (0, 0))
+    smallest_nonnegative_lease = (0, 0)  # (id, TTL)
+    negative_id_count = bisect_left(leases, smallest_nonnegative_lease)
 
     def encode_leases() -> Iterator[bolt.KeyValuePair]:
         for lease_id, ttl_s in leases[negative_id_count:] + leases[:negative_id_count]:
             yield pack(">q", lease_id), _Lease(ID=lease_id, TTL=ttl_s).SerializeToString()
 
     # The writer needs a function for each bucket, because it iterates over the entries twice.
-    pair_factories: dict[bytes, Any] = dict.fromkeys(_EMPTY_BUCKETS, list)
-    pair_factories[KEY_BUCKET] = lambda: encode_key_bucket(get_versions())
-    pair_factories[b"lease"] = encode_leases
-    pair_factories[b"meta"] = meta_pairs.copy
-    return bolt.BoltWriter(pair_factories)
+    return bolt.BoltWriter(
+        {
+            KEY_BUCKET: lambda: encode_key_bucket(get_versions()),
+            b"lease": encode_leases,
+            b"meta": lambda: meta_pairs,
+            **dict.fromkeys(_EMPTY_BUCKETS, _no_entries),
+        }
+    )
+
+
+def _no_entries() -> Iterable[bolt.KeyValuePair]:
+    return ()

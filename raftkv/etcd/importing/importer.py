@@ -72,6 +72,9 @@ _WATCH_POLL_INTERVAL_S = 0.1
 _CATCH_UP_TIMEOUT_S = 30.0
 _MAX_QUEUED_REVISIONS = 500
 
+# This TTL tells the cluster that a lease has ended. A live lease is sent with at least 1 s, which is more.
+_ENDED_LEASE_TTL_MS = MIN_TTL_MS
+
 # Carries one revision per item from the watch thread, or the exception that stopped the thread.
 ChangeQueue = queue.Queue[list[KeyVersion] | Exception]
 ProgressCallback = Callable[[int], None]
@@ -128,6 +131,10 @@ class EtcdImporter:
         self._import_id = 1 + secrets.randbits(62)
         self._part_number = 0
         self._compact_revision = 0
+        # The snapshot from which ``finish`` copies users and roles. Set by ``import_snapshot``.
+        self._accounts_snapshot: EtcdSnapshotReader
+        # Whether an earlier attempt may have created some of the users and roles.
+        self._accounts_may_exist = False
 
     @contextmanager
     def download_snapshot(self, source: EtcdSourceClient) -> Iterator[EtcdSnapshotReader]:
@@ -146,8 +153,7 @@ class EtcdImporter:
 
     def import_snapshot(self, snapshot: EtcdSnapshotReader, source: EtcdSourceClient | None = None) -> None:
         """Import a snapshot. ``source`` is the etcd that it came from, or None if it came from a file."""
-        # The snapshot from which ``finish`` copies users and roles. They stay readable after its file is
-        # closed.
+        # Its users and roles stay readable after its file is closed.
         self._accounts_snapshot = snapshot
         # Repeat until all data from any interrupted import has been removed.
         has_more = True
@@ -204,12 +210,9 @@ class EtcdImporter:
             self.copied_revision = max(self.copied_revision, revision)
 
     def _sync_leases(self, lease_ttls_s: dict[int, int]) -> None:
-        """Given the TTLs of all of etcd's leases by id, send those that changed since the last call.
-
-        A lease that is gone is sent with ``MIN_TTL_MS``, which is less than the 1 s minimum of a live lease.
-        """
+        """Given the TTLs of all of etcd's leases by id, send those that changed since the last call."""
         changed_ttls_ms = [
-            (lease_id, MIN_TTL_MS) for lease_id in self.lease_ttls_s if lease_id not in lease_ttls_s
+            (lease_id, _ENDED_LEASE_TTL_MS) for lease_id in self.lease_ttls_s if lease_id not in lease_ttls_s
         ]
         changed_ttls_ms += [
             (lease_id, max(1, ttl_s) * 1000)
@@ -223,12 +226,12 @@ class EtcdImporter:
     def _import_key_versions(
         self, versions: Iterable[KeyVersion], advance: ProgressCallback = lambda _: None
     ) -> None:
-        for part in _split_into_parts(versions):
-            self._send_part(ImportChanges(part))
-            last_revision, _, _ = part[-1]
+        for changes in _split_into_parts(versions):
+            self._send_part(ImportChanges(changes))
+            last_revision, _, _ = changes[-1]
             self.copied_revision = max(self.copied_revision, last_revision)
-            self.change_count += len(part)
-            advance(len(part))
+            self.change_count += len(changes)
+            advance(len(changes))
 
     # -- following -----------------------------------------------------------------------------------------
 
@@ -290,6 +293,7 @@ class EtcdImporter:
         versions: list[KeyVersion] = []
         with suppress(queue.Empty):
             while len(versions) < _MAX_PART_CHANGES:
+                # Wait only for the first revision.
                 item = change_queue.get(block=not versions, timeout=_WATCH_POLL_INTERVAL_S)
                 if isinstance(item, Exception):
                     raise item
@@ -302,6 +306,16 @@ class EtcdImporter:
     def copy_accounts(self, snapshot: EtcdSnapshotReader, *, may_exist: bool) -> None:
         """Copy users and roles. Set ``may_exist`` if an earlier attempt may have created some of them."""
         self._accounts_may_exist = may_exist
+        imported_roles = self._copy_roles(snapshot)
+        self._copy_users(snapshot, imported_roles)
+        if snapshot.requires_credentials:
+            # "Nothing" is the name of the empty protobuf message.
+            self.has_enabled_auth = self._try_account_change(
+                "the requirement to authenticate", path="enable", message_name="Nothing"
+            )
+
+    def _copy_roles(self, snapshot: EtcdSnapshotReader) -> set[str]:
+        """Copy the roles with their permissions. Return the names of those that users may be granted."""
         imported_roles = {"root"}
         for role in snapshot.roles:
             name = role.name.decode("utf-8", "replace")
@@ -317,6 +331,9 @@ class EtcdImporter:
                     self._try_account_change(
                         f"a permission of {name}", "role/grant", "GrantedPermission", name=name, perm=fields
                     )
+        return imported_roles
+
+    def _copy_users(self, snapshot: EtcdSnapshotReader, imported_roles: set[str]) -> None:
         for user in snapshot.users:
             name = user.name.decode("utf-8", "replace")
             password_hash = b64encode(user.password).decode()
@@ -332,11 +349,6 @@ class EtcdImporter:
                     self._try_account_change(
                         f"role {role} of {name}", "user/grant", "GrantedRole", user=name, role=role
                     )
-        if snapshot.requires_credentials:
-            # "Nothing" is the name of the empty protobuf message.
-            self.has_enabled_auth = self._try_account_change(
-                "the requirement to authenticate", path="enable", message_name="Nothing"
-            )
 
     def _try_account_change(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
         """Call etcd's Auth API on the target cluster, and return whether the call succeeded.
@@ -360,38 +372,36 @@ def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int
     changes, or 8 of a single revision. Revisions with 1, 2, 3 and 10 changes then give parts of 1 + 2, 3, 8
     and 2.
     """
-    part: list[tuple[int, bytes, bytes | None]] = []
-
-    part_bytes = 0
-    # The length and size of the prefix of ``part`` that consists of complete revisions.
-    complete_prefix_length = 0
-    complete_prefix_bytes = 0
-    for revision, _, key, row in versions:
+    pending: list[tuple[int, bytes, bytes | None]] = []
+    pending_bytes = 0
+    # The number and size of the leading changes in ``pending`` whose revisions are complete.
+    complete_count = 0
+    complete_bytes = 0
+    current_revision = None
+    for revision, _sub_revision, key, row in versions:
         if not key:
             raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
-        if part and part[-1][0] != revision:
-            # A new revision starts, so all earlier ones are complete.
-            complete_prefix_length = len(part)
-            complete_prefix_bytes = part_bytes
+        if revision != current_revision:
+            current_revision = revision
+            complete_count = len(pending)
+            complete_bytes = pending_bytes
         change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
-        # If this change doesn't fit, emit the complete revisions. If it still doesn't, split its revision.
-        while part:
-            max_changes = _MAX_PART_CHANGES if complete_prefix_length else _MAX_SINGLE_REVISION_CHANGES
-            if len(part) < max_changes and part_bytes + change_bytes <= _MAX_PART_BYTES:
-                break
-            if complete_prefix_length:
-                yield part[:complete_prefix_length]
-                part = part[complete_prefix_length:]
-                part_bytes -= complete_prefix_bytes
-            else:
-                yield part[:]
-                part = []
-                part_bytes = 0
-            complete_prefix_length = 0
-        part.append((revision, to_stored_key(key), row))
-        part_bytes += change_bytes
-    if part:
-        yield part
+        max_pending_bytes = _MAX_PART_BYTES - change_bytes
+        # If this change doesn't fit, emit the complete revisions.
+        if complete_count and (len(pending) >= _MAX_PART_CHANGES or pending_bytes > max_pending_bytes):
+            yield pending[:complete_count]
+            pending = pending[complete_count:]
+            pending_bytes -= complete_bytes
+            complete_count = 0
+        # If the current revision alone is too large, split it.
+        if pending and (len(pending) >= _MAX_SINGLE_REVISION_CHANGES or pending_bytes > max_pending_bytes):
+            yield pending
+            pending = []
+            pending_bytes = 0
+        pending.append((revision, to_stored_key(key), row))
+        pending_bytes += change_bytes
+    if pending:
+        yield pending
 
 
 def _enqueue_source_changes(source: EtcdSourceClient, after_revision: int, change_queue: ChangeQueue) -> None:
@@ -402,7 +412,8 @@ def _enqueue_source_changes(source: EtcdSourceClient, after_revision: int, chang
             with suppress(EtcdSourceError):
                 for versions in source.watch_changes(after_revision):
                     change_queue.put(versions)
-                    after_revision, _, _, _ = versions[0]
+                    # These versions share one revision. A reconnected watch resumes after it.
+                    after_revision, _sub_revision, _key, _row = versions[0]
             time.sleep(_WATCH_POLL_INTERVAL_S)
     except Exception as error:
         change_queue.put(error)
