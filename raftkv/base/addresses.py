@@ -15,7 +15,9 @@ from raftkv.errors import FatalNodeError
 
 EXIT_CONFIG = 78  # sysexits EX_CONFIG
 _URL = re.compile(r"https?://[^\s/,]+")
+# "*", "*.example.com" or "kv.example.com".
 _HOST_NAME = re.compile(r"\*|(\*\.)?[^\s:/*\[\]]+")
+# "*" or SCHEME://HOST[:PORT]. Here and below, the host may be an IPv6 address in brackets.
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://(\[[0-9a-f:.]+\]|[^\s:/*\[\]]+)(:[0-9]{1,5})?")
 _HOST_PORT = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+):([0-9]{1,5})")
 
