@@ -40,7 +40,7 @@ T = TypeVar("T")
 _RENEWALS_PER_TTL = 3
 # A renewal is retried after this delay if its error was transient.
 _MIN_RETRY_DELAY_S = 0.05
-# A rejected renewal is retried less often, because a person has to fix the cause.
+# After any other error, a renewal is retried less often, because a person has to fix the cause.
 _REJECTION_RETRIES_PER_TTL = 10
 _CLUSTER_SWITCH_REASON = "the cluster was restored from a backup or recovered"
 
@@ -88,17 +88,17 @@ class AsyncKeptLease(BackgroundService):
         runtime: Runtime,
         client: LeaseClientProtocol,
         ttl: Duration,
-        # A key that will be attached to the lease. In a sharded store, it selects the lease's group.
         key: Key | None = None,
         *,
         survives_outages: bool = False,
-        # Called before each renewal. Returns a reason to abandon the lease, or "" to renew it.
         get_abandon_reason: Callable[[], str] = lambda: "",
     ) -> None:
         super().__init__(runtime)
         self._client = client
+        # A key that will be attached to the lease. In a sharded store, it selects the lease's group.
         self._routing_key = key
         self._survives_outages = survives_outages
+        # Called before each renewal. Returns a reason to abandon the lease, or "" to renew it.
         self._get_abandon_reason = get_abandon_reason
         self.ttl_s = to_seconds(ttl)
         self._lease_id: int | None = None
@@ -106,12 +106,12 @@ class AsyncKeptLease(BackgroundService):
         self._granting_cluster_id = ""
         # The grant counts as the first renewal.
         self._confirmed_renewal_sent_at: Instant | None = None
-        # Whether the lease was stopped or marked as lost.
+        # Set by ``stop``, ``end`` and ``_mark_lost``. Unlike ``lost``, it doesn't follow the clock.
         self._has_ended = False
         self._end_notifier = Notifier(self._runtime)
         # Empty until the lease is marked as lost.
         self._loss_reason = ""
-        # The previous renewal's error, if it was rejected. It explains a loss better than the final timeout.
+        # The previous renewal's error, unless transient. It explains a loss better than the final timeout.
         self._last_rejection: RaftkvError | None = None
         # The fencing tokens passed to ``track_lock``.
         self._tracked_fencing_tokens: frozenset[int] = frozenset()
@@ -222,16 +222,9 @@ class AsyncKeptLease(BackgroundService):
         self._has_ended = False
         self._tracked_fencing_tokens = frozenset()
 
-        # Retry after a cluster switch during the request, because either cluster may have granted the lease.
-        cluster_tracker = self._client._cluster_tracker
-        while True:
-            cluster_id_before_grant = cluster_tracker.id
-            is_first_contact = not cluster_id_before_grant
-            lease_id, sent_at = await self._grant(timeout)
-            if is_first_contact or cluster_tracker.id == cluster_id_before_grant:
-                break
+        lease_id, sent_at, cluster_id = await self._grant_from_known_cluster(timeout)
         self._lease_id = lease_id
-        self._granting_cluster_id = cluster_tracker.id if is_first_contact else cluster_id_before_grant
+        self._granting_cluster_id = cluster_id
 
         # A slow grant uses up much of the TTL, so renew immediately. This happens if one node hung and
         # another granted the lease later.
@@ -242,6 +235,19 @@ class AsyncKeptLease(BackgroundService):
                 sent_at = renewal_sent_at
         self._confirmed_renewal_sent_at = sent_at
         self._start_renewals(self._lease_id)
+
+    async def _grant_from_known_cluster(self, timeout: Duration | None) -> tuple[int, Instant, str]:
+        """Like ``_grant``, but also return the id of the cluster that granted the lease."""
+        cluster_tracker = self._client._cluster_tracker
+        while True:
+            cluster_id_before_grant = cluster_tracker.id
+            is_first_contact = not cluster_id_before_grant
+            lease_id, sent_at = await self._grant(timeout)
+            if is_first_contact:
+                return lease_id, sent_at, cluster_tracker.id
+            if cluster_tracker.id == cluster_id_before_grant:
+                return lease_id, sent_at, cluster_id_before_grant
+            # The client switched clusters during the request, so either may have granted the lease. Retry.
 
     async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
         """Request a new lease, and return its id and the time at which the request was sent."""
@@ -296,10 +302,10 @@ class AsyncKeptLease(BackgroundService):
         logger.warning("Lease %d%s is lost, along with its keys and locks: %s", self.id, key_suffix, reason)
         self._mark_ended()
 
-    def _start_renewals(self, lease: int) -> None:
+    def _start_renewals(self, lease_id: int) -> None:
         """Start the periodic renewal task, and listen for cluster switches while it runs."""
-        retry_state = self._client._new_retry_state(f"the renewal of lease {lease}")
-        renew = partial(self._attempt_renewal, lease, retry_state)
+        retry_state = self._client._new_retry_state(f"the renewal of lease {lease_id}")
+        renew = partial(self._attempt_renewal, lease_id, retry_state)
         self._last_rejection = None
         task = self._runtime.spawn_periodic(renew, self._next_renewal_delay())
         self._task = task
@@ -331,18 +337,17 @@ class AsyncKeptLease(BackgroundService):
             delay_s = last_sent_at_s + self.ttl_s / _RENEWALS_PER_TTL - now_s
         remaining_s = self.valid_until - now_s
 
-        # The runtime may queue renewals with the same ``pool_key`` behind each other, for up to
-        # ``max_delay_s``. The key combines the Raft group and the approximate TTL, so that all renewals in
-        # one queue fail over from an unresponsive node equally fast.
+        # In the blocking client, renewals with the same ``pool_key`` share a thread pool. A renewal with a
+        # long TTL waits longer for an unresponsive node, and must not hold up renewals with a short TTL or
+        # for another Raft group. Each group and range of TTLs therefore gets its own pool.
         group = self._client._get_lease_group(self.id)
         ttl_bucket = int(self.ttl_s).bit_length()  # 4-7 s, 8-15 s, and so on
         return StepDelay(
             delay_s=max(0.0, min(delay_s, remaining_s)), max_delay_s=remaining_s, pool_key=(group, ttl_bucket)
         )
 
-    async def _attempt_renewal(self, lease: int, retry_state: RetryState) -> StepDelay | None:
+    async def _attempt_renewal(self, lease_id: int, retry_state: RetryState) -> StepDelay | None:
         """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
-        loss_reason: str | None
         loss_reason = _CLUSTER_SWITCH_REASON if self._has_switched_cluster else self._get_abandon_reason()
         if loss_reason:
             self._mark_lost(loss_reason)
@@ -354,7 +359,7 @@ class AsyncKeptLease(BackgroundService):
         tracked_tokens = self._tracked_fencing_tokens
         on_renewal = self._on_renewal
         try:
-            renewal = await self._send_keepalive(lease)
+            renewal = await self._send_keepalive(lease_id)
         except NoSuchLease:
             loss_reason = "the lease has expired or was revoked, or an earlier backup was restored"
         except RaftkvError as error:
@@ -378,8 +383,8 @@ class AsyncKeptLease(BackgroundService):
             await on_renewal(renewal)
         return self._next_renewal_delay()
 
-    def _find_loss_reason(self, renewal: LeaseInfo, tracked_tokens: frozenset[int]) -> str | None:
-        """Return why the lease counts as lost although ``renewal`` succeeded, or None if it is valid."""
+    def _find_loss_reason(self, renewal: LeaseInfo, tracked_tokens: frozenset[int]) -> str:
+        """Return why the lease counts as lost although ``renewal`` succeeded, or "" if it is valid."""
         if self._has_switched_cluster:
             return _CLUSTER_SWITCH_REASON
         # None if the node is too old to report the tokens.
@@ -387,7 +392,7 @@ class AsyncKeptLease(BackgroundService):
         if held_tokens is not None and not tracked_tokens.issubset(held_tokens):
             # The lease no longer holds a lock or leadership that was passed to ``track_lock``.
             return "its entry was removed by a forced release or resignation"
-        return None
+        return ""
 
     def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepDelay:
         """Record the error unless it is transient, and return the delay before the retry."""
@@ -399,7 +404,7 @@ class AsyncKeptLease(BackgroundService):
         retry_state.record_failure(error)
         return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / _REJECTION_RETRIES_PER_TTL))
 
-    async def _send_keepalive(self, lease: int) -> LeaseInfo:
+    async def _send_keepalive(self, lease_id: int) -> LeaseInfo:
         """Send a keepalive. It times out at ``renewed_until``, or after a TTL with ``survives_outages``."""
         remaining_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
         if remaining_s > 0:
@@ -407,7 +412,7 @@ class AsyncKeptLease(BackgroundService):
             # normally times out first, with a more informative error.
             with suppress(TimeoutError):
                 async with suspend_aware_timeout(self._runtime, remaining_s + SUSPEND_CHECK_INTERVAL_S):
-                    return await self._client.keep_alive(lease, timeout=remaining_s)
+                    return await self._client.keep_alive(lease_id, timeout=remaining_s)
         raise Unreachable("no renewal was confirmed in time")
 
     async def __aexit__(

@@ -117,17 +117,17 @@ class AsyncNodes(ApiNamespace):
         try:
             response = await self._executor.sender.send_once(request, parse_endpoint(endpoint), timeout_s)
         except (RequestNotSent, NoResponse) as failure:
-            return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsHandshakeFailed))
+            has_tls_failed = isinstance(failure, TlsHandshakeFailed)
+            return Probe(endpoint, report=None, reason=str(failure), has_tls_failed=has_tls_failed)
         if 400 <= response.status < 500:
             error = parse_error_response(response)
             return Probe(endpoint, report=None, reason=error.detail, rejection=error)
         report = parse_json_object(response.body)
         if response.status == 200:
-            return Probe(endpoint, report, "not a raftkv node" if report is None else "")
+            return Probe(endpoint, report, reason="not a raftkv node" if report is None else "")
 
         # The "status" field explains why the node isn't ready, except in a problem document (an error
         # response), where it is the HTTP status code.
         status_field = (report or {}).get("status")
-        return Probe(
-            endpoint, None, status_field if isinstance(status_field, str) else f"answered {response.status}"
-        )
+        reason = status_field if isinstance(status_field, str) else f"answered {response.status}"
+        return Probe(endpoint, report=None, reason=reason)

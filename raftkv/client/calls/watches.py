@@ -3,13 +3,13 @@
 Changes are delivered in order and exactly once, even if nodes fail. Each change is an ``Event``. A *batch*
 is a tuple of all events of one revision. An empty batch is a progress report from the node.
 
-``AsyncWatch`` passes them through a chain of generators::
+``AsyncWatch`` passes them through a chain of generators:
 
-    stream_events()             raw server-sent events, grouped by revision
-      -> _decoded_batches       parsed into batches; ``start`` may prefetch the first one
-      -> _batches               the prefetched batch, followed by the rest
-      -> _events                single events, for ``async for`` and ``poll``
-         or _delivered_batches  whole batches, for ``together``
+1. ``stream_events`` yields raw server-sent events, grouped by revision.
+2. ``_decoded_batches`` parses them into batches. ``start`` may prefetch the first one.
+3. ``_batches`` yields the prefetched batch, followed by the rest.
+4. ``_events`` splits the batches into single events, for ``async for`` and ``poll``. Alternatively,
+   ``_delivered_batches`` passes them on whole, for ``together``.
 
 The watch's ``revision`` counts only fully delivered batches. Suppose that a transaction at revision 7 writes
 the keys a and b. After the event for a, ``revision`` is 6, so a watch that resumes from ``revision + 1``
@@ -71,7 +71,8 @@ class AsyncWatch:
         self._has_start_revision = from_revision is not None
         # The first query parameter is the watched key, prefix or range bound.
         _, watched_key = query[0]
-        description = f"the watch of {decode_key(encode_key(watched_key))!r}"
+        key_text = decode_key(encode_key(watched_key))  # The key may be text or bytes.
+        description = f"the watch of {key_text!r}"
         self._open_stream = partial(
             stream_events, executor, description, "/v1/watch", query, start=start_query, **options
         )
@@ -84,7 +85,8 @@ class AsyncWatch:
         self._current_batch: tuple[Event, ...] = ()
         self._received_revision = self.revision
 
-        # Whoever passes an item from these two generators to the application must call ``_mark_delivered``.
+        # These two generators don't know when an item reaches the application, so their consumers must call
+        # ``_mark_delivered``.
         self._batches = self._iter_batches()
         self._events = self._iter_events()
 
@@ -138,10 +140,14 @@ class AsyncWatch:
                 self.revision = max(self.revision, delivered_revision)
                 yield self._current_batch
 
-    def _mark_delivered(self, item: object) -> None:
-        """Advance ``revision`` if ``item`` is the whole current batch, or its last event."""
+    def _mark_delivered(self, event_or_batch: object) -> None:
+        """Record a delivery to the application, and advance ``revision`` if it ends the current batch."""
         batch = self._current_batch
-        if batch and (item is batch or item is batch[-1]):
+        if not batch:
+            return
+        is_whole_batch = event_or_batch is batch
+        is_last_event = event_or_batch is batch[-1]
+        if is_whole_batch or is_last_event:
             self.revision = self._received_revision
 
     async def _iter_and_mark_delivered(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
@@ -153,12 +159,12 @@ class AsyncWatch:
         if self._prefetched_batches:
             yield self._prefetched_batches.pop()
         async with aclosing(self._decoded_batches):
-            async for events in self._decoded_batches:
-                yield events
+            async for batch in self._decoded_batches:
+                yield batch
 
     async def _iter_events(self) -> AsyncGenerator[Event]:
-        async for events in self._batches:
-            for count, event in enumerate(events, start=1):
+        async for batch in self._batches:
+            for count, event in enumerate(batch, start=1):
                 yield event
                 if count % _EVENTS_PER_YIELD == 0:
                     await self._runtime.sleep(0)
@@ -256,8 +262,9 @@ class AsyncWatch:
 def _parse_event(raw_event: ServerSentEvent) -> Event:
     data = raw_event.data
     previous: Mapping[str, Any] | None = data.get("prev")
+    id_field = {} if raw_event.id is None else {"id": raw_event.id}
     return Event(
-        document={"event": raw_event.name, **({} if raw_event.id is None else {"id": raw_event.id}), **data},
+        document={"event": raw_event.name, **id_field, **data},
         kind="put" if raw_event.name == PUT else "delete",
         key=decode_key(decode_bytes_field(data, "key")),
         revision=int(data["revision"]),

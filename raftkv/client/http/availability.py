@@ -33,6 +33,7 @@ class AvailabilityTracker:
         self.state = ConnectionState.UNKNOWN
         # The state last reported to the listeners.
         self._notified_state = ConnectionState.UNKNOWN
+        # Lets a failing call tell whether other calls still get responses (``record_unavailable``).
         self.response_count = 0
         self.listeners: list[Callable[[ConnectionState], object]] = []
         # The latest error of each long-running operation, such as a watch, that is currently failing. The
@@ -93,6 +94,8 @@ class AvailabilityTracker:
         while self._notified_state != self.state and lock.acquire(blocking=False):
             try:
                 previous, self._notified_state = self._notified_state, self.state
+                # Compare again, because another thread may have reported this state before the lock was
+                # acquired.
                 if previous != self._notified_state:
                     self._announce_state_change(previous, self._notified_state)
             finally:

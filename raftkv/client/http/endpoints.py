@@ -19,12 +19,14 @@ from raftkv.client.http.transport import (
 
 DEFAULT_ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002,http://127.0.0.1:8003"
 
-# Matches a host name, an IPv4 address or an IPv6 address.
-_HOST_PATTERN = re.compile(r"([\w-]{1,63}(\.|$))+|[0-9a-f.:]*:[0-9a-f.:]*(%[\w.-]+)?")
+_HOST_PATTERN = re.compile(
+    r"([\w-]{1,63}(\.|$))+"  # a host name or an IPv4 address
+    r"|[0-9a-f.:]*:[0-9a-f.:]*(%[\w.-]+)?"  # an IPv6 address, with an optional zone
+)
 
 
 def parse_endpoint(text: str) -> str:
-    """Normalize an endpoint to ``scheme://host:port[/path]``. The default scheme is ``http``.
+    """Normalize an endpoint to ``scheme://host[:port][/path]``. The default scheme is ``http``.
 
     Raises ``ValueError`` if ``text`` isn't a valid endpoint.
     """
@@ -133,13 +135,16 @@ class EndpointPool:
         for endpoint in self.all:
             if failure := self._failures.get(endpoint):
                 endpoints_by_failure.setdefault(failure, []).append(endpoint)
-        failures = [(", ".join(urls), reason, cls) for (reason, cls), urls in endpoints_by_failure.items()]
-        tls_errors = "; ".join(
-            f"{urls}: {reason}" for urls, reason, cls in failures if cls is TlsHandshakeFailed
-        )
-        other_errors = "; ".join(
-            f"{urls} ({reason})" for urls, reason, cls in failures if cls is not TlsHandshakeFailed
-        )
+        tls_messages = []
+        other_messages = []
+        for failure, endpoints in endpoints_by_failure.items():
+            urls = ", ".join(endpoints)
+            if failure.error_type is TlsHandshakeFailed:
+                tls_messages.append(f"{urls}: {failure.reason}")
+            else:
+                other_messages.append(f"{urls} ({failure.reason})")
+        tls_errors = "; ".join(tls_messages)
+        other_errors = "; ".join(other_messages)
         if tls_errors:
             return f"{tls_errors}. No answer from {other_errors}" if other_errors else tls_errors
         return f"no node answered: {other_errors}. Check the endpoints, and whether the cluster is running"

@@ -42,8 +42,8 @@ from raftkv.errors import (
     WrongCluster,
 )
 
-# A call fails early after this many rounds through all endpoints, if the endpoints are wrong or no server
-# accepts its request.
+# A call fails early after this many rounds through all endpoints, if they appear to be misconfigured, or all
+# reject the request.
 _MAX_REJECTED_ROUNDS = 4
 
 # Statuses after which a retry may succeed, either on another node or later.
@@ -80,6 +80,10 @@ class CallErrorTracker:
         # The non-retryable statuses returned by servers that aren't raftkv nodes, by endpoint.
         self._non_node_statuses: dict[str, int] = {}
 
+    @property
+    def _is_write(self) -> bool:
+        return self._request.method != "GET"
+
     def record_outcome_or_raise_if_applied(self, error: RaftkvError) -> RaftkvError:
         """Record an attempt's outcome, and return the error as the application should see it.
 
@@ -90,7 +94,7 @@ class CallErrorTracker:
         if isinstance(error, StaleConnection):
             # ``StaleConnection`` is internal, so convert it to its public base class.
             error = Unreachable(error.detail, outcome=error.outcome)
-        if self._request.method == "GET":
+        if not self._is_write:
             # A read changes nothing, regardless of what a proxy responded.
             error.outcome = Outcome.NOT_APPLIED
         elif error.outcome == Outcome.UNKNOWN:
@@ -102,9 +106,11 @@ class CallErrorTracker:
     ) -> None:
         """Record an error from ``endpoint``, or raise the call's final error if no retry can succeed."""
         if isinstance(error, InvalidResponse):
+            # Some other server, such as a proxy, responded. ``should_give_up`` decides when to stop trying.
             if error.status < 500 and error.status not in _RETRYABLE_STATUSES:
                 self._non_node_statuses[endpoint] = error.status
         elif is_from_other_cluster(error):
+            # Keep trying until every endpoint has turned out to belong to another cluster.
             self._wrong_cluster_endpoints.add(endpoint)
             if self._wrong_cluster_endpoints.issuperset(endpoints.all):
                 if self.may_be_applied(inflight_count):
@@ -115,10 +121,14 @@ class CallErrorTracker:
                 error.outcome = Outcome.UNKNOWN
             raise error
 
-        # Keep the most informative response. Among equals, the latest wins.
-        best_error = self._best_response_error
-        min_rank = _RANK_OTHER_SERVER if best_error is None else _rank_error(best_error)
-        if _rank_error(error) >= min_rank:
+        self._keep_if_most_informative(error)
+
+    def _keep_if_most_informative(self, error: RaftkvError) -> None:
+        """Update ``_best_response_error``. Among equally informative responses, the latest wins."""
+        rank = _rank_error(error)
+        if rank == _RANK_NO_RESPONSE:
+            return
+        if self._best_response_error is None or rank >= _rank_error(self._best_response_error):
             self._best_response_error = error
 
     def save_failure_summary(self, endpoints: EndpointPool, *, is_near_deadline: bool) -> None:
@@ -129,17 +139,15 @@ class CallErrorTracker:
 
     def may_be_applied(self, inflight_count: int) -> bool:
         """Return whether a failed or still running attempt may have applied the write."""
-        return self._unknown_outcome_error is not None or (
-            self._request.method != "GET" and inflight_count > 0
-        )
+        return self._unknown_outcome_error is not None or (self._is_write and inflight_count > 0)
 
     @property
     def is_unapplied_write(self) -> bool:
         """Whether the call is a write, and none of its failed attempts can have applied it."""
-        return self._request.method != "GET" and self._unknown_outcome_error is None
+        return self._is_write and self._unknown_outcome_error is None
 
     def should_give_up(self, endpoints: EndpointPool, attempt_count: int) -> bool:
-        """Return whether enough attempts show that the endpoints are wrong, or all reject the request."""
+        """Return whether enough attempts show that all endpoints are misconfigured or reject the request."""
         if self._request.waits_for_startup or attempt_count < _MAX_REJECTED_ROUNDS * len(endpoints):
             return False
         rejected_everywhere = all(
@@ -170,7 +178,8 @@ def is_from_other_cluster(error: RaftkvError) -> bool:
 
 def is_unavailable(error: RaftkvError) -> bool:
     """Return whether the error means that the cluster was unavailable for the request."""
-    # Compare the code instead of the type, because a failed health check has no exception class of its own.
+    # Checking the code also matches a failed health check, which gets the code of ``InvalidResponse`` but not
+    # its type.
     return isinstance(error, _UNAVAILABLE_ERRORS) or error.code == InvalidResponse.code
 
 
@@ -197,6 +206,7 @@ def _proves_no_attempt_succeeded(error: RaftkvError, request: Request) -> bool:
         # A lock request needs no key, because it would find the lock entry created by an earlier attempt.
         return isinstance(error, LockHeld | NoSuchLease)
     if isinstance(error, TooManyLeases):
+        # Only a node's own check, before it proposes the write, adds this field. That error isn't stored.
         was_rejected_before_proposal = "reserved_leases" in error.extra
         return not was_rejected_before_proposal
     if isinstance(error, NotFound | IdempotencyKeyReleased):

@@ -5,16 +5,16 @@ example, ``(id, 12, 10)`` means: this is write 12, and writes below 10 will neve
 delete the keys below 10 immediately. They store numbered keys separately from other idempotency keys (see
 ``state_machine/idempotency/numbered_keys.py``).
 
-Processes that are cloned from one memory snapshot share a client id without knowing it. To keep them from
-using the same keys, each write skips a random *gap* of numbers, unless another write is pending
-(docs/decisions, no. 121). For example, with two clones whose next number is 13:
+A process can be cloned without knowing it, when a virtual machine's saved memory is resumed several times.
+The clones share a client id. To keep them from using the same keys, each write skips a random *gap* of
+numbers, unless another write is pending (docs/decisions, no. 121). For example, with two clones whose next
+number is 13:
 
 1. Clone A skips to 900, and sends ``(id, 900, 900)``.
 2. Clone B skips to 400. The nodes reject its write, because A has declared all numbers below 900 finished.
-3. B continues with a new client id.
+3. B continues with a new client id. In general, the clone with the highest numbers keeps the old id.
 
-A process can't detect that it was cloned. It suspects a snapshot after every idle period of at least
-``SNAPSHOT_PAUSE_S``.
+Cloning pauses a process, so it is suspected after every idle period of at least ``SNAPSHOT_PAUSE_S``.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _random_sequence_gap() -> int:
 
 
 def _wall_clock_s() -> float:
-    """Return wall clock time, because the monotonic clock may stop while a process is in a snapshot."""
+    """Return wall clock time, because the monotonic clock may stop while a virtual machine is suspended."""
     return time.time()
 
 
@@ -81,6 +81,7 @@ class IdempotencyKeyGenerator:
         self._next_number = 1
         # The sequence numbers of writes that may still be retried, as an ordered set in ascending order.
         self._pending_numbers: dict[int, None] = {}
+        # When suspected cloning last caused a switch to a new client id.
         self._clone_suspected_at_s = -inf
         # The lock is reentrant, because a signal handler may write, too.
         self._lock = create_native_lock()
@@ -104,7 +105,9 @@ class IdempotencyKeyGenerator:
 
             if not self._pending_numbers:
                 gap = self._draw_gap()
-                self._next_number += gap if may_be_cloned else gap % _MAX_SHORT_GAP
+                if not may_be_cloned:
+                    gap %= _MAX_SHORT_GAP
+                self._next_number += gap
                 needs_new_id = False
             elif may_be_cloned and abs(now_s - self._clone_suspected_at_s) >= _MIN_ID_RESET_INTERVAL_S:
                 # Numbers can't be skipped while a write is pending, so only a new id keeps clones apart.
@@ -118,10 +121,10 @@ class IdempotencyKeyGenerator:
 
             # After a long idle period, a new id is cheap for the nodes, and saves clones a rejected write.
             is_idle_too_long = idle_s >= MAX_RETRY_S
-            if needs_new_id or is_idle_too_long or self._next_number > MAX_SEQ:
-                self._client_id = self._draw_id()
-                self._next_number = 1
-                self._pending_numbers = {}
+            is_out_of_numbers = self._next_number > MAX_SEQ
+            if needs_new_id or is_idle_too_long or is_out_of_numbers:
+                self._switch_to_new_client_id()
+
             client_id = self._client_id
             number = self._next_number
             self._next_number += 1
@@ -129,6 +132,12 @@ class IdempotencyKeyGenerator:
             oldest_pending = next(iter(self._pending_numbers))
             key = format_numbered_key(client_id, number, oldest_pending)
             return _KeyReservation(key, self, client_id, number)
+
+    def _switch_to_new_client_id(self) -> None:
+        """Restart the numbering under a new id. Pending writes keep their keys, and are no longer tracked."""
+        self._client_id = self._draw_id()
+        self._next_number = 1
+        self._pending_numbers = {}
 
     def release_key(self, client_id: str, number: int, *, is_id_shared: bool) -> None:
         """Record that a write will never be resent.

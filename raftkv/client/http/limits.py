@@ -1,12 +1,15 @@
 """Fixed limits on a client's concurrent requests, which bound its connections and threads.
 
-- Limits are per endpoint, so that a hung node doesn't block requests to other nodes.
-- They are also per group (one cluster of a sharded store), because a healthy node may be forwarding requests
-  to a group that is down.
-- They are also per request kind, so that a request never queues behind requests of another kind.
-- A stream or download counts only until its response starts, although it keeps its connection afterwards.
-- Of the calls that wait for a lock or a change, only the oldest use long polls, which wait on the node. The
-  others send periodic *short polls*, to which the node responds immediately.
+There is a separate limit for each combination of:
+
+- endpoint, so that a hung node doesn't block requests to other nodes;
+- group (one cluster of a sharded store), because a healthy node may be forwarding to a group that is down;
+- request kind, so that a request never queues behind requests of another kind.
+
+A stream or download counts only until its response starts, although it keeps its connection afterwards.
+
+Of the calls that wait for a lock or a change, only the oldest ``MAX_LONG_POLLS`` use long polls, which wait
+on the node. The others send periodic *short polls*, to which the node responds immediately.
 
 Threads share the limits without a lock, because a signal handler may make a call at any time. For the
 rationale, see docs/decisions, no. 126.
@@ -31,7 +34,8 @@ RequestKind = Literal["ordinary", "urgent", "release", "poll", "slow"]
 # The maximum number of concurrent long polls per client.
 MAX_LONG_POLLS = 64
 
-# The upper bound for the adaptive limit in ``admission``, for calls that each need their own connection.
+# ``admission.py`` adapts the number of concurrent calls to the load. This is its upper bound if each call
+# needs its own connection.
 MAX_HTTP_CALLS = 64
 
 # The "poll" limit leaves spare capacity for short polls.
@@ -139,6 +143,7 @@ class LongPollPermit(Permit):
         self._is_short_poll = request.is_long_poll and not self.is_admitted
         if not self._is_short_poll:
             return request
+        # A short poll asks the node to wait for only a moment.
         return request._replace(query=(*request.query, ("wait", "1ms")), is_long_poll=False)
 
     async def pause_after_short_poll(self, remaining_s: float) -> None:
@@ -165,17 +170,15 @@ class ConcurrencyLimits:
 
     def new_request_permit(self, request: Request, endpoint: str) -> Permit:
         kind = classify_request(request)
-        return Permit(
-            self._get_semaphore(
-                (endpoint, self._get_group_name(request), kind), MAX_REQUESTS_PER_ENDPOINT[kind]
-            )
-        )
+        semaphore_key = (endpoint, self._get_group_name(request), kind)
+        return Permit(self._get_semaphore(semaphore_key, MAX_REQUESTS_PER_ENDPOINT[kind]))
 
     def new_hedge_permit(self, request: Request) -> Permit:
         # Calls that are meant to wait, as for a lock, get a separate limit, because they may hold threads for
         # hours during an outage.
-        key = "hedges", self._get_group_name(request), classify_request(request), request.wait_s > 0
-        return Permit(self._get_semaphore(key, MAX_HEDGED_CALLS))
+        is_waiting_call = request.wait_s > 0
+        semaphore_key = ("hedges", self._get_group_name(request), classify_request(request), is_waiting_call)
+        return Permit(self._get_semaphore(semaphore_key, MAX_HEDGED_CALLS))
 
     def new_poll_permit(self) -> LongPollPermit:
         return LongPollPermit(self._get_semaphore("polls", MAX_LONG_POLLS))

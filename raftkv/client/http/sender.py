@@ -47,6 +47,7 @@ from raftkv.client.requests import BufferedResponse, Request, parse_error_respon
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, WrongCluster
 
+# The names of response headers are looked up in lowercase.
 _CLUSTER_HEADER = CLUSTER_HEADER.lower()
 _FORWARDED_HEADER = FORWARDED_HEADER.lower()
 _MEMBERS_HEADER = MEMBERS_HEADER.lower()
@@ -57,7 +58,7 @@ _PROBE_REQUEST = Request("GET", "/v1/cluster")
 
 
 class _SwitchedToWebSocket(Exception):
-    """Aborts a REST attempt that was waiting for a permit, because it was sent on a WebSocket instead."""
+    """Aborts a queued REST attempt, because its request was sent on a WebSocket instead."""
 
     def __init__(self, call: WebSocketCall) -> None:
         self.call = call
@@ -108,14 +109,18 @@ class RequestSender:
     async def send_attempt(self, attempt: RequestAttempt) -> BufferedResponse | RaftkvError:
         """Send an attempt over REST, and return the successful response or the error.
 
-        An attempt that had to wait for a concurrency permit may switch to a WebSocket.
+        If too many requests are in flight, the attempt waits for a permit from ``ConcurrencyLimits``. If a
+        WebSocket becomes ready during that wait, the request is sent on the WebSocket instead.
         """
         request = attempt.request
         endpoint = attempt.endpoint
         expected_cluster_id = self.cluster_tracker.id
-        if not request.repeatable and (error := await self._probe_endpoint_if_unconfirmed(attempt)):
-            return error
+        if not request.repeatable:
+            probe_error = await self._probe_endpoint_if_unconfirmed(attempt)
+            if probe_error:
+                return probe_error
         started_at_s = self.runtime.time()
+        # This callback runs inside ``send_once``, and may raise ``_SwitchedToWebSocket``.
         attempt.after_permit_wait = partial(self._divert_to_websocket_if_ready, request, endpoint)
         try:
             response = await self.send_once(request, endpoint, attempt.timeout_s, attempt)
@@ -126,11 +131,8 @@ class RequestSender:
             return _to_client_error(failure, request, endpoint)
         # If the request carried no cluster id, the node couldn't check it, so the client does. The first id
         # that the client sees is pinned, and all later ones must match it.
-        if (
-            not expected_cluster_id
-            and response.status < 500
-            and not self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, ""))
-        ):
+        must_verify = not expected_cluster_id and response.status < 500
+        if must_verify and not self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
             outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
             return WrongCluster(
                 f"{endpoint} belongs to a different cluster than the first node that responded",
@@ -192,7 +194,7 @@ class RequestSender:
 
     def record_response_and_check_success(self, request: Request, response: BufferedResponse) -> bool:
         """Update the endpoint and discovery state from a response, and return whether it is a success."""
-        endpoint, status, headers, _ = response
+        endpoint, status, headers, _body = response
         self.endpoints.record_response(endpoint)
         if _FORWARDED_HEADER in headers:
             # The node forwarded the request to another cluster of a sharded store.

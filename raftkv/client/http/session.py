@@ -85,7 +85,7 @@ class HttpSession:
         self._get_tls_context = get_tls_context
         # The most recent TLS context with which a node responded.
         self._last_accepted_context: ssl.SSLContext | None = None
-        # For each endpoint that rejected the new certificate, the time at which to try it again.
+        # For each origin that rejected the new certificate, the time at which to try it again.
         self._use_old_cert_until: dict[str, float] = {}
         self._is_closed = False
 
@@ -167,9 +167,9 @@ class HttpSession:
         permit, ``after_permit_wait`` is called before sending, and may raise to prevent that.
         """
         _check_headers_printable(request.headers)
-        endpoint, path_prefix = split_origin_and_prefix(endpoint)
+        origin, path_prefix = split_origin_and_prefix(endpoint)
         permit_context = (
-            nullcontext() if self._limits is None else self._limits.new_request_permit(request, endpoint)
+            nullcontext() if self._limits is None else self._limits.new_request_permit(request, origin)
         )
         if not is_proxy_safe(request.path):
             # A proxy might rewrite a key or name in this path, so send it as a query parameter instead.
@@ -197,10 +197,10 @@ class HttpSession:
                         self._check_open()
                         if after_permit_wait is not None:
                             after_permit_wait()
-                    if endpoint.startswith("https:"):
-                        response = await self._send_with_cert_fallback(request, endpoint, progress)
+                    if origin.startswith("https:"):
+                        response = await self._send_with_cert_fallback(request, origin, progress)
                     else:
-                        response = await self._transport.send(request, endpoint, None, progress)
+                        response = await self._transport.send(request, origin, None, progress)
                     needs_body_check = (
                         self._requires_node_response
                         and _PACKED_HEADER not in response.headers
@@ -226,7 +226,7 @@ class HttpSession:
             raise RuntimeError("this client is closed")
 
     async def _send_with_cert_fallback(
-        self, request: Request, endpoint: str, progress: SendProgress
+        self, request: Request, origin: str, progress: SendProgress
     ) -> StreamingResponse:
         """Send a request over TLS, falling back to the previous certificate if the node rejects a new one.
 
@@ -241,11 +241,11 @@ class HttpSession:
             removed_cas = _get_trusted_cas(fallback_context) - _get_trusted_cas(current_context)
             if removed_cas:
                 fallback_context = None
-            elif self._runtime.time() < self._use_old_cert_until.get(endpoint, -inf):
-                return await self._transport.send(request, endpoint, fallback_context, progress)
+            elif self._runtime.time() < self._use_old_cert_until.get(origin, -inf):
+                return await self._transport.send(request, origin, fallback_context, progress)
 
         try:
-            response = await self._transport.send(request, endpoint, current_context, progress)
+            response = await self._transport.send(request, origin, current_context, progress)
         except CertificateRejected:
             if fallback_context is None:
                 raise
@@ -254,9 +254,9 @@ class HttpSession:
             return response
 
         # The node rejected the new certificate, so it never saw the request.
-        self._use_old_cert_until[endpoint] = self._runtime.time() + _CERT_FALLBACK_S
+        self._use_old_cert_until[origin] = self._runtime.time() + _CERT_FALLBACK_S
         progress.is_connected = False
-        return await self._transport.send(request, endpoint, fallback_context, progress)
+        return await self._transport.send(request, origin, fallback_context, progress)
 
     async def _iter_with_stall_timeout(
         self, response: StreamingResponse, stall_s: float

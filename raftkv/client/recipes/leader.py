@@ -26,12 +26,14 @@ from raftkv.client.retry_state import RetryState, compute_backoff_s
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import RaftkvError
 
+# Wraps the user's function for one period of leadership. It returns that function's exception instead of
+# raising it, so that the exception isn't mistaken for a failure of the campaign.
 LeaderWork = Callable[[AsyncLeadership, RetryState], Awaitable[BaseException | None]]
 
 _MIN_CAMPAIGN_DELAY_S = 1.0
 _INITIAL_FAILURE_BACKOFF_S = 2 * _MIN_CAMPAIGN_DELAY_S
 
-# A function that has run for this long resets the failure count, and with it the backoff.
+# Work that has run for this long resets the failure count, and with it the backoff.
 _HEALTHY_AFTER_S = 60.0
 
 
@@ -43,13 +45,14 @@ async def campaign_until_stopped(
 ) -> NoReturn:
     """Repeatedly campaign, run ``work`` as the leader, and resign.
 
-    ``work`` returns the error of the user's function, if any. It must call ``record_success`` on its
-    ``RetryState`` once it has started, because until then only transient errors are retried.
+    At first, only transient cluster errors are retried. ``work`` must call ``RetryState.record_success`` once
+    it has started. From then on, every error is retried unless it is known to be permanent.
 
-    Raises ``ActivityStopped`` when a graceful shutdown stops ``activity``, or a cluster error that the retry
-    policy doesn't retry.
+    Raises any cluster error that isn't retried, or ``ActivityStopped`` when the client's graceful shutdown
+    stops the campaign through ``activity``.
     """
     with leadership._executor.new_retry_state(str(leadership)) as retry_state:
+        # Retry even before the first success, because this process may start before its cluster.
         retry_state.retries_at_startup = True
         leadership._campaign_retry_state = retry_state
         try:
@@ -78,12 +81,15 @@ async def _run_campaign_loop(
                 logger.info("Acquired %s, with fencing token %d", leadership, leadership.fencing_token)
                 started_at_s = runtime.time()
                 failure = await work(leadership, retry_state)
-                if runtime.time() - started_at_s > _HEALTHY_AFTER_S or failure is None:
-                    failure_count = 0
-                delay_s = _MIN_CAMPAIGN_DELAY_S
+                has_run_long = runtime.time() - started_at_s > _HEALTHY_AFTER_S
                 if isinstance(failure, ActivityStopped):
                     raise failure
-                if failure is not None:
+                if failure is None:
+                    failure_count = 0
+                    delay_s = _MIN_CAMPAIGN_DELAY_S
+                else:
+                    if has_run_long:
+                        failure_count = 0
                     failure_count += 1
                     delay_s = compute_backoff_s(failure_count, initial_s=_INITIAL_FAILURE_BACKOFF_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
@@ -116,6 +122,7 @@ async def run_as_leader(
     async def work(
         activity: StoppableActivity, leadership: AsyncLeadership, retry_state: RetryState
     ) -> BaseException | None:
+        """Run ``function`` once, and return its exception, if any (see ``LeaderWork``)."""
         retry_state.record_success()
         stop_event = threading.Event() if runtime.has_threads else runtime.create_event()
 

@@ -81,7 +81,8 @@ class ClientLifecycle:
         self.is_stopping = False
         # Whether all other activities must stop too. Set only by ``stop``.
         self._is_stopping_all = False
-        # Maps each activity to whether it is a main loop.
+        # The running activities, each mapped to whether it is a main loop. Other threads may modify this dict
+        # and ``stop`` can't take a lock, so always iterate over a copy.
         self._activities: dict[StoppableActivity, bool] = {}
         self._activity_ended = Notifier(runtime)
         # For each task, how many activities it has started after a stop.
@@ -110,6 +111,7 @@ class ClientLifecycle:
         sigterm_context = self.stop_on_sigterm() if is_main_loop else nullcontext()
         self._activities[activity] = is_main_loop
         try:
+            # Check again after registering, so that a concurrent stop can't miss this activity.
             if self._is_stop_requested(is_main_loop):
                 activity.stop()
             with sigterm_context, suppress(ActivityStopped):
@@ -200,9 +202,8 @@ class ClientLifecycle:
         if without_limit:
             timeout_s = inf
         else:
-            timeout_s = (
-                max((activity.grace_s for activity in others), default=0.0) + _EXTRA_WAIT_AFTER_GRACE_S
-            )
+            longest_grace_s = max((activity.grace_s for activity in others), default=0.0)
+            timeout_s = longest_grace_s + _EXTRA_WAIT_AFTER_GRACE_S
         return await self._activity_ended.wait_until(
             lambda: not any(activity in self._activities for activity in others), timeout_s
         )
@@ -234,6 +235,7 @@ class _MonitoredWork:
 
         # Set by the monitor task after the deadline, once any call to ``on_overdue`` has ended.
         self.is_monitoring_done = False
+        # Used as a test-and-set flag.
         self._outcome_claims_left = AtomicCounter(1)
 
     def try_claim_outcome(self) -> bool:
@@ -292,9 +294,12 @@ class StoppableActivity:
         After a stop, the request gets the rest of the grace period (if finite), but at least
         ``RELEASE_TIMEOUT_S``. When that time is up, the block raises ``Unreachable``.
         """
-        return self._release_timeout_policy.timeout_on_shutdown(
-            not_before=lambda: self._grace_deadline if self._grace_deadline < inf else -inf
-        )
+
+        def get_earliest_deadline() -> float:
+            # An unlimited grace period must not make the timeout unlimited too.
+            return self._grace_deadline if self._grace_deadline < inf else -inf
+
+        return self._release_timeout_policy.timeout_on_shutdown(not_before=get_earliest_deadline)
 
     async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
@@ -352,10 +357,13 @@ class StoppableActivity:
         error = None if task.cancelled() else task.result()
         if error is not None and not is_user_function_failure(error):
             raise error
-        if overdue_reason is not None and error is not None:
-            # The cancellation's traceback shows where the function was waiting.
-            return overdue_reason.with_traceback(error.__traceback__)
-        return overdue_reason or task.result()
+        if overdue_reason is None:
+            # This raises if something else cancelled the task before it could start.
+            return task.result()
+        if error is None:
+            return overdue_reason
+        # The cancellation's traceback shows where the function was waiting.
+        return overdue_reason.with_traceback(error.__traceback__)
 
     @asynccontextmanager
     async def monitor_deadline(
@@ -384,6 +392,7 @@ class StoppableActivity:
         # or this method sees the monitor's wake-up time.
         self._latest_work = work
         monitor = self._monitor_task
+        # A monitor from before a fork, or from an earlier event loop, must be replaced too.
         if monitor is None or monitor.done() or not self._runtime.owns_task(monitor):
             self._monitor_task = self._runtime.spawn(self._run_monitor())
         elif self._get_overdue_at_s(work) < self._monitor_wakes_at_s:
@@ -391,11 +400,9 @@ class StoppableActivity:
 
     def _get_overdue_at_s(self, work: _MonitoredWork | None) -> float:
         """Return when ``work`` becomes overdue, or ``inf`` if there is nothing to monitor."""
-        return (
-            inf
-            if work is None or work.is_monitoring_done
-            else min(work.time_limit_deadline, self._grace_deadline)
-        )
+        if work is None or work.is_monitoring_done:
+            return inf
+        return min(work.time_limit_deadline, self._grace_deadline)
 
     async def _run_monitor(self) -> None:
         """Repeatedly sleep until the latest work's deadline and check it, until the activity finishes."""
@@ -485,4 +492,5 @@ async def _capture_error(function: Callable[[], Awaitable[object]]) -> BaseExcep
         if not is_user_function_failure(error):
             raise
         return error
+    # The result wasn't awaitable. Raise outside the ``try``, so that this usage error isn't captured.
     raise TypeError("AsyncClient needs a function defined with async def. For a blocking one, use Client")

@@ -68,7 +68,8 @@ class BaseLock:
         self._wait_s = to_timeout_s(wait)
         # None stands for the default value, ``describe_process()``.
         self._entry_value = None if value is None else encode_value(value)
-        # The lease is set from the start of an acquisition, but the token only once it has succeeded.
+        # The lease, which is kept alive in the background, is set from the start of an acquisition. The token
+        # is set only once the acquisition has succeeded.
         self._kept_lease: AsyncKeptLease | None = None
         self._fencing_token: int | None = None
         # Set by ``leader.campaign_until_stopped``, so that all acquisitions of one campaign share a retry
@@ -192,6 +193,7 @@ class BaseLock:
         return token
 
     async def _acquire_with_retries(self, retry_state: RetryState, timeout: Duration | None) -> int:
+        """Retry until the wait ends. ``timeout`` limits each request, and is the default for ``wait``."""
         runtime = self._executor.runtime
         wait_s = to_timeout_s(timeout) if self._wait_s is None else self._wait_s
         deadline = inf if wait_s is None else runtime.time() + wait_s
@@ -217,8 +219,8 @@ class BaseLock:
                 return await self._acquire_with_lease(retry_state, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
                 # A prompt rejection means that the spare lease is unusable: it was revoked, is used by
-                # another client, or belongs to no shard. In that case, try a new lease. A new lease wouldn't
-                # fix an error that arrives later.
+                # another client, or isn't valid for the lock's shard. In that case, try a new lease. A new
+                # lease wouldn't fix an error that arrives later.
                 was_rejected_promptly = self._executor.runtime.time() - started_at_s <= REUSE_WINDOW_S
                 if not was_rejected_promptly:
                     raise
@@ -237,7 +239,8 @@ class BaseLock:
         )
         try:
             await lease.start(timeout=timeout)
-            # Now that there is a lease, retry transient errors instead of raising them.
+            # The cluster has granted a lease, so it is reachable. From now on, retry transient errors, even
+            # though the acquisition hasn't succeeded yet.
             retry_state.retries_at_startup = True
             value = describe_process() if self._entry_value is None else self._entry_value
             if spare is not None:
@@ -287,8 +290,8 @@ class BaseLock:
         # interrupted.
         if not runtime.has_threads:
             cancel_scope = self._cancel_scope = runtime.timeout(None)
-            cancel_trigger = await cancel_scope.__aenter__()
-            runtime.spawn(self._cancel_block_when_lost(cancel_scope, cancel_trigger))
+            block_timeout = await cancel_scope.__aenter__()
+            runtime.spawn(self._cancel_block_when_lost(cancel_scope, block_timeout))
         return self
 
     async def __aexit__(
@@ -312,12 +315,12 @@ class BaseLock:
             raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
     async def _cancel_block_when_lost(
-        self, cancel_scope: AbstractAsyncContextManager[Timeout], cancel_trigger: Timeout
+        self, cancel_scope: AbstractAsyncContextManager[Timeout], block_timeout: Timeout
     ) -> None:
         await self.wait_lost()
         # The wait also ends when the lock is released, which must not cancel the block.
         if self._cancel_scope is cancel_scope and self._kept_lease is not None and self._kept_lease.lost:
-            expire_now(cancel_trigger)
+            expire_now(block_timeout)
 
 
 def describe_process() -> bytes:

@@ -62,7 +62,8 @@ def start_thread(run: Callable[[], object]) -> None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
     else:
         _trigger_gevent_imports()
-        get_unpatched("_thread", "start_new_thread")(_run_with_gevent_loop, (run,))
+        start_native_thread = get_unpatched("_thread", "start_new_thread")
+        start_native_thread(_run_with_gevent_loop, (run,))
 
 
 def _trigger_gevent_imports() -> None:
@@ -72,6 +73,7 @@ def _trigger_gevent_imports() -> None:
     patched the locks, that wait needs an event loop itself.
     """
     config = sys.modules["gevent"].config
+    # Reading these settings imports the modules that they name.
     _ = config.loop, config.format_context
 
 
@@ -84,16 +86,16 @@ def _ensure_gevent_loop() -> None:
     time.sleep(0)
 
 
-def _run_with_gevent_loop(run: Callable[[], object]) -> None:
-    """Call ``run`` with a gevent event loop for this thread, and destroy the loop afterwards.
+def _run_with_gevent_loop(thread_main: Callable[[], object]) -> None:
+    """Call ``thread_main`` with a gevent event loop for this thread, and destroy the loop afterwards.
 
-    For a pool thread, ``run`` returns its work queue, so that the thread can be marked as exited once the
-    loop is destroyed. Any other return value has no effect.
+    A pool thread's ``thread_main`` returns its work queue. Removing that from ``_exiting_thread_queues``
+    tells the exit handler that the thread has finished. Any other return value has no effect.
     """
     _ensure_gevent_loop()
     work_queue = None
     try:
-        work_queue = run()
+        work_queue = thread_main()
     finally:
         try:
             # gevent doesn't close an event loop's file descriptors automatically.
@@ -117,15 +119,15 @@ class NativeThreadPool:
         # None until ``shutdown`` is called.
         self._are_sockets_closed: Callable[[], bool] | None = None
 
-    def submit(self, run: Callable[[], object]) -> None:
-        """Call ``run`` in an idle thread, or in a new thread if none is idle."""
+    def submit(self, function: Callable[[], object]) -> None:
+        """Call ``function`` in an idle thread, or in a new thread if none is idle."""
         try:
             work_queue = self._idle_queues.pop()
         except IndexError:
             work_queue = get_unpatched("queue", "SimpleQueue")()
             start_thread(partial(self._run_worker, work_queue))
             self._all_queues.add(work_queue)
-        work_queue.put(run)
+        work_queue.put(function)
 
     def shutdown(self, are_sockets_closed: Callable[[], bool]) -> None:
         """Make each thread exit once it is idle, after waiting briefly for ``are_sockets_closed``."""
@@ -138,6 +140,7 @@ class NativeThreadPool:
         return not self._all_queues and not _exiting_thread_queues
 
     def _stop_idle_threads(self) -> None:
+        # Pop until the list is empty. Checking its length first would race with other threads.
         with suppress(IndexError):
             while True:
                 work_queue = self._idle_queues.pop()
@@ -147,12 +150,12 @@ class NativeThreadPool:
 
     def _run_worker(self, work_queue: Any) -> object:
         """Run queued functions until None arrives. Return the queue, for ``_run_with_gevent_loop``."""
-        while (run := work_queue.get()) is not None:
+        while (function := work_queue.get()) is not None:
             # gevent may have patched the program since the thread started.
             _ensure_gevent_loop()
-            run()
+            function()
             # The function refers to its client, which an idle thread must not keep alive.
-            del run
+            del function
             self._idle_queues.append(work_queue)
             is_shutting_down = self._are_sockets_closed is not None
             if is_shutting_down:

@@ -1,18 +1,19 @@
-"""A scheduler that lets periodic tasks, such as lease renewals, share a few threads (decision 126).
+"""A scheduler that lets periodic tasks, such as lease renewals, share a few threads.
 
 A task occupies a worker thread only during a *step* (one iteration). A single timer thread scans for due
-steps and starts the workers. It runs a coroutine whose waits block the thread, and exits when no tasks
-remain.
+steps, starts the workers, and exits when no tasks remain. Its code is ``async`` only to fit the ``Runtime``
+interface: there is no event loop, and each ``await`` simply blocks the thread.
 
 Steps are grouped into *pools* by ``StepDelay.pool_key``. Each pool has its own thread limit, so hung steps
-don't delay other pools.
+don't delay other pools (docs/decisions/126-clients-limit-their-connections.md).
 
 For example, a step with ``delay_s=3`` and ``max_delay_s=10`` normally runs after 3 s. If all 16 threads of
 its pool are busy, it waits. After 10 s it is *overdue*, and runs in a separate pool. It must then notice that
 it is late and return without blocking, so that the overdue pool never hangs.
 
 Threads share this state without a lock, because a signal handler may stop a task at any time, and would
-deadlock if it had interrupted the lock's holder.
+deadlock if it had interrupted the lock's holder. Instead, they rely on single dict, list and set operations
+being atomic, and copy a dict before iterating over it.
 """
 
 from __future__ import annotations
@@ -64,9 +65,10 @@ class PeriodicScheduler:
         self._next_steps: dict[PeriodicTask, _ScheduledStep] = {}
         # The due tasks of each pool, most urgent last.
         self._due_by_pool: dict[Hashable, list[tuple[PeriodicTask, _ScheduledStep]]] = {}
-        # Maps each worker thread's token (a unique object that stands for the thread) to its pool key.
+        # Each worker's pool key, by thread id. An id is a plain ``object()``, so that a thread can be
+        # registered before it starts.
         self._pool_by_worker: dict[object, Hashable] = {}
-        # Tokens of the timer threads. A race may start a second timer thread, which is harmless.
+        # Normally at most one. A race may start a second timer thread, which is harmless.
         self._timer_thread_tokens: set[object] = set()
         # When the timer thread will next scan the tasks, and whether a step was added that is due earlier.
         self._next_scan_at_s = inf
@@ -87,12 +89,12 @@ class PeriodicScheduler:
             self._is_early_scan_needed = True
             self._scan_notifier.notify()
         if not self._timer_thread_tokens:
-            thread_token = object()
+            thread_id = object()
             try:
-                self._timer_thread_tokens.add(thread_token)
-                self._runtime.spawn(self._run_timer_loop(thread_token))
+                self._timer_thread_tokens.add(thread_id)
+                self._runtime.spawn(self._run_timer_loop(thread_id))
             except BaseException:
-                self._timer_thread_tokens.discard(thread_token)
+                self._timer_thread_tokens.discard(thread_id)
                 self.remove(task)
                 raise
 
@@ -100,19 +102,20 @@ class PeriodicScheduler:
         """Unschedule the task's next step. Return False if no step was scheduled."""
         return self._next_steps.pop(task, None) is not None
 
-    async def _run_timer_loop(self, thread_token: object) -> None:
+    async def _run_timer_loop(self, thread_id: object) -> None:
         while True:
             try:
                 while self._next_steps or self._pool_by_worker:
                     self._dispatch_due_tasks()
                     await self._wait_for_next_scan()
             finally:
-                self._timer_thread_tokens.discard(thread_token)
+                self._timer_thread_tokens.discard(thread_id)
 
-            # NB: In a race, either this check sees the new task, or ``add`` sees that no timer thread runs.
+            # NB: Check again after deregistering. If a task is added concurrently, either this check sees the
+            # task, or ``add`` sees that no timer thread runs, and starts one.
             if not self._next_steps:
                 return
-            self._timer_thread_tokens.add(thread_token)
+            self._timer_thread_tokens.add(thread_id)
 
     async def _wait_for_next_scan(self) -> None:
         """Wait until a step may be due."""
@@ -148,29 +151,31 @@ class PeriodicScheduler:
         """Start a worker thread for the pool's most urgent due task, if any."""
         if (first_task := self._pop_due_task(pool_key)) is None:
             return
-        thread_token = object()
-        self._pool_by_worker[thread_token] = pool_key
+        thread_id = object()
+        self._pool_by_worker[thread_id] = pool_key
         with suppress(RuntimeError):
-            self._start_thread(partial(self._run_worker, thread_token, pool_key, first_task))
+            self._start_thread(partial(self._run_worker, thread_id, pool_key, first_task))
             return
 
         # The process can't start another thread, so use the timer thread. This delays the other pools.
-        self._run_worker(thread_token, pool_key, first_task)
+        self._run_worker(thread_id, pool_key, first_task)
 
-    def _run_worker(self, thread_token: object, pool_key: Hashable, task: PeriodicTask | None) -> None:
+    def _run_worker(self, thread_id: object, pool_key: Hashable, task: PeriodicTask | None) -> None:
         try:
             while task is not None:
                 task.run_step()
                 task = self._pop_due_task(pool_key)
         finally:
-            del self._pool_by_worker[thread_token]
+            del self._pool_by_worker[thread_id]
 
     def _pop_due_task(self, pool_key: Hashable) -> PeriodicTask | None:
         """Remove and return the pool's most urgent due task, if any."""
-        with suppress(IndexError):
-            while True:
+        while True:
+            # Don't check for an empty list first, because another worker could empty it in between.
+            try:
                 task, step = self._due_by_pool.get(pool_key, []).pop()
-                # Skip tasks that were removed or rescheduled since ``_due_by_pool`` was built.
-                if self._next_steps.get(task) is step and self.remove(task):
-                    return task
-        return None
+            except IndexError:
+                return None
+            # Skip tasks that were removed or rescheduled since ``_due_by_pool`` was built.
+            if self._next_steps.get(task) is step and self.remove(task):
+                return task

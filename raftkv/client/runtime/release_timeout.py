@@ -1,7 +1,8 @@
 """Limits how long a client's graceful shutdown waits for an unresponsive cluster.
 
-A *cleanup* is a series of requests, such as releasing a job and then revoking its lease. If they keep
-failing, they share one timeout, instead of each waiting for its own. See ``docs/decisions/88-stopping.md``.
+Shutdown takes several requests, such as releasing a job and then revoking its lease. If they keep failing,
+they share one timeout. For example, if releasing the job fails after 2 of the 3 seconds, revoking the lease
+gets only the remaining second. See ``docs/decisions/88-stopping.md``.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from raftkv.errors import Outcome, RaftkvError
 
 RELEASE_TIMEOUT_S = 3.0
 
-# A request that follows a failed one within this time belongs to the same cleanup.
+# A request that follows a failed one within this time shares that request's timeout.
 _CLEANUP_WINDOW_S = 0.5
 _NO_RESPONSE_DETAIL = "the cluster didn't respond in time, and this process is shutting down"
 
@@ -44,7 +45,8 @@ class ReleaseTimeoutPolicy:
         return self._runtime.time() < self._last_failure_at_s + _CLEANUP_WINDOW_S
 
     def _record_failure(self, timeout_started_at_s: float) -> None:
-        """Make the cleanup's next request continue the failed request's timeout."""
+        """Make the next request continue the failed request's timeout."""
+        # A single assignment, because other threads read both values.
         self._shared_timeout_started_at_s, self._last_failure_at_s = (
             timeout_started_at_s,
             self._runtime.time(),
@@ -60,24 +62,30 @@ class ReleaseTimeoutPolicy:
         one timeout. ``not_before`` can extend the timeout: it returns the earliest allowed deadline, such as
         the end of a grace period.
         """
-        now = self._runtime.time
-        # ``inf`` until this block's timeout starts.
-        timeout_started_at_s = inf
-        is_block_active = True
+        # None until the client starts to shut down.
+        timeout_started_at_s: float | None = None
+        has_block_exited = False
         # Created below without a deadline, before ``start_timeout`` can be called.
         timeout: Timeout
 
-        def start_timeout() -> None:
-            nonlocal timeout_started_at_s
-            if is_block_active and timeout_started_at_s == inf:
-                timeout_started_at_s = (
-                    self._shared_timeout_started_at_s if self._is_cleanup_failing else now()
-                )
-                timeout.reschedule(max(timeout_started_at_s + RELEASE_TIMEOUT_S, not_before()))
+        def compute_deadline(started_at_s: float) -> float:
+            return max(started_at_s + RELEASE_TIMEOUT_S, not_before())
 
+        def start_timeout() -> None:
+            """Set the deadline once. A call from ``begin_shutdown`` may arrive after the block has exited."""
+            nonlocal timeout_started_at_s
+            if has_block_exited or timeout_started_at_s is not None:
+                return
+            if self._is_cleanup_failing:
+                timeout_started_at_s = self._shared_timeout_started_at_s
+            else:
+                timeout_started_at_s = self._runtime.time()
+            timeout.reschedule(compute_deadline(timeout_started_at_s))
+
+        # Don't send a request if earlier ones have used up the shared timeout.
         if self._is_cleanup_failing:
-            shared_deadline = max(self._shared_timeout_started_at_s + RELEASE_TIMEOUT_S, not_before())
-            if shared_deadline <= now():
+            shared_deadline = compute_deadline(self._shared_timeout_started_at_s)
+            if shared_deadline <= self._runtime.time():
                 raise Unreachable(_NO_RESPONSE_DETAIL)
         start_timeout_threadsafe = self._runtime.make_threadsafe(start_timeout)
         try:
@@ -87,17 +95,16 @@ class ReleaseTimeoutPolicy:
                     start_timeout()
                 yield
         except TimeoutError:
-            if not timeout.expired():
-                raise
+            if timeout_started_at_s is None or not timeout.expired():
+                raise  # This error comes from another timeout, inside the block.
             self._record_failure(timeout_started_at_s)
             raise Unreachable(
                 f"{_NO_RESPONSE_DETAIL}. The request may be applied", outcome=Outcome.UNKNOWN
             ) from None
         except RaftkvError as error:
-            has_timeout_started = timeout_started_at_s < inf
-            if has_timeout_started and is_outage(error):
+            if timeout_started_at_s is not None and is_outage(error):
                 self._record_failure(timeout_started_at_s)
             raise
         finally:
-            is_block_active = False
+            has_block_exited = True
             self._start_timeout_callbacks.pop(start_timeout_threadsafe, None)

@@ -118,6 +118,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             # Ctrl-C may have left the task without a thread, in which case it would never finish.
             self._runner.runtime.ensure_task_started(task)
             self._runner.run_cleanup(self._runner.runtime.cancel_and_wait(task))
+        # ``_bind_to_process`` sets ``_owner_pid`` on first use.
         was_started = self._owner_pid is not None
         if was_started and isinstance(self._inner, AsyncGenerator):
             self._runner.run_cleanup(self._inner.aclose())

@@ -29,6 +29,11 @@ from raftkv.errors import RaftkvError
 T = TypeVar("T")
 F = TypeVar("F", bound=ChangeCallback)
 
+# All views of this process. They are keyed by ``id()``, because mappings aren't hashable.
+_views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
+# Strong references, so that garbage collection doesn't stop a view that is only used through its callbacks.
+_views_with_callbacks: dict[int, View] = {}
+
 
 class View(BlockingWrapper[AsyncView], LiveMapping):
     """A continuously updated local copy of the keys under a prefix. Create it with the client's ``view``.
@@ -50,17 +55,23 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     """
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncView) -> None:
+        # Handle any undetected fork first, or this new view would later be mistaken for an inherited one.
         reset_if_forked()
         super().__init__(runner, inner)
         # False once the view is running, and after ``close``.
         self._starts_on_next_use = True
         self._is_closed = False
         _views[id(self)] = self
-        weakref.finalize(self, inner._cancel_tasks).atexit = False
+        # Stop the view when it is garbage collected, but not at exit, when exit handlers may still read it.
+        finalizer = weakref.finalize(self, inner._cancel_tasks)
+        finalizer.atexit = False
 
     @property
     def _inner(self) -> AsyncView:
-        """The async view, started first if necessary. ``_inner_unchecked`` doesn't start it."""
+        """The wrapped ``AsyncView``, after checking whether it must be reset (after a fork) or started.
+
+        The inherited attribute ``_inner_unchecked`` is the same object without these checks.
+        """
         reset_if_forked()
         if self._starts_on_next_use:
             self.start()
@@ -142,8 +153,9 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self._inner.on_change(callback, time_limit=time_limit)
         _views_with_callbacks[id(self)] = self
 
-        # In uWSGI's master process, which must avoid threads, a view has loaded its items but has no callback
-        # thread. Make the first call here, so that forked workers inherit its effects.
+        # In uWSGI's master process, which must avoid threads, a view loads its items but defers following
+        # their changes, so no thread runs the callback. Call it here, so that forked workers inherit its
+        # effects.
         if self._inner_unchecked._is_following_deferred:
             try:
                 callback(self.copy())
@@ -155,6 +167,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
 
     @property
     def _items(self) -> dict[str, Item]:
+        """The current items, on which ``LiveMapping`` implements the mapping methods."""
         return self._inner._items
 
     @property
@@ -188,12 +201,6 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         return iterator
 
     changes.__doc__ = AsyncView.changes.__doc__
-
-
-# Keyed by ``id()``, because mappings aren't hashable. A view stops when it is garbage collected, so views
-# with callbacks are also held by strong references.
-_views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
-_views_with_callbacks: dict[int, View] = {}
 
 
 def schedule_view_restarts(runner: CoroutineRunner) -> None:

@@ -65,6 +65,7 @@ class _SocketFreeList:
 
     def abort_all(self) -> None:
         for sockets in (self.idle, self.opening):
+            # Pop until that fails, because another thread could take the last socket after a length check.
             with suppress(IndexError):
                 while True:
                     sockets.pop().abort()

@@ -2,9 +2,9 @@
 
 A *call* is one request and its response on a WebSocket, or *socket* for short.
 
-- Only frequent, small requests that are safe to repeat use a socket, and only for their first attempt or for
-  an attempt that was delayed by the limit on concurrent REST requests. Other attempts use REST, so a broken
-  socket costs one attempt.
+- A request is eligible for a socket if it is small, safe to repeat, and of a frequently used kind.
+- Retries use REST, so a broken socket costs only one attempt. As an exception, an attempt that was delayed by
+  the limit on concurrent REST requests may use a socket.
 - No call waits for a socket to open. A node *offers* a socket with a header in its REST response to an
   eligible request. The socket is opened if another eligible request follows soon.
 - A socket is bound to the credentials and certificate with which it was opened, so it is replaced when they
@@ -187,7 +187,8 @@ class WebSocketDispatcher:
         # OpenTelemetry instruments the HTTP library, so it wouldn't see a WebSocket call.
         if self._instrumentor_module in sys.modules and self._may_request_be_traced():
             return None
-        # Tests can restrict the endpoints. Use REST for a forbidden endpoint, which raises the error.
+        # ``allowed_endpoints.current`` is an allowlist that only tests set. Leave it to REST to raise the
+        # error.
         if allowed_endpoints.current is not None and not allowed_endpoints.is_allowed(endpoint):
             return None
         target = build_request_target(request, timeout_params)
@@ -205,19 +206,26 @@ class WebSocketDispatcher:
         if size_bytes > MAX_CALL_BYTES:
             return None
         cached = self._pools.get(endpoint)
-        if cached is not None and not self._has_current_settings(cached, credentials, cluster_id):
-            cached = None
-        if cached is not None and (call := cached.pool.send(request, target, headers)) is not None:
-            return call
-        # No socket is ready, so this request uses REST. Open a socket for later requests.
+        if cached is None or not self._has_current_settings(cached, credentials, cluster_id):
+            self._open_socket_if_offered(endpoint, credentials, cluster_id, cached=None)
+            return None
+        call = cached.pool.send(request, target, headers)
+        if call is None:
+            self._open_socket_if_offered(endpoint, credentials, cluster_id, cached=cached)
+        return call
+
+    def _open_socket_if_offered(
+        self, endpoint: str, credentials: Credentials, cluster_id: str, *, cached: _CachedPool | None
+    ) -> None:
+        """Start opening a socket for later requests, in the ``cached`` pool or else in a new one."""
         now = self._runtime.time()
         has_recent_offer = now - self._offered_at_s.pop(endpoint, -inf) < MAX_IDLE_S
-        if has_recent_offer and now >= self._backoff_until.get(endpoint, -inf) and not self._is_closed:
-            if cached is None:
-                cached = self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
-            if cached is not None:
-                cached.pool.maybe_open_socket()
-        return None
+        if not has_recent_offer or now < self._backoff_until.get(endpoint, -inf) or self._is_closed:
+            return
+        if cached is None:
+            cached = self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
+        if cached is not None:
+            cached.pool.maybe_open_socket()
 
     def record_socket_offer(self, request: Request, response: BufferedResponse) -> None:
         """Record the socket offer in a successful REST response, if there is one."""

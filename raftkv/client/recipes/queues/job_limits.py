@@ -1,8 +1,10 @@
 """Limits that decide whether a queue worker may claim another job.
 
 A worker has one or more *slots*, which each run one job at a time. To save a request, the acknowledgement of
-a job can also claim (*prefetch*) the next job of the same queue. ``JobBurst`` limits how long a slot stays
-with one queue in this way. ``JobBudget`` and ``JobPermit`` enforce the worker's ``max_jobs``.
+a job can also prefetch the next job of the same queue. Two limits apply:
+
+- Fairness: a slot must not keep prefetching from one queue while the other queues starve (``JobBurst``).
+- Total: all slots together start at most ``max_jobs`` jobs (``JobBudget``, charged through ``JobPermit``).
 """
 
 from __future__ import annotations
@@ -21,8 +23,11 @@ MAX_BURST_S = 0.25
 class JobBurst:
     """A series of consecutive jobs from one queue in one slot.
 
-    The burst is a holder of ``worker_lock``, which all slots share unless a job needs to run alone.
-    ``activity`` reports graceful shutdown. ``worker_max_jobs`` is ``inf`` if the worker has no limit.
+    The slot holds ``worker_lock`` in shared mode during the burst. A job that is suspected of crashing its
+    process takes that lock exclusively, in order to run alone (``isolation.py``), which ends the other
+    bursts.
+
+    ``worker_max_jobs`` is ``inf`` if the worker has no limit.
     """
 
     def __init__(
@@ -33,6 +38,7 @@ class JobBurst:
         queue_count: int,
         worker_max_jobs: float,
     ) -> None:
+        # Tells whether the worker is shutting down.
         self.activity = activity
         self.jobs_started = 0
         self._runtime = runtime
@@ -42,7 +48,7 @@ class JobBurst:
         self._deadline = 0.0
 
         # A worker that exits after ``worker_max_jobs`` must serve every queue before then. With 12 jobs and 3
-        # queues, for example, a burst has at most 4 jobs.
+        # queues, for example, a burst has at most 4 jobs. The limit may be fractional.
         self._max_burst_jobs = min(MAX_BURST_JOBS, worker_max_jobs / queue_count)
 
     def start_time_limit(self) -> None:
@@ -67,7 +73,8 @@ class JobBurst:
         # A single queue has no other queues to starve.
         if self._is_only_queue:
             return True
-        return self.jobs_started + 1 <= self._max_burst_jobs and self._runtime.time() < self._deadline
+        has_room_for_next_job = self.jobs_started + 1 <= self._max_burst_jobs
+        return has_room_for_next_job and self._runtime.time() < self._deadline
 
 
 class JobBudget:
@@ -75,7 +82,7 @@ class JobBudget:
 
     def __init__(self, max_jobs: float) -> None:
         self.max_jobs = max_jobs
-        # ``next`` is atomic, so no lock is needed.
+        # Unlike ``+= 1``, advancing an ``itertools.count`` is atomic, so no lock is needed.
         self._spend_attempts = count()
         self._is_exhausted = False
 
@@ -91,8 +98,8 @@ class JobBudget:
 class JobPermit:
     """Permission to start one job.
 
-    Both the previous job's acknowledgement and the worker loop may acquire the same permit, but the budget is
-    charged only once.
+    A slot may ask twice for the same job: before it tries to prefetch the job, and again in its main loop.
+    The permit charges the budget only once.
     """
 
     def __init__(self, budget: JobBudget) -> None:

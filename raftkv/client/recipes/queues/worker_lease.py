@@ -1,20 +1,20 @@
 """Worker leases, with which a process holds the jobs that it has claimed from a queue.
 
-Each claim of a job is a *delivery*, identified by a string called its *receipt*.
+Each claim of a job is a *delivery*, identified by a receipt.
 
-A response can be lost, and a hung node can claim a job long after the request. Such an *orphaned* job would
-stay attached to a live lease although nobody runs it. Each lease is therefore *reconciled* with the cluster
-every two seconds. For example:
+A response can be lost, and a hung node can claim a job long after the request. Such an orphaned job would
+stay attached to a live lease although nobody runs it. Each lease's deliveries are therefore reconciled with
+the cluster every two seconds. For example:
 
 - At 1 s, a node claims a job for the lease, but its response doesn't arrive.
 - At 2 s, reconciliation finds an unknown receipt. It leaves the job alone, because the response may still be
   in flight.
-- At 4 s, the receipt is still unknown. Reconciliation marks the delivery as abandoned, and releases the job
+- At 4 s, the receipt is still unknown. Reconciliation marks the delivery as orphaned, and releases the job
   back to the queue. If the response arrives after all, this process doesn't run the job.
 
-A lease is *retired*, and gets no new jobs, once it has been idle or has had an orphaned job. Otherwise,
-processes cloned from one memory snapshot (of a virtual machine, for example) would share the lease and
-release each other's jobs.
+Processes cloned from one memory snapshot (of a virtual machine, for example) inherit the same lease, and
+would release each other's jobs as orphans. A lease is therefore *retired*, and gets no new jobs, at either
+sign of cloning: an idle period, or an orphaned job.
 
 Threads share a lease without a lock, relying on atomic set and dict operations.
 """
@@ -69,8 +69,8 @@ class WorkerLease:
         # Added to each claim request. The sender empties it if a node running 0.2.0 rejects the field.
         self.worker_name_field = {"worker": get_worker_name()}
 
-        # The *holders* prevent the lease from being revoked, like a reference count. They are a token for
-        # each in-flight claim request, and the receipt of each accepted delivery.
+        # The lease isn't revoked while it has references: a token for each in-flight claim request, and the
+        # receipt of each accepted delivery.
         self._holders: set[object] = set()
         self._last_used_at_wall_s = time.time()
         self._is_retired = False
@@ -78,7 +78,7 @@ class WorkerLease:
         # By receipt. A response and a reconciliation may race to add one, and the first ``setdefault`` wins.
         self._delivery_states: dict[str, _DeliveryState] = {}
 
-        # Abandoned deliveries to release as crashed, so that their attempts count.
+        # Orphaned deliveries to report as crashed when they are released, so that their attempts count.
         self._crashed_receipts: set[str] = set()
         # Deliveries that the last reconciliation found, but that this process hadn't received.
         self._unknown_receipts: set[str] = set()
@@ -93,27 +93,27 @@ class WorkerLease:
         task = self._reconcile_task
         return task is not None and self._pool.runtime.owns_task(task) and not task.done()
 
-    def try_add_holder(self, holder: object) -> bool:
-        """Add a holder, or return False if the lease is retired. An idle or lost lease is retired first."""
+    def try_add_holder(self, reference: object) -> bool:
+        """Add a reference, or return False if the lease is retired. Retires an idle or lost lease first."""
         if self._is_idle or self.kept_lease.lost:
             self._is_retired = True
 
-        # NB: Add the holder before checking. In a race, either this method sees the retirement, or
-        # ``revoke_if_unused`` sees the holder.
-        self._holders.add(holder)
+        # NB: Add the reference before checking. In a race, either this method sees the retirement, or
+        # ``revoke_if_unused`` sees the reference.
+        self._holders.add(reference)
         if self._is_retired:
-            self._holders.discard(holder)
-        return holder in self._holders
+            self._holders.discard(reference)
+        return reference in self._holders
 
     def retire(self) -> None:
         self._is_retired = True
 
-    def remove_holder(self, holder: object) -> None:
+    def remove_holder(self, reference: object) -> None:
         self._last_used_at_wall_s = time.time()
-        self._holders.discard(holder)
+        self._holders.discard(reference)
 
     def try_accept_delivery(self, receipt: str) -> bool:
-        """Record a received delivery. Return False if reconciliation has already abandoned it."""
+        """Record a received delivery. Return False if reconciliation has already marked it as orphaned."""
         self._holders.add(receipt)
         state = self._delivery_states.setdefault(receipt, _DeliveryState.ACCEPTED)
         if state is _DeliveryState.ABANDONED:
@@ -126,7 +126,7 @@ class WorkerLease:
         self.remove_holder(receipt)
 
     def abandon_delivery(self, receipt: str, *, uses_attempt: bool) -> None:
-        """Mark a delivery for release by the next reconciliation, because the cluster may still have it.
+        """Mark a delivery as orphaned. The next reconciliation releases it if the cluster still has it.
 
         With ``uses_attempt``, the release is reported as a crash, so that the attempt counts.
         """
@@ -143,11 +143,11 @@ class WorkerLease:
                 await self._reconcile_deliveries(skip_new=False)
 
     async def revoke_if_unused(self) -> None:
-        """If the lease has no holders, retire it, release its orphaned jobs and revoke it."""
+        """If the lease has no references, retire it, release its orphaned jobs and revoke it."""
         if self._holders:
             return
         self._is_retired = True
-        # Check again, because another thread may have just added a holder (see ``try_add_holder``).
+        # Check again, because another thread may have just added a reference (see ``try_add_holder``).
         if self._holders:
             return
         try:
@@ -159,6 +159,7 @@ class WorkerLease:
                 await self.kept_lease.stop()
 
     async def stop_reconciling_if_lost(self) -> None:
+        # ``lost`` is also true after this process has revoked the lease.
         if self.kept_lease.lost and self._reconcile_task is not None:
             await self._pool.runtime.cancel_and_wait(self._reconcile_task)
 
@@ -185,14 +186,15 @@ class WorkerLease:
     async def _reconcile_deliveries(self, *, skip_new: bool) -> None:
         """Fetch the lease's deliveries from the cluster, and release the orphaned ones.
 
-        With ``skip_new``, an unknown delivery that is seen for the first time is left for the next
-        reconciliation, because its response may still be in flight.
+        A periodic run (``skip_new``) skips an unknown delivery that it sees for the first time, because the
+        response may still be in flight. An on-demand run releases it immediately.
         """
         timeout_s = self._api.executor.timeout_s
         if not skip_new:
             # The caller of ``release_orphaned_jobs`` is waiting, so each request gets at most one TTL.
             timeout_s = min(timeout_s, self.kept_lease.ttl_s)
-        # ``is_release`` keeps this request from queuing behind the client's ordinary calls.
+        # ``is_release`` gives this lookup the priority of a release, so that it doesn't queue behind the
+        # client's ordinary calls.
         request = Request(
             "GET", "/jobs", build_query(lease=self.kept_lease.id), allows_websocket=True, is_release=True
         )
@@ -201,18 +203,17 @@ class WorkerLease:
         previously_unknown = self._unknown_receipts
         self._unknown_receipts = {receipt for receipt in receipts if receipt not in self._delivery_states}
         for receipt in receipts:
-            is_new = receipt in self._unknown_receipts and receipt not in previously_unknown
-            if skip_new and is_new:
+            is_first_sighting = receipt in self._unknown_receipts and receipt not in previously_unknown
+            if skip_new and is_first_sighting:
                 continue
-            # Mark an unknown delivery as abandoned, so that a late response can't start its job.
+            # Mark an unknown delivery as orphaned, so that a late response can't start its job.
             state = self._delivery_states.setdefault(receipt, _DeliveryState.ABANDONED)
             if state is _DeliveryState.ACCEPTED:
                 continue
             with suppress(JobLost):
                 release_fields = {"receipt": receipt, "crashed": receipt in self._crashed_receipts}
                 await self._api.end_delivery("/release", release_fields, timeout=timeout_s)
-                # The orphaned job may have been claimed by a clone of this process (see the module
-                # docstring).
+                # A clone of this process may have claimed the job, so stop sharing the lease with it.
                 self._is_retired = True
 
 
@@ -228,30 +229,31 @@ class WorkerLeasePool:
         self._ttl_s = ttl_s
         self._latest_lease: WorkerLease | None = None
 
-        # Holders waiting for a new lease. The first waiter requests it on behalf of all.
+        # The references of the callers that wait for a new lease. The first requests it on behalf of all.
         self._waiters: list[object] = []
         self._waiter_notifier = Notifier(runtime)
 
-    async def acquire(self, holder: object) -> WorkerLease:
-        """Add ``holder`` to a lease that accepts new jobs, and return that lease.
+    async def acquire(self, reference: object) -> WorkerLease:
+        """Add ``reference`` to a lease that accepts new jobs, and return that lease.
 
         The caller must call the lease's ``remove_holder`` afterwards. Raises ``RaftkvError``.
         """
-        if (latest := self._try_acquire_latest(holder)) is not None:
+        if (latest := self._try_acquire_latest(reference)) is not None:
             return latest
-        self._waiters.append(holder)
+
+        def is_first_waiter_or_acquires_lease() -> bool:
+            return self._waiters[0] is reference or self._try_acquire_latest(reference) is not None
+
+        self._waiters.append(reference)
         try:
-            # Wait until this is the first waiter, or another waiter has obtained a lease. The wait has a
-            # timeout, because after a fork the first waiter may belong to the parent process.
-            await self._waiter_notifier.wait_until(
-                lambda: self._waiters[0] is holder or self._try_acquire_latest(holder), RECONCILE_INTERVAL_S
-            )
-            # The wait may already have added the holder. Adding it twice is harmless.
-            while (latest := self._try_acquire_latest(holder)) is None:
+            # The wait has a timeout, because after a fork the first waiter may belong to the parent process.
+            await self._waiter_notifier.wait_until(is_first_waiter_or_acquires_lease, RECONCILE_INTERVAL_S)
+            # If the wait has already added the reference, adding it again is harmless.
+            while (latest := self._try_acquire_latest(reference)) is None:
                 await self._grant_lease()
             return latest
         finally:
-            self._waiters.remove(holder)
+            self._waiters.remove(reference)
             self._waiter_notifier.notify()
 
     async def _grant_lease(self) -> None:
@@ -270,9 +272,9 @@ class WorkerLeasePool:
             await latest.revoke_if_unused()
             await latest.stop_reconciling_if_lost()
 
-    def _try_acquire_latest(self, holder: object) -> WorkerLease | None:
-        """Add ``holder`` to the latest lease and return that lease, or return None if it isn't usable."""
+    def _try_acquire_latest(self, reference: object) -> WorkerLease | None:
+        """Add ``reference`` to the latest lease and return that lease, or None if it isn't usable."""
         latest = self._latest_lease
-        if latest is not None and latest.is_reconcile_task_running and latest.try_add_holder(holder):
+        if latest is not None and latest.is_reconcile_task_running and latest.try_add_holder(reference):
             return latest
         return None
