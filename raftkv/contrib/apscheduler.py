@@ -48,11 +48,12 @@ _NEVER_STAMP = "never"
 _NOT_PLANNED_STAMP = ""
 # Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
-# Appended to a claimed job, to reserve space for its next run time. Without it, a full cluster could accept
-# every claim but reject its completion, repeating the run indefinitely. Unpickling ignores trailing bytes.
+# Appended to a claimed job, to reserve space for its next run time. Without it, a cluster that is out of
+# space could accept every claim but reject its completion, repeating the run indefinitely. Unpickling ignores
+# trailing bytes.
 _CLAIM_PADDING = b" " * 200
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
-# A run that is delayed by more than this counts as overdue.
+# After a restore, a run that is later than this gets the warning above.
 _OVERDUE_THRESHOLD = timedelta(seconds=1)
 _RETRY_DELAY = timedelta(seconds=1)
 # Time limits for claiming a batch, as fractions of the takeover delay: when to stop adding jobs, and when to
@@ -159,16 +160,17 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         if job_id in self._claimed_jobs:
             self._complete_claim(job_id, next_run_time=None)
             return
-        while not self._compare_and_set_job(
-            job_id, expected_item=self._get_job_item_or_raise(job_id), new_state=None
-        ):
-            pass
+        while True:
+            item = self._get_job_item_or_raise(job_id)
+            if self._compare_and_set_job(job_id, expected_item=item, new_state=None):
+                return
 
     def remove_all_jobs(self) -> None:
         self._client.delete_prefix(self._prefix)
 
     def get_due_jobs(self, now: datetime) -> list[Job]:
         """Try to claim a batch of due jobs, and return the jobs that were claimed."""
+        # Forget the ignored entries that no longer exist.
         self._ignored_index_entries &= self._known_index_entries
         started_at = datetime.now(UTC)
         stop_claiming_at = started_at + self._takeover_delay * _STOP_CLAIMING_FRACTION
@@ -203,6 +205,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def get_next_run_time(self) -> datetime | None:
         self._claimed_jobs.clear()
+        # While the index is being read, ``_on_index_change`` may lower this again from another thread.
         self._earliest_added_stamp = _NEVER_STAMP
         try:
             self._planned_wakeup_stamp = next(
@@ -257,24 +260,31 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         restore_info = self._client.restore_since(index_entry.key, index_entry.create_revision)
         if restore_info is None:
             return False
-        if restore_info.time is None or (not job.coalesce and job.next_run_time <= restore_info.time):
+        restored_at = restore_info.time
+        if restored_at is None:
             logger.warning(_MAY_REPEAT_WARNING, job.id)
             return False
+        was_due_before_restore = job.next_run_time <= restored_at
+        if was_due_before_restore and not job.coalesce:
+            logger.warning(_MAY_REPEAT_WARNING, job.id)
+            return False
+
+        # Find the first run after the restore.
         next_run_time = job.next_run_time
-        while next_run_time is not None and next_run_time <= restore_info.time:
-            next_run_time = job.trigger.get_next_fire_time(next_run_time, restore_info.time)
+        while next_run_time is not None and next_run_time <= restored_at:
+            next_run_time = job.trigger.get_next_fire_time(next_run_time, restored_at)
 
         # The old cluster may have kept running after the restore, and already started this overdue run.
         if next_run_time is not None and next_run_time < datetime.now(UTC) - _OVERDUE_THRESHOLD:
             logger.warning(_MAY_REPEAT_WARNING, job.id)
-        if job.next_run_time > restore_info.time:
+        if not was_due_before_restore:
             return False
         logger.warning(
             "Skipping the runs of the job %r from %s to %s, which may have happened before raftkv was "
             "restored or recovered. Repeat lost work by hand",
             job.id,
             job.next_run_time,
-            restore_info.time,
+            restored_at,
         )
 
         # A job without further runs is paused instead of removed, so that it can still be run by hand.
@@ -419,6 +429,7 @@ def _merge_job_state(stored_state: JobState, job: Job) -> JobState:
     if isinstance(job, _LoadedJob):
         # The user modified a loaded job. Apply only the modified fields, to preserve concurrent updates.
         changes = {name: value for name, value in state.items() if value is not job.original_state[name]}
+        # ``state`` is only a fallback: ``stored_state`` is empty if the stored job can't be unpickled.
         return state | stored_state | changes
 
     # Every process re-adds its jobs at startup. Keep the stored run time, so that this neither drops a due
@@ -444,13 +455,16 @@ def _is_first_run_set_by_trigger(job: Job) -> bool:
     if jitter:
         trigger.jitter = None
     first_run_time = job.next_run_time.astimezone(UTC)
-    # Recompute the trigger's choice, both from now and from the first run time if that has passed. For
-    # example, a job added at 11:59:59 got 12:00, but at 12:00:01 an hourly trigger would choose 13:00.
-    next_from_earlier = trigger.get_next_fire_time(None, min(first_run_time - jitter, datetime.now(UTC)))
-    next_from_now = trigger.get_next_fire_time(None, datetime.now(UTC))
+    # Ask the trigger which time it would choose now, and which it would have chosen before the first run. For
+    # example, an hourly job added at 11:59:59 got 12:00, but at 12:00:01 its trigger would choose 13:00.
+    before_first_run = min(first_run_time - jitter, datetime.now(UTC))
+    possible_fire_times = (
+        trigger.get_next_fire_time(None, before_first_run),
+        trigger.get_next_fire_time(None, datetime.now(UTC)),
+    )
     return any(
         fire_time and timedelta(0) <= first_run_time - fire_time <= jitter
-        for fire_time in (next_from_earlier, next_from_now)
+        for fire_time in possible_fire_times
     )
 
 

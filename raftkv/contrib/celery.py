@@ -93,9 +93,9 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             for key, item in items.items():
                 items_by_directory[key.rpartition("/")[0]].append(item)
             for entry in list(self.schedule.values()):
-                markers = items_by_directory[f"{self._prefix}unsent/{_encode_entry_name(entry)}"]
+                markers = items_by_directory[self._marker_directory(entry)]
                 self._take_over_unsent_runs(entry, markers)
-                last_run = items.get(f"{self._prefix}last/{_encode_entry_name(entry)}")
+                last_run = items.get(self._last_run_key(entry))
                 check_delays_s.append(self._claim_and_send_if_due(entry, last_run, markers))
         except raftkv.RaftkvError as error:
             logger.warning(
@@ -114,6 +114,12 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         self._has_send_failed = False
         return result
 
+    def _last_run_key(self, entry: ScheduleEntry) -> str:
+        return f"{self._prefix}last/{_encode_entry_name(entry)}"
+
+    def _marker_directory(self, entry: ScheduleEntry) -> str:
+        return f"{self._prefix}unsent/{_encode_entry_name(entry)}"
+
     def _wait_for_broker(self) -> None:
         """Create Celery's cached producer. The first call blocks until the broker is reachable."""
         _ = self.producer
@@ -122,7 +128,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         self, entry: ScheduleEntry, last_run: raftkv.Item | None, older_markers: list[raftkv.Item]
     ) -> float:
         """Claim and send the entry's next run if it is due. Return the seconds until the next check."""
-        last_run_key = f"{self._prefix}last/{_encode_entry_name(entry)}"
+        last_run_key = self._last_run_key(entry)
         now = self._client.now()
         if last_run is None:
             # The entry is new, so its schedule starts now.
@@ -137,7 +143,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             if self._skip_runs_before_restore(entry, last_run, now):
                 return _CHECK_IMMEDIATELY_S
             run_number = entry.total_run_count + 1
-            marker_key = f"{self._prefix}unsent/{_encode_entry_name(entry)}/{run_number}"
+            marker_key = f"{self._marker_directory(entry)}/{run_number}"
             task_id = entry.options.get("task_id") or str(uuid4())
             txn = self._client.txn().when(raftkv.ModRevision(last_run_key) == last_run.mod_revision)
             txn.then(
@@ -194,7 +200,8 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         # end of daylight saving time. A fixed UTC offset avoids that.
         last_run_offset = last_run_at.astimezone(zone).utcoffset() or timedelta(0)
         is_plain_interval = isinstance(schedule, interval) and not schedule.relative
-        if is_plain_interval or last_run_offset == now.astimezone(zone).utcoffset():
+        is_offset_unchanged = last_run_offset == now.astimezone(zone).utcoffset()
+        if is_plain_interval or is_offset_unchanged:
             zone = timezone(last_run_offset)
         entry.last_run_at = last_run_at.astimezone(zone)
         original_nowfun = schedule.nowfun
