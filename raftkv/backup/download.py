@@ -286,6 +286,7 @@ def _download_all_groups(
             files_by_group[group_name].flush()
 
     futures = [run_in_daemon_thread(download_group, name) for name in readers_by_group]
+    # Wait for every download, and then raise the earliest error, if any.
     finished = list(as_completed(futures))
     for future in finished:
         future.result()

@@ -69,6 +69,7 @@ def run_trial_restore(part: BackupPart, summary: BackupSummary, progress: Progre
     ``RaftkvError``.
     """
     expected = _hash_snapshot(part.display_path, part.open())
+    # Like a default restore, start at a revision that is derived from the clock.
     revision = choose_first_revision(data_revision=0, bump_revision=None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:

@@ -31,7 +31,7 @@ _MAX_MERGED_BYTES = 4 << 20  # after compression
 
 # The age at which a snapshot without a final chunk counts as an abandoned upload.
 _ABANDONED_UPLOAD_AGE_MS = 86_400_000
-_ABANDONED_UPLOAD_AGE_IF_FULL_MS = 600_000
+_FULL_BUCKET_ABANDONED_UPLOAD_AGE_MS = 600_000
 
 
 def find_expired_objects(
@@ -43,20 +43,19 @@ def find_expired_objects(
     then always retained. With ``is_bucket_full``, more objects expire: the spare snapshot, and segments older
     than ``cutoff_ms`` that can't be restored because earlier objects were lost.
     """
-    restore_windows = chain.list_restore_windows()
+    restorable_periods = chain.list_restore_windows()
     restorable_until_ms = 0
     first_needed_segment = None
-    if restore_windows:
-        restorable_until_ms = restore_windows[-1].until_ms
+    if restorable_periods:
+        restorable_until_ms = restorable_periods[-1].until_ms
         first_needed_segment = chain.find_last_segment_starting_by(min(cutoff_ms, restorable_until_ms))
 
     retained_snapshots = chain.snapshots
     expired_segments: list[LogSegmentInfo] = []
-    if (
-        not is_cluster_active
-        and chain.segments
-        and all(segment.until_ms < cutoff_ms for segment in chain.segments)
-    ):
+    has_whole_log_expired = bool(chain.segments) and all(
+        segment.until_ms < cutoff_ms for segment in chain.segments
+    )
+    if not is_cluster_active and has_whole_log_expired:
         # The cluster has left the store, and its whole backup has expired.
         retained_snapshots = []
         expired_segments = list(chain.segments)
@@ -70,7 +69,7 @@ def find_expired_objects(
         ]
 
     if is_bucket_full:
-        abandoned_before_ms = max(cutoff_ms, now_ms - _ABANDONED_UPLOAD_AGE_IF_FULL_MS)
+        abandoned_before_ms = max(cutoff_ms, now_ms - _FULL_BUCKET_ABANDONED_UPLOAD_AGE_MS)
     else:
         abandoned_before_ms = now_ms - _ABANDONED_UPLOAD_AGE_MS
     expired_chunks = _find_expired_chunks(chain, retained_snapshots, abandoned_before_ms)
@@ -86,14 +85,15 @@ def _plan_retention(
     A restore needs only snapshot 300, but a ``min_snapshots`` of 2 also retains 200. The segments up to
     index 200 are then deleted.
     """
-    earlier_positions = [
-        position
-        for position, snapshot in enumerate(chain.snapshots)
-        if snapshot.last_index <= first_needed.after_index
-    ]
-    if not earlier_positions:
+    # A restore starts from the newest snapshot before ``first_needed``. All later snapshots are needed too.
+    needed_count = 0
+    for snapshot in reversed(chain.snapshots):
+        needed_count += 1
+        if snapshot.last_index <= first_needed.after_index:
+            break
+    else:
+        # No snapshot is that old, so nothing expires.
         return chain.snapshots, []
-    needed_count = len(chain.snapshots) - earlier_positions[-1]
     retained_count = max(needed_count, min_snapshots)
     retained_snapshots = chain.snapshots[-retained_count:]
     expired_segments = [
@@ -152,9 +152,7 @@ def _plan_merges(segments: Sequence[LogSegmentInfo], now_ms: int) -> Iterator[li
             for batch in _split_by_size(contiguous_segments):
                 # NB: A batch can have gaps, because an overlapping segment that covers them may be in the
                 # previous batch.
-                for gap_free_batch in split_at_gaps(batch):
-                    if len(gap_free_batch) > 1:
-                        yield gap_free_batch
+                yield from (gap_free for gap_free in split_at_gaps(batch) if len(gap_free) > 1)
 
 
 def _split_by_size(segments: Sequence[LogSegmentInfo]) -> list[list[LogSegmentInfo]]:
@@ -187,12 +185,13 @@ def _merge_into_one_segment(
     feature_level = max(excerpt.level for excerpt in excerpts)
     until_ms = max(segment.until_ms for segment in batch)
     since_ms = min(segment.since_ms for segment in batch)
-    merged = LogSegmentInfo(preceding_entry.index, preceding_entry.index + len(entries), since_ms, until_ms)
-    write_segment(
-        bucket, chain, LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms), since_ms
-    )
+    merged_excerpt = LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms)
+    write_segment(bucket, chain, merged_excerpt, since_ms)
+
     # If one segment already covered the whole batch, it has the merged segment's name and must stay.
-    bucket.delete([name for name in map(chain.segment_name, batch) if name != chain.segment_name(merged)])
+    last_index = preceding_entry.index + len(entries)
+    merged_name = chain.segment_name(LogSegmentInfo(preceding_entry.index, last_index, since_ms, until_ms))
+    bucket.delete([name for name in map(chain.segment_name, batch) if name != merged_name])
 
 
 def exclude_unusable_objects(chain: BackupChain, corrupt_names: AbstractSet[str]) -> BackupChain:
@@ -202,6 +201,7 @@ def exclude_unusable_objects(chain: BackupChain, corrupt_names: AbstractSet[str]
         segments=[
             segment
             for segment in chain.segments
+            # The first test avoids formatting every segment's name when nothing is corrupt.
             if not corrupt_names or chain.segment_name(segment) not in corrupt_names
         ],
         snapshots=[

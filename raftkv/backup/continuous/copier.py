@@ -1,8 +1,8 @@
 """``ClusterCopier`` continuously copies one cluster's log to a backup, and takes periodic snapshots.
 
-Each batch of entries is stored as a *segment*. A cluster's segments and snapshots form its *chain*. The
-*latest restore point* is the most recent time at which the backup had caught up with the cluster and was
-restorable.
+A backup consists of objects in a bucket, or of files in a directory. Each batch of log entries is stored as
+one object, a *segment*. ``BackupChain`` lists a cluster's segments and snapshots. The *latest restore point*
+is the most recent time at which the backup had caught up with the cluster and was restorable.
 
 Log copying continues while a snapshot is uploaded, so that every point in time stays restorable. A gap arises
 only if the cluster has already compacted the next entries, in which case the backup resumes from a new
@@ -54,7 +54,7 @@ class ClusterSource(Protocol):
 
 
 class BackupDivergedError(BackupError):
-    """The backup holds another log than the cluster's, or belongs to another store. Retrying won't help."""
+    """The backup's log differs from the cluster's, or belongs to another store. Retrying won't help."""
 
 
 class ClusterCopier:
@@ -74,62 +74,55 @@ class ClusterCopier:
         self._bucket = bucket
         self._source = source
         self._snapshot_interval_s = snapshot_interval_s
-
-        # Used only to build object names. It stays empty, because a full listing may be large.
-        self._naming_chain = BackupChain(chain.home_cluster_id, chain.cluster_id)
-
         self._warn = warn
         self._clock = clock
-
-        # No corruption is known yet, so this only removes incomplete snapshots.
-        chain = exclude_unusable_objects(chain, corrupt_names=set())
+        # Used only to build object names. ``chain`` itself isn't kept, because its listing may be large.
+        self._naming_chain = BackupChain(chain.home_cluster_id, chain.cluster_id)
 
         # The index, term and time of the last copied entry, or None if the copy must begin with a snapshot.
-        self._last_copied_position = _trim_to_last_readable_entry(bucket, chain)
-
-        restore_plan = (
-            None
-            if self._last_copied_position is None
-            else chain.plan_restore(self._last_copied_position.index)
-        )
-
-        # Whether the backup has the snapshot and segments needed to restore the last copied entry.
-        self.is_restorable = restore_plan is not None
-
-        # The time of the latest restore point according to ``clock``, or None if none is known.
-        self.restorable_until_s: float | None = None
-
-        # The log index of the latest restore point. Reset to None when objects are lost.
-        self.restorable_index: int | None = None
-
-        # Guards the three fields above against ``on_objects_lost``, which another thread calls.
-        self._restore_point_lock = threading.Lock()
-
+        self._last_copied_position: SnapshotMeta | None = None
         self._segment_written_at_s = -inf
-
         # Whether to store the next segment even if it is empty and the idle interval hasn't passed.
         self._is_segment_forced = False
 
+        # Whether the backup has the snapshot and segments needed to restore the last copied entry.
+        self.is_restorable = False
+        # The time of the latest restore point according to ``clock``, or None if none is known.
+        self.restorable_until_s: float | None = None
+        # The log index of the latest restore point. Reset to None when objects are lost.
+        self.restorable_index: int | None = None
+        # Guards the three fields above against ``on_objects_lost``, which another thread calls.
+        self._restore_point_lock = threading.Lock()
+
         # The snapshot that is being stored in the background. The result is its size in bytes.
         self._snapshot_future: Future[int] | None = None
-
         self._snapshot_due_at_s = -inf
-
         # The earliest time to retry a failed snapshot, or None if the last attempt didn't fail.
         self._snapshot_retry_at_s: float | None = None
-
         self._last_snapshot_bytes = 0
         self._last_snapshot_index = 0
         self._log_bytes_since_snapshot = 0
-        if restore_plan is not None:
-            snapshot, segments = restore_plan
-            # The next snapshot is due one interval after the stored one, but at most one interval from now.
-            self._snapshot_due_at_s = clock() + min(
-                snapshot_interval_s, snapshot_interval_s + snapshot.taken_at_ms / 1000 - time.time()
-            )
-            self._log_bytes_since_snapshot = sum(segment.size_bytes for segment in segments)
-            self._last_snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
-            self._last_snapshot_index = snapshot.last_index
+
+        self._load_progress(chain)
+
+    def _load_progress(self, chain: BackupChain) -> None:
+        """Set the log position and the snapshot schedule from what earlier runs have stored in ``chain``."""
+        # No corruption is known yet, so this only removes incomplete snapshots.
+        chain = exclude_unusable_objects(chain, corrupt_names=set())
+        self._last_copied_position = _trim_to_last_readable_entry(self._bucket, chain)
+        if self._last_copied_position is None:
+            return
+        restore_plan = chain.plan_restore(self._last_copied_position.index)
+        if restore_plan is None:
+            return
+        snapshot, segments = restore_plan
+        self.is_restorable = True
+        # The snapshot's time can be in the future if the wall clock was set back.
+        snapshot_age_s = max(0.0, time.time() - snapshot.taken_at_ms / 1000)
+        self._snapshot_due_at_s = self._clock() + self._snapshot_interval_s - snapshot_age_s
+        self._log_bytes_since_snapshot = sum(segment.size_bytes for segment in segments)
+        self._last_snapshot_bytes = snapshot.chunk_count * CHUNK_BYTES
+        self._last_snapshot_index = snapshot.last_index
 
     @property
     def is_taking_snapshot(self) -> bool:
@@ -172,6 +165,7 @@ class ClusterCopier:
             self._is_segment_forced = True
         has_more = self._copy_next_segment(self._last_copied_position)
         if self._snapshot_future is None and self._is_snapshot_due():
+            # The log copy continues from where it is, so it doesn't need this snapshot's position.
             unused_meta_future = Future[SnapshotMeta]()
             self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, unused_meta_future)
         return has_more
@@ -241,6 +235,8 @@ class ClusterCopier:
             )
         idle_s = requested_at_s - self._segment_written_at_s
         if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:
+            # ``since_ms`` must be a time by which all earlier entries were committed. They were by the
+            # excerpt's end time, so a new segment starts and ends at the same time.
             write_segment(self._bucket, self._naming_chain, excerpt, since_ms=excerpt.until_ms)
             self._last_copied_position = excerpt.last_position
             self._segment_written_at_s = requested_at_s
@@ -249,11 +245,9 @@ class ClusterCopier:
                 self._log_bytes_since_snapshot += len(data)
             with self._restore_point_lock:
                 if self.is_restorable and not excerpt.has_more:
+                    last_index = excerpt.last_position.index
                     # Set both together, because other threads read them without the lock.
-                    self.restorable_until_s, self.restorable_index = (
-                        requested_at_s,
-                        excerpt.last_position.index,
-                    )
+                    self.restorable_until_s, self.restorable_index = requested_at_s, last_index
         return excerpt.has_more
 
     def _copy_snapshot(self, meta_future: Future[SnapshotMeta]) -> int:

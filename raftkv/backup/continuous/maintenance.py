@@ -33,8 +33,8 @@ _LISTED_OBJECTS_PER_S = 50
 _MAX_SCRUB_BYTES_PER_S = 1 << 20
 _MAX_READS_PER_SCRUB = 25
 
-# These rates determine how often an object is reread. For example, 100 objects with a total of 5,000 KiB
-# are reread every 100 + 50 seconds.
+# The rates at which old objects are scrubbed again. The two times add up: 100 objects (100 s) with a total of
+# 5,000 KiB (50 s) are reread every 150 s.
 _REREAD_BYTES_PER_S = 100 << 10
 _REREAD_OBJECTS_PER_S = 1
 
@@ -61,12 +61,8 @@ class BackupMaintenance:
         ``get_copiers`` returns a mapping from each of the store's cluster ids to its copier, or to None if
         the copier hasn't started yet.
         """
+        # Set by the caller when space runs out, so that the next pruning deletes more.
         self.is_bucket_full = False
-        """Set by the caller when space runs out.
-
-        The next pruning is then *aggressive*: it also deletes old segments that can't be restored, and the
-        spare snapshot that is normally retained in case another is corrupt.
-        """
         self._bucket = bucket
         self._get_copiers = get_copiers
         self._metrics = metrics
@@ -76,7 +72,6 @@ class BackupMaintenance:
         # Object sizes by name, from the last listing.
         self._listed_sizes: dict[str, int] = {}
         self._listed_at_s = -inf
-        # Whether ``prune_and_merge`` has already processed the last listing.
         self._is_listing_pruned = True
         self._corrupt_objects = frozenset[str]()
         # When each object is next due for scrubbing, by name.
@@ -85,10 +80,9 @@ class BackupMaintenance:
         self._scrub_throttled_until_s = -inf
 
     def refresh_listing_if_due(self, *, force: bool = False) -> None:
-        """List the bucket if a listing is due, and warn about objects that have disappeared.
+        """List the bucket if a listing is due, and save the result for pruning and scrubbing.
 
-        This also requests snapshots to replace lost restore points, and saves the listing for the other
-        tasks.
+        The operator is warned about any missing object, even if only older restore points depend on it.
         """
         interval_s = min(_MAX_LISTING_AGE_S, len(self._listed_sizes) / _LISTED_OBJECTS_PER_S)
         if not force and not self.is_bucket_full and self._clock() < self._listed_at_s + interval_s:
@@ -123,30 +117,36 @@ class BackupMaintenance:
             for cluster_id, copier in self._get_copiers().items()
             if copier
         }
-
-        def find_broken_chains(sizes: dict[str, int]) -> list[tuple[ClusterCopier, BackupChain]]:
-            chains = self._build_intact_chains(sizes)
-            broken = []
-            for cluster_id, (copier, restorable_index) in restore_points.items():
-                if restorable_index is None:
-                    continue
-                empty_chain = BackupChain(home_cluster_id="", cluster_id=cluster_id)
-                chain = chains.get(cluster_id, empty_chain)
-                if chain.plan_restore(restorable_index) is None:
-                    broken.append((copier, chain))
-            return broken
-
         sizes = self._list_objects_and_refresh_retention()
-        if find_broken_chains(sizes):
+        if self._find_unrestorable_chains(restore_points, sizes):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
             sizes = self._list_objects_and_refresh_retention()
-            for copier, chain in find_broken_chains(sizes):
+            for copier, chain in self._find_unrestorable_chains(restore_points, sizes):
                 self._metrics.losses.inc()
                 copier.on_objects_lost(chain)
         return sizes
 
+    def _find_unrestorable_chains(
+        self, restore_points: Mapping[str, tuple[ClusterCopier, int | None]], sizes: dict[str, int]
+    ) -> list[tuple[ClusterCopier, BackupChain]]:
+        """Return the chains whose listed objects don't reach their restore point, each with its copier."""
+        chains = self._build_intact_chains(sizes)
+        unrestorable = []
+        for cluster_id, (copier, log_index) in restore_points.items():
+            if log_index is None:
+                continue
+            empty_chain = BackupChain(home_cluster_id="", cluster_id=cluster_id)
+            chain = chains.get(cluster_id, empty_chain)
+            if chain.plan_restore(log_index) is None:
+                unrestorable.append((copier, chain))
+        return unrestorable
+
     def prune_and_merge(self) -> None:
-        """Delete expired objects and merge small segments, at most once per listing."""
+        """Delete expired objects and merge small segments, at most once per listing.
+
+        A full bucket is pruned *aggressively*. That also deletes old segments that can't be restored, and the
+        spare snapshot that is normally retained in case another is corrupt.
+        """
         if self._is_listing_pruned:
             return
         is_bucket_full = self.is_bucket_full
@@ -160,10 +160,9 @@ class BackupMaintenance:
             self._delete_expired_objects(cluster_id, aggressive=is_bucket_full and not is_taking_snapshot)
         self._retention.save()
         for chain in self._build_intact_chains(self._listed_sizes).values():
-            for error in compaction.merge_segments(
-                self._bucket, chain, self._now_ms_capped_at_chain_end(chain)
-            ):
-                self._handle_corrupt_object(error.name)
+            now_ms = self._now_ms_capped_at_chain_end(chain)
+            for read_error in compaction.merge_segments(self._bucket, chain, now_ms):
+                self._handle_corrupt_object(read_error.name)
 
     def scrub_objects(self) -> None:
         """Read back a rate-limited batch of objects to detect corruption.
@@ -193,7 +192,8 @@ class BackupMaintenance:
     def _get_scrub_priority(self, name: str) -> tuple[float, bool, str]:
         """Rank the most overdue object highest. On a tie, prefer snapshots, and then newer objects."""
         is_snapshot_chunk = not name.endswith(".log")
-        return -self._scrub_due_at_s[name], is_snapshot_chunk, name
+        urgency = -self._scrub_due_at_s[name]
+        return urgency, is_snapshot_chunk, name
 
     def _list_objects_and_refresh_retention(self) -> dict[str, int]:
         """Return the sizes of all segments and chunks, by name."""
@@ -225,10 +225,11 @@ class BackupMaintenance:
             self.list_objects_and_report_losses()
 
     def _delete_expired_objects(self, cluster_id: str, *, aggressive: bool) -> None:
-        """Delete a cluster's expired objects. For ``aggressive``, see ``is_bucket_full``.
+        """Delete a cluster's expired objects.
 
-        Before any snapshot is deleted, the oldest retained snapshot is read back. If it is unreadable, the
-        expired objects are recomputed without it.
+        An old snapshot may only be deleted if a newer one can replace it, so the oldest retained snapshot is
+        read back first. If it is unreadable (missing or corrupt), the expired objects are recomputed without
+        it.
         """
         listed_chain = group_into_chains(self._listed_sizes)[cluster_id]
         unreadable_chunks: set[str] = set()
@@ -242,7 +243,8 @@ class BackupMaintenance:
                 break
             unreadable_chunks.add(unreadable_chunk)
 
-        expired |= dict.fromkeys(self._find_expired_corrupt_segments(listed_chain, intact_chain, expired))
+        for name in self._find_expired_corrupt_segments(listed_chain, intact_chain, expired):
+            expired[name] = None  # Add to the ordered set.
         self._listed_sizes = {name: size for name, size in self._listed_sizes.items() if name not in expired}
         self._bucket.delete(list(expired))
 
@@ -281,16 +283,12 @@ class BackupMaintenance:
         return [name for name in earlier_names if name in self._corrupt_objects]
 
     def _find_expired_objects(self, chain: BackupChain, *, aggressive: bool) -> dict[str, None]:
-        """Return the names of expired objects in deletion order, using a dict as an ordered set.
-
-        ``aggressive`` applies the rules for a full bucket: the spare snapshot expires too, as do old segments
-        that can't be restored.
-        """
+        """Return the names of expired objects in deletion order, using a dict as an ordered set."""
         retain_ms = self._retention.duration_ms
         if retain_ms is None:
             return {}
-        # A full bucket accepts no new segments. If the time were capped at the newest segment's end, nothing
-        # more would expire.
+        # Ages are normally measured from the newest segment. A full bucket accepts no new segments, so use
+        # the real time, or nothing more would expire.
         now_ms = int(time.time() * 1000) if aggressive else self._now_ms_capped_at_chain_end(chain)
         is_active = chain.cluster_id in self._get_copiers()
         expired_names = compaction.find_expired_objects(
@@ -311,37 +309,42 @@ class BackupMaintenance:
 
     def _find_missing_objects(self, sizes: dict[str, int]) -> list[str]:
         """Return the objects that disappeared since the last listing without being merged or expiring."""
-        gone_names = self._listed_sizes.keys() - sizes.keys()
-        if not gone_names:
+        unlisted_names = self._listed_sizes.keys() - sizes.keys()
+        if not unlisted_names:
             return []
         current_chains = group_into_chains(sizes)
         missing = []
         # ``combined_chain`` has the objects of both listings, and ``current_chain`` only the current ones.
         for cluster_id, combined_chain in group_into_chains(self._listed_sizes | sizes).items():
-            current_chain = current_chains.get(
-                cluster_id, BackupChain(combined_chain.home_cluster_id, cluster_id)
-            )
-            gone_chunks = [
-                name
-                for snapshot in combined_chain.snapshots
-                for name in combined_chain.chunk_names(snapshot)
-                if name in gone_names
-            ]
-            # Skip a segment if other segments cover its entries, as they do after a merge.
-            gone_segments = [
-                name
-                for segment in combined_chain.segments
-                if (name := combined_chain.segment_name(segment)) in gone_names
-                and current_chain.find_covering_segments(segment.after_index, segment.last_index) is None
-            ]
+            empty_chain = BackupChain(combined_chain.home_cluster_id, cluster_id)
+            current_chain = current_chains.get(cluster_id, empty_chain)
+            unmerged_names = _exclude_merged_segments(unlisted_names, combined_chain, current_chain)
             # Another backup process may have deleted expired objects, possibly aggressively.
             intact_chain = compaction.exclude_unusable_objects(combined_chain, self._corrupt_objects)
             expired = self._find_expired_objects(intact_chain, aggressive=True)
-            missing += [name for name in gone_chunks + gone_segments if name not in expired]
+            missing += [name for name in unmerged_names if name not in expired]
+        # Corrupt objects have already been reported.
         return [name for name in missing if name not in self._corrupt_objects]
 
     def _build_intact_chains(self, sizes: dict[str, int]) -> dict[str, BackupChain]:
+        """Group the listed objects by cluster id, leaving out those that are known to be corrupt."""
         return {
             cluster_id: compaction.exclude_unusable_objects(chain, self._corrupt_objects)
             for cluster_id, chain in group_into_chains(sizes).items()
         }
+
+
+def _exclude_merged_segments(
+    names: Container[str], chain: BackupChain, current_chain: BackupChain
+) -> list[str]:
+    """Return the ``names`` in ``chain``, except for segments whose entries ``current_chain`` still covers."""
+    chunk_names = [
+        name for snapshot in chain.snapshots for name in chain.chunk_names(snapshot) if name in names
+    ]
+    segment_names = [
+        name
+        for segment in chain.segments
+        if (name := chain.segment_name(segment)) in names
+        and current_chain.find_covering_segments(segment.after_index, segment.last_index) is None
+    ]
+    return chunk_names + segment_names

@@ -140,16 +140,16 @@ class _BackupReplayer:
     """
 
     def __init__(self, bucket: BackupBucket, temp_files: ExitStack, progress: Progress | None) -> None:
-        """List the bucket.
-
-        Closing the ``temp_files`` stack deletes the files and leaves the stack usable, so the replayer also
-        closes it to discard a replay that it no longer needs.
-        """
+        """List the bucket. The replayed parts' files stay open until ``temp_files`` is closed."""
         self._bucket = bucket
         self._temp_files = temp_files
         self._progress = progress
         self._unreadable_objects: dict[str, UnreadableObjectError] = {}
         self._refresh_listing()
+
+    def _discard_replayed_parts(self) -> None:
+        """Delete the temporary files of all replays so far. An ``ExitStack`` stays usable after ``close``."""
+        self._temp_files.close()
 
     def _refresh_listing(self) -> None:
         """Rebuild the chains from a new listing, leaving out the objects that are known to be unreadable.
@@ -166,6 +166,7 @@ class _BackupReplayer:
                 for snapshot in chain.snapshots
                 if self._unreadable_objects.keys().isdisjoint(chain.chunk_names(snapshot))
             ]
+        # Use the full listing here, because even an unreadable object's name identifies its store.
         home_ids = sorted({chain.home_cluster_id for chain in group_into_chains(sizes).values()})
         url = self._bucket.url
         if len(home_ids) > 1:
@@ -196,16 +197,16 @@ class _BackupReplayer:
         ids_at_end = self._find_cluster_ids_at(target_ms=None)
         for cluster_id in self._chains.keys() | ids_at_start | ids_at_end:
             chain = self._get_chain(cluster_id)
-            group_windows = chain.list_restore_windows()
+            allowed_windows = chain.list_restore_windows()
             # A group doesn't limit the result before it was added or after it was removed.
             if cluster_id not in ids_at_start:
                 # A segment's ``since_ms`` is 0 if its start time is unknown.
                 segment_times_ms = [segment.since_ms or segment.until_ms for segment in chain.segments]
                 added_at_ms = min(segment_times_ms, default=start_ms)
-                group_windows.insert(0, RestoreWindow(start_ms, added_at_ms - 1))
+                allowed_windows.insert(0, RestoreWindow(start_ms, added_at_ms - 1))
             if cluster_id not in ids_at_end and chain.newest_segment is not None:
-                group_windows.append(RestoreWindow(chain.newest_segment.until_ms + 1, end_ms))
-            windows = _intersect_windows(windows, group_windows)
+                allowed_windows.append(RestoreWindow(chain.newest_segment.until_ms + 1, end_ms))
+            windows = _intersect_windows(windows, allowed_windows)
         return windows
 
     def _find_cluster_ids_at(self, target_ms: int | None) -> set[str]:
@@ -217,7 +218,7 @@ class _BackupReplayer:
         except _NotRestorableError:
             return set(self._chains)
         finally:
-            self._temp_files.close()
+            self._discard_replayed_parts()
         if not table:
             return {self._home_cluster_id}
         return {self._home_cluster_id} | {group.cluster_id for group in table.groups.values()}
@@ -251,7 +252,7 @@ class _BackupReplayer:
         for _ in range(_MAX_REPLAY_ATTEMPTS):
             if candidate_ms is None:
                 return None
-            self._temp_files.close()
+            self._discard_replayed_parts()
             try:
                 self._replay_all_clusters(candidate_ms)
             except _NotRestorableError as error:
@@ -267,9 +268,8 @@ class _BackupReplayer:
         """
         gap_ends_ms = []
         for chain in self._chains.values():
-            if chain.cluster_id != self._home_cluster_id and not chain.find_last_segment_starting_by(
-                target_ms
-            ):
+            is_home_cluster = chain.cluster_id == self._home_cluster_id
+            if not is_home_cluster and not chain.find_last_segment_starting_by(target_ms):
                 # This group's backup hadn't started by the target time.
                 continue
             remaining_windows = [
@@ -290,6 +290,7 @@ class _BackupReplayer:
         """
         # For each cluster that must stop early, the index of the last entry to apply.
         index_limits: dict[str, int] = {}
+        # By cluster id. A part is reused in later attempts, unless its cluster gets a new limit.
         parts: dict[str, _ReplayedPart] = {}
         for _ in range(_MAX_REPLAY_ATTEMPTS):
             if self._home_cluster_id not in parts:
@@ -301,32 +302,42 @@ class _BackupReplayer:
                 return [home_part]
             group_names = {group.cluster_id: name for name, group in home_part.shard_table.groups.items()}
             for cluster_id, group_name in group_names.items():
-                if cluster_id in parts:
-                    continue
-                try:
-                    parts[cluster_id] = self._replay_cluster(
-                        cluster_id, f"group {group_name}", target_ms, index_limits
+                if cluster_id not in parts:
+                    parts[cluster_id] = self._replay_other_group(
+                        home_part, cluster_id, group_name, target_ms, index_limits
                     )
-                except _NotRestorableError as error:
-                    # The store may be older than this group, so suggest a time before the group was added.
-                    if error.earlier_candidate_ms is None:
-                        error.earlier_candidate_ms = _find_last_restore_point(
-                            home_part.chain, target_ms, home_part.cluster_added_indexes[cluster_id]
-                        )
-                    raise
             other_parts = [
                 parts[cluster_id] for cluster_id in group_names if cluster_id != self._home_cluster_id
             ]
             ordered_parts = [home_part, *other_parts]
-            cutoffs = _find_replay_cutoffs(ordered_parts)
-            if not cutoffs:
+            new_limits = _find_index_limits(ordered_parts)
+            if not new_limits:
                 return ordered_parts
-            for cluster_id, first_excluded_index in cutoffs.items():
-                index_limits[cluster_id] = first_excluded_index - 1
+            index_limits.update(new_limits)
+            for cluster_id in new_limits:
                 parts.pop(cluster_id).file.close()
         raise _NotRestorableError(
             "some shards are missing from all groups", _find_last_restore_point(home_part.chain, target_ms)
         )
+
+    def _replay_other_group(
+        self,
+        home_part: _ReplayedPart,
+        cluster_id: str,
+        group_name: str,
+        target_ms: int | None,
+        index_limits: dict[str, int],
+    ) -> _ReplayedPart:
+        """Replay a group other than the home cluster. Raises ``_NotRestorableError``."""
+        try:
+            return self._replay_cluster(cluster_id, f"group {group_name}", target_ms, index_limits)
+        except _NotRestorableError as error:
+            if error.earlier_candidate_ms is None:
+                # The group has no earlier restore point, but the store may have one from before it was added.
+                error.earlier_candidate_ms = _find_last_restore_point(
+                    home_part.chain, target_ms, before_index=home_part.cluster_added_indexes[cluster_id]
+                )
+            raise
 
     def _replay_cluster(
         self, cluster_id: str, label: str, target_ms: int | None, index_limits: dict[str, int]
@@ -374,21 +385,22 @@ class _BackupReplayer:
         segments = chain.find_covering_segments(after_index, last_index)
         if segments is None:
             return None
-        entries = self._read_entries(chain, segments, after_index, last_index)
-        return next(
-            (entry.index - 1 for entry in entries if decode_entry_wall_ms(entry) > target_ms), last_index
-        )
+        for entry in self._read_entries(chain, segments, after_index, last_index):
+            if decode_entry_wall_ms(entry) > target_ms:
+                return entry.index - 1
+        return last_index
 
     def _read_entries(
         self, chain: BackupChain, segments: Sequence[LogSegmentInfo], after_index: int, last_index: int
     ) -> Iterator[Entry]:
         """Yield each entry in ``(after_index, last_index]`` once, even if the segments overlap."""
-        for excerpt in read_segments(self._bucket, chain, segments):
-            if excerpt.level > FEATURE_LEVEL:
+        last_yielded_index = after_index
+        for decoded_segment in read_segments(self._bucket, chain, segments):
+            if decoded_segment.level > FEATURE_LEVEL:
                 raise BackupError(f"{self._bucket.url} is from a later release of raftkv. Use that release")
-            for entry in excerpt.entries:
-                if after_index < entry.index <= last_index:
-                    after_index = entry.index
+            for entry in decoded_segment.entries:
+                if last_yielded_index < entry.index <= last_index:
+                    last_yielded_index = entry.index
                     yield entry
 
     def _replay_from_snapshot(
@@ -414,25 +426,17 @@ class _BackupReplayer:
             shard_change_indexes=[last_applied.index] * SHARDS,
             cluster_added_indexes={},
         )
-        # The shard state and the shard table are stored under two reserved keys. These are the keys'
-        # revisions when ``part`` was last updated.
-        recorded_revisions: tuple[int, int] | None = None
-
-        def record_shard_state_if_changed(index: int) -> None:
-            nonlocal recorded_revisions
-            current_revisions = machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
-            if current_revisions != recorded_revisions:
-                recorded_revisions = current_revisions
-                _copy_shard_state_to_part(part, machine, index)
-
-        record_shard_state_if_changed(last_applied.index)
+        _copy_shard_state_to_part(part, machine, last_applied.index)
+        copied_revisions = _get_shard_state_revisions(machine)
         entry_count = last_index - last_applied.index
         with track_progress(self._progress, "log entries applied", entry_count) as advance:
             for entry in self._read_entries(chain, segments, last_applied.index, last_index):
                 if entry.kind is EntryKind.BATCH:
                     machine.apply(entry.time_ms, entry.data)
                 last_applied = get_entry_position(entry)
-                record_shard_state_if_changed(last_applied.index)
+                if (revisions := _get_shard_state_revisions(machine)) != copied_revisions:
+                    _copy_shard_state_to_part(part, machine, last_applied.index)
+                    copied_revisions = revisions
                 advance(1)
         encoder = SnapshotEncoder(reader.owner, last_applied)
         file.write(encoder.encode_header(reader.extra))
@@ -498,6 +502,11 @@ def _intersect_windows(
     return merged
 
 
+def _get_shard_state_revisions(machine: KvMachine) -> tuple[int, int]:
+    """Return the revisions at which the machine's shard state and its shard table last changed."""
+    return machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
+
+
 def _copy_shard_state_to_part(part: _ReplayedPart, machine: KvMachine, index: int) -> None:
     """Copy the machine's shard state and shard table to ``part``, attributing any changes to ``index``."""
     if machine.shards is not None:
@@ -512,24 +521,33 @@ def _copy_shard_state_to_part(part: _ReplayedPart, machine: KvMachine, index: in
             part.cluster_added_indexes.setdefault(group.cluster_id, index)
 
 
-def _find_replay_cutoffs(parts: Sequence[_ReplayedPart]) -> dict[str, int]:
+def _find_index_limits(parts: Sequence[_ReplayedPart]) -> dict[str, int]:
     """Find the clusters that were replayed so far into a shard move that no part has the shard.
 
-    Returns a mapping from cluster id to the index of the first entry that must not be applied.
+    Returns a mapping from cluster id to the index of the last entry that may be applied.
     """
-    cutoffs: dict[str, int] = {}
+    index_limits: dict[str, int] = {}
     for shard in range(SHARDS):
         states = [part.local_shards[shard] for part in parts]
+        # Epoch 0 leaves the shard table out of the decision, so that only the parts are compared.
         if find_part_for_shard(states, table_epoch=0) is not None:
             continue
-        # The part with the highest epoch is furthest ahead in the move. On a tie, it is a part that doesn't
-        # have the shard.
-        move_progress = [(state.epoch, state.stage is ShardStage.NONE) for state in states]
-        furthest_part = parts[move_progress.index(max(move_progress))]
+        furthest_part = _find_part_furthest_in_move(parts, shard)
         cluster_id = furthest_part.chain.cluster_id
-        change_index = furthest_part.shard_change_indexes[shard]
-        cutoffs[cluster_id] = min(change_index, cutoffs.get(cluster_id, change_index))
-    return cutoffs
+        index_before_change = furthest_part.shard_change_indexes[shard] - 1
+        index_limits[cluster_id] = min(index_before_change, index_limits.get(cluster_id, index_before_change))
+    return index_limits
+
+
+def _find_part_furthest_in_move(parts: Sequence[_ReplayedPart], shard: int) -> _ReplayedPart:
+    """Return the part with the highest epoch for ``shard``. On a tie, prefer one that has dropped it."""
+
+    def get_move_progress(part: _ReplayedPart) -> tuple[int, bool]:
+        state = part.local_shards[shard]
+        has_dropped_shard = state.stage is ShardStage.NONE
+        return state.epoch, has_dropped_shard
+
+    return max(parts, key=get_move_progress)
 
 
 def _find_last_restore_point(

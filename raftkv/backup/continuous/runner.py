@@ -51,7 +51,7 @@ _STOP_POLL_INTERVAL_S = 0.1
 _REPLACEMENT_CHECK_TIMEOUT_S = 2.0
 # Warn if the shard table has been unreadable for this long.
 _STALE_TABLE_WARNING_S = 10.0
-# The readiness probe fails if a group's latest restore point is older than this.
+# The readiness probe fails if a group's backup is further behind than this.
 _MAX_READY_LAG_S = 60.0
 
 # The ``WarningThrottle`` topic of warnings that aren't about a single group.
@@ -61,7 +61,7 @@ T = TypeVar("T")
 
 
 class _RemoteClusterSource:
-    """A ``copier.ClusterSource`` that reads from a cluster's nodes. The owner keeps ``urls`` up to date."""
+    """A ``copier.ClusterSource`` that reads from a cluster's nodes. The caller keeps ``urls`` up to date."""
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
         self.urls = urls
@@ -124,12 +124,12 @@ class _GroupBackupState:
         # Cleared when the backup is up to date again.
         self.last_warning: str | None = None
 
-        # The lag is measured from this time while there is no restore point.
+        # The lag is measured from this time until the group can be restored at all.
         self._started_at_s = started_at_s
 
     @property
     def restorable_until_s(self) -> float | None:
-        """The time of the latest restore point, or None if there is none."""
+        """The latest time to which the group can be restored (its latest restore point), or None."""
         return None if self.copier is None else self.copier.restorable_until_s
 
     def is_restorable_to(self, time_s: float) -> bool:
@@ -249,12 +249,12 @@ class ContinuousBackup:
         last_warning = next(
             (group.last_warning for group in lagging_groups if group.last_warning), self._last_general_warning
         )
-        suffix = (
+        warning_note = (
             f". The last warning was: {last_warning.removesuffix('. Trying again')}" if last_warning else ""
         )
         return BackupError(
             f"The last writes weren't copied {deadline_text}, so {self._bucket.url} {consequence}. Run this "
-            f"command again to copy them{suffix}"
+            f"command again to copy them{warning_note}"
         )
 
     def _run_discovery_loop(self) -> None:
@@ -262,33 +262,39 @@ class ContinuousBackup:
         initial_table = self._run_startup_step_with_retries(self._client.shards.table)
         home = initial_table.group(initial_table.home)
         self._home_cluster_id = home.cluster_id
-        with closing(_RemoteClusterSource(self._client, home.cluster_id, home.urls)) as remote:
-            self._run_startup_step_with_retries(remote.check_backup_possible)
+        with closing(_RemoteClusterSource(self._client, home.cluster_id, home.urls)) as home_source:
+            self._run_startup_step_with_retries(home_source.check_backup_possible)
             chains = self._run_startup_step_with_retries(self._claim_bucket)
             self._run_startup_step_with_retries(lambda: self._retention.initialize(self._retain_s))
-            table = self._run_startup_step_with_retries(remote.fetch_shard_table)
+            table = self._run_startup_step_with_retries(home_source.fetch_shard_table)
             self._reconcile_groups(table, chains)
             self._thread_futures.append(run_in_daemon_thread(self._run_maintenance_loop))
-            table_fetched_at_s = time.monotonic()
-            while True:
-                self._sleep_between_polls(POLL_INTERVAL_S)
-                # Check this before fetching the table, because the final entries may add a group, which must
-                # then be copied too.
-                were_final_writes_copied = self._are_final_writes_copied()
-                try:
-                    fetched_table = remote.fetch_shard_table()
-                except RaftkvError as error:
-                    self._warn_if_shard_table_is_stale(table_fetched_at_s, error)
-                    continue
-                table_fetched_at_s = time.monotonic()
-                # A lagging node may return an older table.
-                if fetched_table.version >= table.version:
-                    table = fetched_table
-                    remote.urls = fetched_table.group(fetched_table.home).urls
-                    self._reconcile_groups(table, chains)
-                if were_final_writes_copied and self._recheck_final_writes_in_bucket():
-                    break
+            self._poll_shard_table(home_source, table, chains)
         self._completion_event.set()
+
+    def _poll_shard_table(
+        self, home_source: _RemoteClusterSource, table: ShardTable, chains: dict[str, BackupChain]
+    ) -> None:
+        """Keep the copy threads in line with the shard table, until the final writes are in the bucket."""
+        table_fetched_at_s = time.monotonic()
+        while True:
+            self._sleep_between_polls(POLL_INTERVAL_S)
+            # Check this before fetching the table, because the final writes may add a group, which must then
+            # be copied too.
+            were_final_writes_copied = self._are_final_writes_copied()
+            try:
+                fetched_table = home_source.fetch_shard_table()
+            except RaftkvError as error:
+                self._warn_if_shard_table_is_stale(table_fetched_at_s, error)
+                continue
+            table_fetched_at_s = time.monotonic()
+            # A lagging node may return an older table.
+            if fetched_table.version >= table.version:
+                table = fetched_table
+                home_source.urls = table.group(table.home).urls
+                self._reconcile_groups(table, chains)
+            if were_final_writes_copied and self._recheck_final_writes_in_bucket():
+                return
 
     def _warn_if_shard_table_is_stale(self, fetched_at_s: float, error: RaftkvError) -> None:
         is_stale = time.monotonic() - fetched_at_s > _STALE_TABLE_WARNING_S
@@ -299,7 +305,7 @@ class ContinuousBackup:
             )
 
     def _recheck_final_writes_in_bucket(self) -> bool:
-        """Return whether the final writes can still be restored after checking the bucket for losses."""
+        """Check the bucket for missing objects, and return whether the final writes can still be restored."""
         with self._warn_on_failure("the backup can't be checked"):
             self._maintenance.list_objects_and_report_losses()
             if self._are_final_writes_copied():
@@ -382,20 +388,29 @@ class ContinuousBackup:
                     if not group.copier:
                         group.copier = self._create_copier(group, chain)
                     copier = group.copier
-                    # Keep copying unless a stop signal has arrived and the final writes are stored.
-                    if not group.is_restorable_to(self._stop_requested_at_s):
+
+                    has_final_writes = group.is_restorable_to(self._stop_requested_at_s)
+                    if not has_final_writes:
+                        # During shutdown, store a log segment even if it is empty, so that an idle group's
+                        # restore point advances past the stop signal.
                         has_more_work = copier.copy_new_entries(force_segment=self._stop_event.is_set())
+
                     is_up_to_date = (
                         group.is_restorable_to(pass_started_at_s) and not copier.has_last_snapshot_failed
                     )
+                    # Report the first success, and each recovery from a failure.
                     if is_up_to_date and (group.last_warning or not has_reported_up_to_date):
-                        capitalized_subject = subject[0].upper() + subject[1:]
-                        self._inform(f"{capitalized_subject} is up to date in {self._bucket.url}")
-                        self._warning_throttle.reset_topic(group.name)
+                        self._report_up_to_date(group, subject)
                         has_reported_up_to_date = True
-                        group.last_warning = None
                 if not has_more_work:
                     self._sleep_between_polls(pass_started_at_s + POLL_INTERVAL_S - time.monotonic())
+
+    def _report_up_to_date(self, group: _GroupBackupState, subject: str) -> None:
+        """Announce that ``subject``, such as "the backup", has caught up, and clear the group's warning."""
+        capitalized_subject = subject[0].upper() + subject[1:]
+        self._inform(f"{capitalized_subject} is up to date in {self._bucket.url}")
+        self._warning_throttle.reset_topic(group.name)
+        group.last_warning = None
 
     def _create_copier(self, group: _GroupBackupState, chain: BackupChain) -> ClusterCopier:
         def warn(text: str) -> None:
