@@ -154,6 +154,7 @@ def combine_options(*options: Callable[[Any], Any]) -> Callable[[CommandT], Comm
     return decorate
 
 
+# Adds ``--endpoints``, and the TLS and credential options for connecting to them.
 endpoints_option = combine_options(
     click.option(
         "--endpoints",

@@ -24,8 +24,19 @@ from raftkv.cli.admin.cluster_observer import (
 from raftkv.cli.output import format_columns
 
 COLUMNS = (
-    *("NODE", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"),
-    *("CONSENSUS", "UNDO", "VERSION", "LINKS"),
+    "NODE",
+    "ROLE",
+    "TERM",
+    "LEADER",
+    "COMMIT",
+    "APPLIED",
+    "LAST",
+    "LAG",
+    "REVISION",
+    "CONSENSUS",
+    "UNDO",
+    "VERSION",
+    "LINKS",
 )
 NUMERIC_COLUMNS = frozenset({"TERM", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"})
 WIDE_ONLY_COLUMNS = frozenset({"APPLIED", "LAST", "REVISION", "CONSENSUS"})

@@ -141,33 +141,43 @@ def run_under_lock(
             }
             child = run_under_lease(lease, command, env_vars, supervision, ttl_s=lease.ttl_s)
 
-            # Here and below, ``client.stop`` shortens the timeout of the release in the ``finally`` block.
+            # ``client.stop`` shortens the client's timeout, so that the release can't delay the exit for
+            # long.
             if child.stop_requested:
                 client.stop()
+            # The command has exited, so ``or 0`` is only for the type checker.
             return child.exit_code or 0
         except (KeyboardInterrupt, SystemExit):
             client.stop()
             raise
         except CommandSpawnFailed as error:
             raise CliError(str(error)) from None
-        except CommandAbortedBeforeStart as aborted:
-            # ``aborted`` reads "the command was not started" here, and "the command was stopped" below.
-            retry_error: RaftkvError = LockLost(f"{target} was lost, so {aborted}: {lease.why_lost}")
-        except CommandAborted as aborted:
+        except CommandAbortedBeforeStart as command_not_started:
+            retry_error: RaftkvError = LockLost(
+                f"{target} was lost, so {command_not_started}: {lease.why_lost}"
+            )
+        except CommandAborted as command_stopped:
             lost_while_running = True
             client.stop()
             reason = lease.why_lost if lease.lost else _LATE_RENEWAL_MESSAGE
-            raise CliError(f"{target} was lost, so {aborted}: {reason}") from None
+            raise CliError(f"{target} was lost, so {command_stopped}: {reason}") from None
         except RaftkvError as error:
             retry_error = error
         finally:
-            try:
-                # Revoking the lease releases the lock, or leaves its wait queue.
-                lease.end(client.timeout_s)
-            except RaftkvError as error:
-                if not lost_while_running:
-                    print_to_stderr(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
+            _release_by_revoking_lease(client, target, lease, ttl_s, warn_on_failure=not lost_while_running)
+        # Only a failure before the command started gets here, so a retry can't run it twice.
         acquirer.sleep_before_retry_or_raise(retry_error)
+
+
+def _release_by_revoking_lease(
+    client: Client, target: LockTarget, lease: KeptLease, ttl_s: float, *, warn_on_failure: bool
+) -> None:
+    """Release ``target``, or leave its wait queue."""
+    try:
+        lease.end(client.timeout_s)
+    except RaftkvError as error:
+        if warn_on_failure:
+            print_to_stderr(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
 
 
 def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float, value: bytes) -> Holder:
@@ -181,6 +191,7 @@ def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float
             return target.acquire(lease_id, value, wait_s)
     except (LockHeld, KeyboardInterrupt, SystemExit):
         try:
+            # A request that doesn't wait never joins the queue.
             if wait_s:
                 target.api.release(target.name, lease_id)
         except RaftkvError as error:
@@ -191,11 +202,7 @@ def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float
 class _RetryingLockAcquirer:
     """Acquires a lock in several attempts, each with a new lease, within a total time of ``max_wait_s``.
 
-    An early error usually means a misconfiguration, so retries become more tolerant in three stages:
-
-    1. Until the first lease is granted, no error is retried.
-    2. From then on, transient errors are retried.
-    3. Once a lease was lost, all errors except permanent ones are retried.
+    Until the first lease is granted, no error is retried, because it usually means a misconfiguration.
     """
 
     def __init__(self, target: LockTarget, holder_value: bytes, max_wait_s: float) -> None:
@@ -207,7 +214,7 @@ class _RetryingLockAcquirer:
 
     def acquire(self, lease: KeptLease) -> Holder:
         """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""
-        # A lease was granted, so enter retry stage 2.
+        # The cluster has granted a lease, so retry transient errors from now on.
         self._retry_state.retries_at_startup = True
         if self._max_wait_s and sys.stderr.isatty():
             # Try without waiting first, so that the notice appears only if the lock is held.
@@ -230,7 +237,8 @@ class _RetryingLockAcquirer:
 
     def sleep_before_retry_or_raise(self, error: RaftkvError) -> None:
         """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
-        # Enter retry stage 3: the cluster accepted an earlier request, so the configuration is valid.
+        # Losing a lease shows that the configuration has worked. That ends the startup phase, after which all
+        # errors except permanent ones are retried.
         if isinstance(error, LockLost | NoSuchLease):
             self._retry_state.has_started = True
         with show_client_warnings():

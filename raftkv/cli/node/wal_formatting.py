@@ -34,7 +34,7 @@ class _DecodedBatch(NamedTuple):
 
 
 def record_to_json(record: Any) -> dict[str, Any]:
-    """Convert a record from ``storage.inspect.dump_wal`` to a JSON object, decoding its payload."""
+    """Convert a ``storage.inspect.WalDumpRow`` to a JSON object, decoding its payload."""
     detail = {key: value for key, value in record.detail.items() if key != "data"}
     position = {
         "file": record.file,
@@ -49,7 +49,9 @@ def record_to_json(record: Any) -> dict[str, Any]:
     if record.detail.get("kind") == "CONFIG":
         document["membership"] = _decode_membership_lines(data)
     elif isinstance(data, bytes):
-        document["from"], document["commands"] = decode_batch_for_display(data)
+        batch = decode_batch_for_display(data)
+        document["from"] = batch.batch_id
+        document["commands"] = batch.commands
     return document
 
 
@@ -117,12 +119,12 @@ def _bytes_fields_to_json(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 def format_commands(commands: list[dict[str, Any]]) -> str:
     """Summarize up to ``MAX_SHOWN_COMMANDS`` commands, separated by semicolons, omitting their values."""
-    summary = "; ".join(" ".join(_format_command_parts(command)) for command in commands[:MAX_SHOWN_COMMANDS])
+    summary = "; ".join(" ".join(_iter_summary_words(command)) for command in commands[:MAX_SHOWN_COMMANDS])
     omitted = len(commands) - MAX_SHOWN_COMMANDS
     return f"{summary}; and {omitted} more" if omitted > 0 else summary
 
 
-def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
+def _iter_summary_words(command: Mapping[str, Any]) -> Iterator[str]:
     """Yield the words and phrases that summarize a command from ``command_to_json``.
 
     For example, ``{"op": "put", "key": "a", "value": "xyz", "lease": 7}`` yields "put", "a", "(3 B)" and
@@ -142,11 +144,15 @@ def _format_command_parts(command: Mapping[str, Any]) -> Iterator[str]:
     yield op.replace("_", " ")
     for name in ("key", "start", "end"):
         if name in command or f"{name}_base64" in command:
-            yield ("to " if name == "end" else "") + escape_bytes(decode_bytes_field(command, name))
+            key_text = escape_bytes(decode_bytes_field(command, name))
+            yield f"to {key_text}" if name == "end" else key_text
     if op == "put":
-        yield f"({len(decode_bytes_field(command, 'value'))} B)"
+        value_size = len(decode_bytes_field(command, "value"))
+        yield f"({value_size} B)"
     if condition := command.get("condition"):
-        yield f"if {condition['kind']} {','.join(map(str, condition['revisions']))}".rstrip()
+        yield f"if {condition['kind']}"
+        if condition["revisions"]:
+            yield ",".join(map(str, condition["revisions"]))
     # An import from etcd is split into parts, and each command wraps one of them.
     if "part" in command:
         yield f"[{format_commands([command['part']])}]"
