@@ -218,6 +218,7 @@ class _SimulatedTestRunner:
             for seed in range(seed_count - 1):
                 if (run := self._run_seed(seed)).failure is not None:
                     return run
+                # Drop the reference, so that the next ``_run_seed`` can free this run.
                 del run
             return self._run_seed(seed_count - 1)
 

@@ -220,9 +220,9 @@ def _field_to_json(name: str, value: Any) -> dict[str, Any]:
     None and False are omitted. The exception is False for ``ListResult.more`` (no more keys follow), which
     must stay distinct from None (not observed).
     """
+    if value is None or (value is False and name != "more"):
+        return {}
     match value:
-        case None | False if name != "more":
-            return {}
         case bytes():
             try:
                 return {name: value.decode()}
@@ -230,4 +230,4 @@ def _field_to_json(name: str, value: Any) -> dict[str, Any]:
                 return {f"{name}_base64": b64encode(value).decode()}
         case Condition(kind, revisions):
             return {"condition": kind.value, "revisions": list(revisions)}
-    return {} if value is None else {name: value}
+    return {name: value}

@@ -51,10 +51,9 @@ MAX_CACHE_BYTES = 256 * 2**20
 # The measured size of a cache entry, including its state but not its bit sets.
 _CACHE_ENTRY_BYTES = 400
 _STEPS_PER_LIMIT_CHECK = 1024
-# Iterative deepening: the longest *unknown streak* (run of consecutive unknown writes) that each successive
-# search allows. The last limit is effectively infinite, so that search is exact, but legal histories rarely
-# need it. Without the bounded searches, one wrong guess about an unknown write would affect all later
-# guesses.
+# Iterative deepening: each successive search allows a longer streak of consecutive unknown writes. A low
+# limit makes the search abandon a wrong guess early, instead of combining it with all later guesses. The last
+# limit is effectively infinite, so that search is exact, but legal histories rarely need it.
 _UNKNOWN_STREAK_LIMITS = (1, 3, 1 << 30)
 
 
@@ -63,7 +62,10 @@ class _SearchLimitReached(Exception):
 
 
 class _KeyOperation(NamedTuple):
-    """An operation on one key. The fields differ only for a list page, which yields one read per key."""
+    """An operation on one key, and the recorded operation that it comes from.
+
+    They are the same, except that a page of a key listing is split into one read per key.
+    """
 
     single_key: Operation
     original: Operation
@@ -84,11 +86,12 @@ def check(
     model = model or KeyValue()
     operations = [operation for operation in history if _affects_linearizability(operation)]
     operations_by_key = _partition_by_key(operations)
+    # Check the keys with the fewest operations first, because they are the quickest.
     for key in sorted(operations_by_key, key=lambda key: len(operations_by_key[key])):
         key_operations = operations_by_key[key]
         resolved = _resolve_unknown_puts([op.single_key for op in key_operations])
         verdict = _check_key(key, _LinearizationSearch(resolved, model, deadline_s, cache_bytes))
-        if not verdict:
+        if verdict.result is not CheckResult.LINEARIZABLE:
             # Report the original operations, not the per-key reads and resolved puts derived from them.
             originals = {derived: op.original for derived, op in zip(resolved, key_operations, strict=True)}
             culprits = tuple(originals[op] for op in verdict.culprits)
@@ -268,11 +271,14 @@ class _LinearizationSearch:
         return sorted(sort_keys, key=lambda index: sort_keys[index])
 
     def _compute_previous_equivalent_masks(self) -> list[int]:
-        """Return, for each unknown write, the bit mask of the previous equivalent write, or 0 if none.
+        """Return, for each unknown write, the ``unknown_bits`` bit of the previous equivalent write, or 0.
 
-        An unknown write that can take effect now can also take effect later, so the search only needs to try
-        the earliest unused one of several equivalent writes. Values that were never observed count as equal.
-        For example, "put x, delete, put y" yields ``[0, 0, 0b001]`` if neither x nor y was observed.
+        Writes are equivalent if they are identical, or differ only in values that nobody observed. The search
+        only needs to try the earliest unused one of them, because an unknown write that can take effect now
+        can also take effect later.
+
+        For example, "put x, delete, put y" yields ``[0, 0, 0b001]`` if neither x nor y was observed: the
+        third write is equivalent to the first.
         """
         items = [op.result.item for op in self.completed if isinstance(op.result, ReadResult)]
         observed_values = {item.value for item in items if item is not None}
@@ -323,6 +329,7 @@ class _LinearizationSearch:
                 reads_by_state[observed_state].append(index)
         self._reset_linked_list()
         state: Hashable = self._model.initial
+        # Each round linearizes the first suitable candidate, or gives up if there is none.
         for _ in self.completed:
             for index, next_state in self._iter_candidates(state, _NOTHING_LINEARIZED, try_unknown=False):
                 if self._can_reads_directly_follow_write(index, reads_by_state[next_state]):
@@ -371,7 +378,8 @@ class _LinearizationSearch:
                 if not stack:
                     return False
                 index, state, linearized, unknown_streak, candidates = stack.pop()
-                if index < completed_count:
+                is_completed = index < completed_count
+                if is_completed:
                     self._relink(index)
                     remaining_count += 1
                 continue
@@ -381,12 +389,15 @@ class _LinearizationSearch:
                 continue
             cache.add((next_linearized, next_state))
             stack.append(_SearchFrame(index, state, linearized, unknown_streak, candidates))
-            if index < completed_count:
+            is_completed = index < completed_count
+            if is_completed:
                 self._unlink(index)
                 remaining_count -= 1
+                unknown_streak = 0
+            else:
+                unknown_streak += 1
             state = next_state
             linearized = next_linearized
-            unknown_streak = 0 if index < completed_count else unknown_streak + 1
             candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
         return True
 
@@ -415,7 +426,7 @@ class _LinearizationSearch:
         """
         step = self._model.step
         chain_position = linearized.chain_position
-        state_changes = []
+        candidates = []
         for index in self._iter_eligible_indexes():
             # An operation of the chain may only be linearized when it is the next one in the chain.
             if self._chain_positions[index] in (None, chain_position):
@@ -427,8 +438,8 @@ class _LinearizationSearch:
                     yield index, next_state
                     return
                 if next_state is not None:
-                    state_changes.append((index, next_state))
-        yield from state_changes
+                    candidates.append((index, next_state))
+        yield from candidates
         if try_unknown:
             yield from self._iter_unknown_write_candidates(state, linearized)
 
@@ -441,11 +452,11 @@ class _LinearizationSearch:
             self._revision_chain[chain_position] if chain_position < len(self._revision_chain) else None
         )
         earliest_return_at_s = self._get_earliest_remaining_return_s()
-        for position, write in enumerate(self.unknown_writes):
+        for write_index, write in enumerate(self.unknown_writes):
             if write.call > earliest_return_at_s:
                 return
-            is_linearized = linearized.unknown_bits & (1 << position)
-            has_unused_equivalent = self._previous_equivalent_masks[position] & ~linearized.unknown_bits
+            is_linearized = linearized.unknown_bits & (1 << write_index)
+            has_unused_equivalent = self._previous_equivalent_masks[write_index] & ~linearized.unknown_bits
             if is_linearized or has_unused_equivalent:
                 continue
             next_state = self._model.step(state, write)
@@ -453,7 +464,7 @@ class _LinearizationSearch:
                 continue
             # An applied write uses up a revision, which must not rule out the chain's next operation.
             if next_in_chain is None or self._model.leaves_room(next_state, next_in_chain):
-                yield len(self.completed) + position, next_state
+                yield len(self.completed) + write_index, next_state
 
     def _get_earliest_remaining_return_s(self) -> float:
         sentinel = len(self.completed)

@@ -107,13 +107,13 @@ def select_relevant_operations(history: Iterable[Operation], verdict: Verdict) -
     # ``call`` and ``end`` are the request and response times. ``end`` is infinite without a response.
     window_start = min(op.call for op in culprits)
     window_end = max(op.call if math.isinf(op.end) else op.end for op in culprits)
-    # A key of None stands for a list operation, which may involve any key.
-    nearby = [
-        op
-        for op in history
-        if op.call <= window_end and op.outcome is not RecordedOutcome.FAIL and op not in culprits
-        and (op.key in keys or None in keys or op.key is None)
-    ]  # fmt: skip
+
+    def is_nearby(op: Operation) -> bool:
+        # A key of None stands for a list operation, which may involve any key.
+        may_share_key = op.key in keys or None in keys or op.key is None
+        return may_share_key and op.call <= window_end and op.outcome is not RecordedOutcome.FAIL
+
+    nearby = [op for op in history if is_nearby(op) and op not in culprits]
     # Prefer overlapping operations, and then the latest of the earlier operations.
     nearby.sort(key=lambda op: (op.end < window_start, -op.call))
     return sorted(

@@ -16,7 +16,7 @@ metadata; a field that is None wasn't observed.
 
 A legal history is never rejected, but an illegal one may pass. Suppose that a key is put at revision 4, and a
 read at revision 6 finds it absent. If no response explains revision 5, and a delete of that key timed out,
-the delete may be a *hidden write* at revision 5. This check accepts anything that a hidden write could
+the delete may have taken effect at revision 5. This check accepts anything that such an unknown write could
 explain; the search in ``linearizability`` is exact in that case.
 """
 
@@ -62,7 +62,8 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
     try:
         writes_by_revision = _index_writes_by_revision(completed)
         _check_real_time_order(completed)
-        for revision in writes_by_revision.keys() & set(others):
+        if conflicting_revisions := writes_by_revision.keys() & set(others):
+            revision = next(iter(conflicting_revisions))
             reason = f"a write has revision {revision}, which is another client's"
             raise LinearizabilityViolation(reason, writes_by_revision[revision])
         gaps = match_missing_revisions(writes_by_revision, completed, unknown_writes, others)
@@ -77,20 +78,25 @@ def _get_revision(operation: Operation) -> int:
     return operation.revision or 0
 
 
+def _get_key(operation: Operation) -> bytes:
+    """Return the key of an operation that is known to have one."""
+    return operation.key or b""
+
+
 def _replay_and_check_responses(
     writes_by_revision: dict[int, Operation], completed: list[Operation], gaps: RevisionGaps
 ) -> None:
-    """Check rule 3: replay the writes, and check each read after the last write that it should see."""
+    """Check rule 3: replay the writes, and check each other operation after the last write that it sees."""
     replayer = _HistoryReplayer(gaps)
-    reads = deque(sorted((op for op in completed if not op.has_changed_store), key=_get_revision))
+    non_mutating = deque(sorted((op for op in completed if not op.has_changed_store), key=_get_revision))
     for revision in sorted({*writes_by_revision, *gaps.observed_puts}):
-        while reads and _get_revision(reads[0]) < revision:
-            replayer.check_non_mutating_operation(reads.popleft())
+        while non_mutating and _get_revision(non_mutating[0]) < revision:
+            replayer.check_non_mutating_operation(non_mutating.popleft())
         if revision in writes_by_revision:
             replayer.apply_completed_write(revision, writes_by_revision[revision])
         else:
             replayer.apply_observed_put(revision)
-    for operation in reads:
+    for operation in non_mutating:
         replayer.check_non_mutating_operation(operation)
 
 
@@ -111,14 +117,15 @@ def _index_writes_by_revision(completed: list[Operation]) -> dict[int, Operation
 
 def _check_real_time_order(completed: list[Operation]) -> None:
     """Check rule 2 of the module docstring. Stale reads are exempt."""
-    by_end = sorted(completed, key=lambda op: op.end)
+    by_return_time = sorted(completed, key=lambda op: op.end)
     # The operation with the highest revision among those that returned before the current call.
     highest_returned: Operation | None = None
     position = 0
     for operation in sorted(completed, key=lambda op: op.call):
-        while by_end[position].end < operation.call:
-            if highest_returned is None or _get_revision(by_end[position]) > _get_revision(highest_returned):
-                highest_returned = by_end[position]
+        while by_return_time[position].end < operation.call:
+            returned = by_return_time[position]
+            if highest_returned is None or _get_revision(returned) > _get_revision(highest_returned):
+                highest_returned = returned
             position += 1
         if highest_returned is None or operation.is_stale_read:
             continue
@@ -207,9 +214,9 @@ class _HistoryReplayer:
         revision = _get_revision(operation)
         match result:
             case ReadResult(item):
-                self._check_and_record_key(operation.key or b"", item, revision, operation)
+                self._check_and_record_key(_get_key(operation), item, revision, operation)
             case DeleteResult():
-                self._check_and_record_key(operation.key or b"", None, revision, operation)
+                self._check_and_record_key(_get_key(operation), None, revision, operation)
             case ConditionNotMet(mod_revision):
                 self._check_failed_condition(mod_revision, revision, operation)
             case ListResult():
@@ -221,7 +228,7 @@ class _HistoryReplayer:
 
         ``mod_revision`` is from the response: 0 if the key is absent, and None if it wasn't observed.
         """
-        key = operation.key or b""
+        key = _get_key(operation)
         if mod_revision is not None:
             item = None if mod_revision == 0 else Item(mod_revision=mod_revision)
             self._check_and_record_key(key, item, revision, operation)
@@ -236,8 +243,8 @@ class _HistoryReplayer:
     ) -> None:
         """Check that ``key`` can be ``item`` (None: absent) at ``revision``, and record the observation."""
         state = self._get_key_state(key)
-        # Only a response without a mod revision can reveal a hidden write, because a put whose revision was
-        # observed has already been replayed.
+        # An unknown write can explain this response only if it shows no mod revision, because every put whose
+        # revision was observed has already been replayed.
         lacks_mod_revision = item is None or item.mod_revision is None
         if lacks_mod_revision and self._gaps.may_contain_write(
             key, state.known_at_revision, revision, only_deletes=item is None
@@ -249,30 +256,28 @@ class _HistoryReplayer:
         if merged is None and not both_absent:
             reason = (
                 f"a response at revision {revision} shows {_describe_item(item)} "
-                f"for the key {_format_bytes(key)}, "
+                f"for the key {_format_bytes(key)}, but others imply {_describe_item(state.item)}"
             )
-            raise self._make_violation(
-                operation, state, f"{reason}but others imply {_describe_item(state.item)}"
-            )
+            raise self._make_violation(operation, state, reason)
         self._set_key_state(key, merged, revision, operation)
 
     def _check_and_record_page(
-        self, page: List, result: ListResult, revision: int, operation: Operation
+        self, request: List, result: ListResult, revision: int, operation: Operation
     ) -> None:
         """Check a list page: its order and range, the keys that it includes and omits, and ``more``."""
         keys = [key for key, _ in result.items]
-        if keys != sorted(set(keys), reverse=page.reverse):
+        if keys != sorted(set(keys), reverse=request.reverse):
             raise LinearizabilityViolation("a page's keys are out of order or repeated", operation)
-        if len(keys) > page.limit or any(not _is_in_page_range(page, key) for key in keys):
+        if len(keys) > request.limit or any(not _is_in_page_range(request, key) for key in keys):
             raise LinearizabilityViolation("a page has keys outside its range, or too many", operation)
         for key, item in result.items:
             self._check_and_record_key(key, item, revision, operation)
         listed_keys = set(keys)
-        covered_keys, keys_beyond_page = split_keys_at_page_end(page, result, self._existing_keys)
+        covered_keys, keys_beyond_page = split_keys_at_page_end(request, result, self._existing_keys)
         for key in covered_keys:
             if key not in listed_keys:
                 self._check_and_record_key(key, None, revision, operation)
-        # If any revision is unaccounted for, a hidden write may have created a further key.
+        # If any revision is unaccounted for, an unknown write may have created a further key.
         if result.more and not keys_beyond_page and not self._gaps.unobserved_revisions:
             raise LinearizabilityViolation(
                 "a page says that there are more keys, but there are none", operation
@@ -324,8 +329,8 @@ def _condition_holds(condition: Condition | None, item: Item | None, *, if_unkno
     return if_unknown if mod_revision is None else condition.holds(mod_revision)
 
 
-def _is_in_page_range(page: List, key: bytes) -> bool:
-    return page.start <= key and (page.end is None or key < page.end)
+def _is_in_page_range(request: List, key: bytes) -> bool:
+    return request.start <= key and (request.end is None or key < request.end)
 
 
 def _describe_item(item: Item | None) -> str:
