@@ -1,8 +1,10 @@
 """Coverage probes: the names of rare events that a long simulation must reach.
 
-The simulator counts an event with ``world.probes[name] += 1``, so search for a name to find its exact
-condition. A probe that is never hit means that its scenario went untested; ``find_missed_probes`` lists such
-probes. Some probes are log messages of the nodes, which ``redirect_logs_to_trace`` counts.
+The simulator counts an event with ``world.probes[name] += 1``. To find its exact condition, search for the
+name, or for a part of it, because some names are built with f-strings. Other probes are log messages of the
+nodes, which ``redirect_logs_to_trace`` counts.
+
+A probe that is never hit means that its scenario went untested. ``find_missed_probes`` lists such probes.
 """
 
 from __future__ import annotations
@@ -52,41 +54,40 @@ LOGGED_PROBES = frozenset(
     )
 )
 
-# The probes of ``HistorySimulation``. In these names, the "past" is the earlier versions of keys, an
-# "archive" is the file in which a node stores them, a "moment" is a point in time, and a "group" is one
-# cluster of a sharded store.
+# The probes of ``HistorySimulation``, which tests access to the earlier versions of keys.
 HISTORY_PROBES = (
     *(f"fault {kind}" for kind in (*HISTORY_FAULTS, *TRANSIENT_FAULTS)),
-    *(f"versions {state}" for state in ("whole", "cut off", "thinned", "purged")),
-    *(f"rollback skipped a key: {reason}" for reason in ("changed", "gone")),
-    *(f"data {fault} on a socket" for fault in ("lost", "late", "delayed")),
-    "archive asked by a peer",
+    "versions whole",  # a key's list of versions is complete
+    "versions cut off",  # ... or lacks those before the start of the retained history
+    "versions thinned",  # ... or lacks some that were evicted to save disk space
+    "versions purged",  # ... or lacks some that were erased on request
+    "rollback skipped a key: changed",
+    "rollback skipped a key: gone",  # its old version is no longer available
+    "data lost on a socket",  # the connection breaks, and the data never arrives
+    "data late on a socket",  # the connection breaks, but the data still arrives afterwards
+    "data delayed on a socket",  # the data is slow, but the connection stays intact
+    "archive asked by a peer",  # a node queries another node's file of old key versions
     "clock set back",
-    "cluster with a past joined",
+    "cluster with a past joined",  # a cluster that already has history joins a sharded store
     "deleted keys listed",
-    "diff complete",
-    "diff with unknown keys",
-    "group with history removed",
+    "diff complete",  # a diff between two points in time has the history of all its keys
+    "diff with unknown keys",  # ... or lacks the history of some
+    "group with history removed",  # a group is one cluster of a sharded store
     "group with history restored",
     "history lost on all members",
     "key purged",
-    "member knows the past",
+    "member knows the past",  # a member returns a complete diff from a retained point in time
     "member with history replaced",
-    "members compared",
-    "moment after a jump of clocks",
-    "past read by moment",
-    "past read by revision",
-    "past watched",
+    "members compared",  # several members' responses to one history query are compared
+    "moment after a jump of clocks",  # a read by timestamp is checked although clocks jumped earlier
+    "past read by moment",  # keys are listed as of an earlier timestamp
+    "past read by revision",  # ... or as of an earlier revision
+    "past watched",  # a watch replays old versions
     "rollback wrote keys",
     "watch forwarded",
 )
 
-# All probes. In these names:
-#
-# - a "slice" is one part of a large command that is applied incrementally;
-# - a "trial" tests a gray failure, such as a hung disk, after the random faults have ended;
-# - the "core" is the majority of nodes that is healed first;
-# - a "frame" is a message between nodes, a "stream" is a snapshot transfer, and a "segment" is a log file.
+# All probes.
 PROBES = (
     *HISTORY_PROBES,
     *(
@@ -102,22 +103,29 @@ PROBES = (
             MINORITY_READS_FAULT,
         )
     ),
-    *("fault compact", "fault stale_leader", "fault strike_in_slice", "fault tight_disk"),
-    *("crash between slices", "snapshot requested between slices"),
+    "fault compact",  # the key history is compacted
+    "fault stale_leader",  # a leader is replaced without noticing
+    "fault strike_in_slice",  # a crash or snapshot request is set to interrupt a large command
+    "fault tight_disk",  # a disk shrinks, so that the node's own files fill it
+    "crash between slices",  # a large command is applied incrementally, in slices
+    "snapshot requested between slices",
+    # A trial tests one gray failure, such as a hung disk, after the random faults have ended.
     *(f"trial {kind}" for kind in (*GRAY_FAILURE_TRIALS, SLOW_MEMBER_TRIAL)),
     *sorted(LOGGED_PROBES),
+    # The outcomes of an operator's requests.
     *(f"{request} answered" for request in ("change of members", "compaction", "snapshot", "transfer")),
     *(f"{request} refused" for request in ("change of members", "compaction", "snapshot", "transfer")),
+    # The state machine rejects a client's command.
     *(f"rejected: {reason}" for reason in ("lease_exists", "no_such_lease", "not_a_number", "too_costly")),
     "PreVote refused",
     "TimeoutNow ignored",
     "TimeoutNow sent",
     "append refused",
     "batch proposed to a follower",
-    "command postponed",
-    "condition refused",
+    "command postponed",  # it must be proposed again, because its log entry did too much work
+    "condition refused",  # a conditional write fails
     "conflicting suffix cut",
-    "connection lost with notice",
+    "connection lost with notice",  # at least one end learns of the loss
     "connection lost without notice",
     "copy from before a known start",  # a node's disk is replaced with a copy that predates a restart
     "copy from before an acknowledgement",  # ... or with a copy that lacks acknowledged entries
@@ -125,32 +133,32 @@ PROBES = (
     "damage repaired",
     "disk failure stopped a node",
     "duplicate batch dropped",
-    "entry confirmed by all",
+    "entry confirmed by all",  # all members confirm in time that they have applied an entry
     "entry not confirmed by all",
     "fault after an election or commit",
     "fault during a snapshot",
     "initial member ended before it joined",
     "initial member lost its disk",
-    "frame cut off",
+    "frame cut off",  # a frame (a batch of messages between nodes) is dropped by a partition
     "frame duplicated",
-    "frame encoded",
+    "frame encoded",  # it passes through the real codec
     "frame lost",
-    "frame overtaken",
+    "frame overtaken",  # frames arrive out of order
     "installed snapshot sent on",  # relayed to another node
     "late copy rejected",  # a duplicate request arrives after its idempotency key was released
     "leader replaced",
     "leader with a full disk replaced",
     "leader with a hung disk needed",  # no other node can be elected
     "leader with a hung disk replaced",
-    "lease ended",
-    "lease read requested",
-    "link full",
-    "log left room for a snapshot",
+    "lease ended",  # a client's lease expires
+    "lease read requested",  # a read asks to rely on the leader's lease instead of a quorum
+    "link full",  # too many frames are in flight between two nodes
+    "log left room for a snapshot",  # a log write waits, to keep disk space free for a snapshot
     "log lost its end after a crash",
     "log lost its end after an orderly stop",
-    "log used without its snapshot",
-    "lost disk rejected",
-    "member outside the core recovered",
+    "log used without its snapshot",  # a node starts from its log, because its snapshot is corrupt
+    "lost disk rejected",  # a node whose disk was replaced may not rejoin
+    "member outside the core recovered",  # the core is the majority of nodes that is healed first
     "member replaced",
     "member replaced after the faults",
     "members changed",
@@ -158,60 +166,62 @@ PROBES = (
     "history read",
     "read at a follower of a stale leader",
     "read at a learner of a stale leader",
-    "read confirmed late",
-    "read granted",
-    "read under the lease",
+    "read confirmed late",  # it takes longer than the resend interval
+    "read granted",  # the leader confirms the index at which a read may be served
+    "read under the lease",  # the leader serves a read without contacting a quorum
     "rejected by a majority",  # most voters reject a node whose disk was replaced
     "request not applied",
-    "request unknown",
+    "request unknown",  # a request fails, and may or may not have been applied
     "restart",
     "rolling restart completed",
     "room made on a full disk",
-    "segment begun",
+    "segment begun",  # a segment is one file of the write-ahead log
     "segment dropped",
     "slot accepted",  # by a Paxos acceptor
     "snapshot installed",
-    "snapshot matched the log",
-    "snapshot not needed",
+    "snapshot matched the log",  # it is declined, because the receiver has its last entry
+    "snapshot not needed",  # ... or has even committed that entry
     "snapshot offered during another",
-    "stale-term stream refused",
+    "stale-term stream refused",  # a snapshot transfer from a deposed leader
     "start failed on a bad disk",
     "start from a snapshot",
     "stopped gracefully",
     "stopped with pending requests",
-    "stream cut in the middle",
+    "stream cut in the middle",  # a snapshot transfer is interrupted
     "idempotency key of another request refused",
     "idempotency key repeated",
-    "transfer completed",
-    "unsynced batch survived",
+    "transfer completed",  # a leadership transfer
+    "unsynced batch survived",  # a node recovers a write that wasn't synced before its crash
     "vote refused",
-    "watch compacted",
+    "watch compacted",  # the changes that a watch needs have been compacted
     "watch resumed elsewhere",
 )
 
 
-def find_missed_probes(probes: Mapping[str, int]) -> list[str]:
+def find_missed_probes(hit_counts: Mapping[str, int]) -> list[str]:
     """Return the probes that were never hit, given the hit count of each probe."""
-    return [name for name in PROBES if not probes.get(name)]
+    return [name for name in PROBES if not hit_counts.get(name)]
 
 
 def redirect_logs_to_trace(world: SimWorld) -> AbstractContextManager[None]:
     """Return a context manager that redirects log messages to the trace, and counts the logged probes."""
 
-    def record_event(_logger: Any, level: str, values: EventDict) -> NoReturn:
-        """Act as a structlog processor that traces each message, and then drops it."""
+    def record_event(_logger: Any, level: str, fields: EventDict) -> NoReturn:
+        """Trace a message unless its level is debug. As a structlog processor, suppress all output."""
         if level != "debug":
-            event = values.pop("event")
-            values.pop("exc_info", None)
-            if str(values.get("file")).endswith(ARCHIVE_NAME):
+            message = fields.pop("event")
+            fields.pop("exc_info", None)
+            if str(fields.get("file")).endswith(ARCHIVE_NAME):
                 # The archive's directory differs from run to run, so it must not be in the trace.
-                values["file"] = ARCHIVE_NAME
+                fields["file"] = ARCHIVE_NAME
             loop = running_loop()
-            name = loop.name if isinstance(loop, VirtualLoop) else "a thread"
-            world.trace(" ".join([f"{name}: {event}", *(f"{key}={value}" for key, value in values.items())]))
-            if event in LOGGED_PROBES:
-                world.probes[event] += 1
-            if event == TASK_FAILED_MESSAGE and (error := sys.exception()) is not None:
+            source = loop.name if isinstance(loop, VirtualLoop) else "a thread"
+            world.trace(
+                " ".join([f"{source}: {message}", *(f"{key}={value}" for key, value in fields.items())])
+            )
+            if message in LOGGED_PROBES:
+                world.probes[message] += 1
+            if message == TASK_FAILED_MESSAGE and (error := sys.exception()) is not None:
                 # A real node would continue, but a failed task is a bug.
                 world.fail(error)
         raise DropEvent

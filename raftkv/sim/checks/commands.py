@@ -3,9 +3,11 @@
 The commands use three sets of keys: ``k0``, ``k1``, ... for ordinary values, ``n0`` and ``n1`` for counters,
 and ``r00`` to ``r29`` for *expensive* operations, which come close to the limit on one command's work.
 
-An idempotency key is either chosen by the user (``IdempotentCommand``), or *numbered* (``SequencedCommand``):
-generated from a client's id and a sequence number. A client *releases* a numbered key to declare that it
-won't retry the command.
+Some commands carry an idempotency key, so that they can be retried. It has one of two forms:
+
+- User-chosen, such as ``t17``. The command is wrapped in an ``IdempotentCommand``.
+- Numbered by the client library, as in ``client:ID:SEQUENCE_NUMBER:...``. The command is wrapped in a
+  ``SequencedCommand``. The client *releases* such a key to declare that it won't retry the command.
 
 A value that is repeated in the argument of ``random.choice`` is meant to be drawn more often.
 """
@@ -60,11 +62,19 @@ _MAX_QUEUED_RETRIES = 8
 _MAX_ATTEMPTS = 4
 _MAX_TXN_DEPTH = 3
 _INCREMENT_AMOUNT = 3
+_NUMBERED_IDEMPOTENCY_KEY_PREFIX = "client:"
 
-# The relative frequency of each kind of command. "once" has an idempotency key.
+_SEND_QUEUED_RETRY_PROBABILITY = 0.3
+_LATE_DUPLICATE_PROBABILITY = 0.1
+_NUMBERED_KEY_PROBABILITY = 0.6
+_REUSED_KEY_PROBABILITY = 0.2
+_CLIENT_RESTART_PROBABILITY = 0.05
+
+# The relative frequency of each kind of command.
 _COMMAND_WEIGHTS = {
     "txn": 6,
     "batch": 2,
+    # A write with an idempotency key, which is applied at most once.
     "once": 5,
     "put": 4,
     "increment": 2,
@@ -75,18 +85,19 @@ _COMMAND_WEIGHTS = {
     "expensive": 4,
 }
 
-# Range ends that cover some or all of the ordinary keys.
+# Exclusive range ends that cover some or all of the ordinary keys ("l" is the letter after "k").
 _SOME_KEYS_END = b"k3"
 _ALL_KEYS_END = b"l"
 
 _EXPENSIVE_KEYS = tuple(b"r%02d" % number for number in range(30))
-_EXPENSIVE_RANGE_END = b"s"
+_EXPENSIVE_RANGE_END = b"s"  # the letter after "r"
 
 
 @dataclass(slots=True)
 class GeneratedCommand:
     """A client's command, with what is needed to retry it and to check its response."""
 
+    # The state machine command to send.
     data: RequestCommand | IdempotentCommand | SequencedCommand
 
     # The highest acknowledged revision when the command was first sent.
@@ -147,10 +158,11 @@ class CommandGenerator:
         known ``mod_revision``.
         """
         random = self._random
-        if self._retry_queue and random.random() < 0.3:
+        if self._retry_queue and random.random() < _SEND_QUEUED_RETRY_PROBABILITY:
             command = self._retry_queue.popleft()
+            # Probes count the situations that the simulation has covered.
             self._world.probes["idempotency key repeated"] += 1
-        elif self._released_commands and random.random() < 0.1:
+        elif self._released_commands and random.random() < _LATE_DUPLICATE_PROBABILITY:
             command = replace(
                 random.choice(self._released_commands), release_idempotency_key=None, is_late_duplicate=True
             )
@@ -159,9 +171,9 @@ class CommandGenerator:
             if kind == "once":
                 command = self._draw_idempotent_command(min_revision, mod_revisions)
             else:
-                data = self._draw_single_or_batch(kind, mod_revisions)
-                unique_value = data.value if isinstance(data, Put) else None
-                command = GeneratedCommand(data, min_revision, self._world.now_ms, unique_value)
+                write = self._draw_single_or_batch(kind, mod_revisions)
+                unique_value = write.value if isinstance(write, Put) else None
+                command = GeneratedCommand(write, min_revision, self._world.now_ms, unique_value)
         command.attempts += 1
         return command
 
@@ -197,12 +209,14 @@ class CommandGenerator:
         kind = random.choice(("txn", "batch", "put", "increment", "increment", "expensive"))
         write = self._draw_single_or_batch(kind, mod_revisions)
 
-        user_chosen_keys = [key for key in self.first_results if not key.startswith("client:")]
+        user_chosen_keys = [
+            key for key in self.first_results if not key.startswith(_NUMBERED_IDEMPOTENCY_KEY_PREFIX)
+        ]
         release: Callable[[], object] | None = None
         is_reused = False
-        if random.random() < 0.6:
+        if random.random() < _NUMBERED_KEY_PROBABILITY:
             idempotency_key, release = self._allocate_numbered_key()
-        elif user_chosen_keys and random.random() < 0.2:
+        elif user_chosen_keys and random.random() < _REUSED_KEY_PROBABILITY:
             # Reuse the key of a different request, which the store must reject.
             idempotency_key = random.choice(user_chosen_keys)
             is_reused = True
@@ -220,8 +234,7 @@ class CommandGenerator:
     def _allocate_numbered_key(self) -> tuple[str, Callable[[], object]]:
         """Return a random client's next idempotency key, and the function that releases the key."""
         client_index = self._random.randrange(len(self._idempotency_key_generators))
-        if self._random.random() < 0.05:
-            # Simulate that the client program exits and a new one starts.
+        if self._random.random() < _CLIENT_RESTART_PROBABILITY:
             self._idempotency_key_generators[client_index] = self._create_idempotency_key_generator()
         # The key stays allocated across retries, so a ``with`` block can't be used.
         allocation = self._idempotency_key_generators[client_index].allocate_key()
@@ -274,6 +287,7 @@ class CommandGenerator:
     def _draw_txn_operation(self, depth: int) -> Operation:
         """Return a random operation for a transaction at nesting level ``depth``."""
         random = self._random
+        # Each number has a 10% chance. A case whose guard fails becomes an increment.
         match random.randrange(10):
             case 0 | 1 | 2:
                 return self._draw_put(self._draw_unique_value())
@@ -311,8 +325,8 @@ class CommandGenerator:
 
     def _draw_increment(self) -> Operation:
         """Return an increment, usually of a key that only ever holds numbers."""
-        is_number = self._random.random() < 0.85
-        key = self._draw_counter_key() if is_number else self.draw_key()
+        use_counter_key = self._random.random() < 0.85
+        key = self._draw_counter_key() if use_counter_key else self.draw_key()
         return Increment(key, by=_INCREMENT_AMOUNT)
 
     def _draw_delete_range(self) -> Operation:
@@ -323,7 +337,7 @@ class CommandGenerator:
         random = self._random
         key = self.draw_key()
         target = random.choice(list(CompareTarget))
-        relation = random.choice((CompareOperator.EQUAL, *CompareOperator))
+        operator = random.choice((CompareOperator.EQUAL, *CompareOperator))
         operand: int | bytes = mod_revisions.get(key, 0) if random.random() < 0.7 else random.randrange(4)
         if target is CompareTarget.VALUE:
             # Compare a counter with a value that it can actually reach.
@@ -333,7 +347,7 @@ class CommandGenerator:
             operand = random.randrange(2)
         # None compares a single key, and b"" a range without an upper bound.
         end = random.choice((None, None, None, b"", _SOME_KEYS_END))
-        return Compare(key, target, relation, operand, end)
+        return Compare(key, target, operator, operand, end)
 
     def _draw_counter_key(self) -> bytes:
         return b"n%d" % self._random.randrange(2)
@@ -352,17 +366,20 @@ class CommandGenerator:
         lease = self._random.choice(self.recent_leases)
         match random.randrange(5):
             case 0 | 1:
+                # Many puts.
                 return Txn(compares=[], then=self._draw_expensive_puts(lease), otherwise=[])
             case 2:
+                # A large range deletion.
                 start = random.choice(_EXPENSIVE_KEYS)
                 limit = random.choice((0, 3, 10))  # 0 means no limit
                 return DeleteRange(start, _EXPENSIVE_RANGE_END, limit)
             case 3:
+                # Comparisons that scan many keys.
                 compares = [self._draw_expensive_compare() for _ in range(random.randint(1, 4))]
                 put = Put(_EXPENSIVE_KEYS[0], self._draw_unique_value())
                 return Txn(compares, [put], [Get(_EXPENSIVE_KEYS[1])])
-            # The puts must be rolled back if the later operations exceed the work limit.
             case _:
+                # Puts that must be rolled back if the later operations exceed the work limit.
                 later_operations: list[Operation] = [
                     DeleteRange(random.choice(_EXPENSIVE_KEYS), _EXPENSIVE_RANGE_END),
                     GetRange(_EXPENSIVE_KEYS[0], _EXPENSIVE_RANGE_END, random.choice((5, 100))),
@@ -381,7 +398,7 @@ class CommandGenerator:
         random = self._random
         targets = (CompareTarget.VERSION, 0), (CompareTarget.CREATE_REVISION, 0), (CompareTarget.VALUE, b"")
         target, operand = random.choice(targets)
-        relation = CompareOperator.NOT_EQUAL if target is CompareTarget.VALUE else CompareOperator.GREATER
+        operator = CompareOperator.NOT_EQUAL if target is CompareTarget.VALUE else CompareOperator.GREATER
         key = random.choice(_EXPENSIVE_KEYS)
         end = random.choice((_EXPENSIVE_RANGE_END, b""))
-        return Compare(key, target, relation, operand, end)
+        return Compare(key, target, operator, operand, end)

@@ -4,9 +4,11 @@ The model uses plain dicts and full copies, and no encodings. It follows the rul
 ``state_machine/commands``, but is independent of the real implementation: it uses only the fields of the
 command and result classes, and none of their methods.
 
-A log entry contains several commands, and a *work limit* for each of them. Work is measured in
-*steps*, which the ``*_COST`` constants assign to operations and to *rows* (the keys that a range visits). A
-command's *budget* is the work that it has left. A lease id of 0 means no lease.
+The store rejects a command that would block a node for too long, so the model must also predict costs, which
+are counted in steps (``state_machine/commands/cost.py``). Each command of a log entry starts with a budget of
+``work_limit`` steps, and spends the ``*_COST`` constants from it.
+
+A row is a key with its value and metadata. A lease id of 0 means no lease.
 """
 
 from __future__ import annotations
@@ -94,11 +96,10 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# Two thresholds keep a log entry short. Both are fractions of its work limit, capped at
-# ``SHORT_COMMAND_STEPS`` (about 10 ms of work). With a limit of 8,000 steps, the entry stops revoking expired
-# leases once it has used 1,000. Beyond 2,000, it postpones all commands except lease renewals and those that
-# are exempt from the budget.
+# A log entry should take about 10 ms at most (``SHORT_COMMAND_STEPS``), or less if its work limit is lower.
+# After 1/8 of those steps, it stops revoking expired leases.
 _EXPIRY_WORK_DIVISOR = 8
+# After 1/4, it postpones all commands, except for lease renewals and those that are exempt from the budget.
 _POSTPONE_WORK_DIVISOR = 4
 
 # Reading a range costs one extra step per this many keys that the command has already changed.
@@ -172,7 +173,7 @@ class StoreModel:
         self.idempotency = IdempotencyModel()
 
         # Called with the id of each lease that expires.
-        self.on_lease_expired: Callable[[int], None] = lambda lease: None
+        self.on_lease_expired: Callable[[int], None] = lambda lease_id: None
         self._feature_level = 1
         self._time_ms = 0
         self._compacted_revision = 0
@@ -232,10 +233,10 @@ class StoreModel:
             self._revoke_lease(lease_id)
             self.on_lease_expired(lease_id)
 
-    def _revoke_lease(self, lease: int) -> int:
+    def _revoke_lease(self, lease_id: int) -> int:
         """Remove a lease and its keys, and return the number of deleted keys."""
-        self._leases = {lease_id: state for lease_id, state in self._leases.items() if lease_id != lease}
-        keys = sorted(key for key, key_state in self.keys.current.items() if key_state.lease == lease)
+        self._leases = {other_id: lease for other_id, lease in self._leases.items() if other_id != lease_id}
+        keys = sorted(key for key, key_state in self.keys.current.items() if key_state.lease == lease_id)
         self._pending_changes = dict.fromkeys(keys, ABSENT)
         self._commit_pending_changes()
         self._entry_work_used += ROW_COST * len(keys)
@@ -287,12 +288,13 @@ class StoreModel:
                     return self._make_rejection(RejectionCode.FUTURE_REVISION)
                 self._compacted_revision = max(self._compacted_revision, target_revision)
                 return CompactResult(self._compacted_revision, revision)
-            case KeepAlive(lease) | RevokeLease(lease) if lease not in self._leases:
+            case KeepAlive(lease_id) | RevokeLease(lease_id) if lease_id not in self._leases:
                 return self._make_rejection(RejectionCode.NO_SUCH_LEASE)
-            case KeepAlive(lease):
-                return self._renew_lease(lease)
-            case RevokeLease(lease):
-                return RevokeResult(self._revoke_lease(lease), self.keys.revision)
+            case KeepAlive(lease_id):
+                return self._renew_lease(lease_id)
+            case RevokeLease(lease_id):
+                deleted_count = self._revoke_lease(lease_id)
+                return RevokeResult(deleted_count, self.keys.revision)
             case EtcdEnvelope() | ShardingCommand() | CustomCommand():
                 raise InvariantViolation(f"the model doesn't cover this command: {command!r}")
             case _:
@@ -314,31 +316,32 @@ class StoreModel:
 
     def _execute_idempotent(self, command: IdempotentCommand | SequencedCommand) -> Result:
         """Execute a command that has an idempotency key, or return the stored result if this is a retry."""
-        scoped_key = self.idempotency.resolve_scoped_key(command, self._user)
+        user_scoped_key = self.idempotency.resolve_scoped_key(command, self._user)
         if isinstance(command, SequencedCommand):
-            self.idempotency.advance_watermark(scoped_key, command, self._time_ms)
-            if self.idempotency.is_key_released(scoped_key, command):
+            # The client numbers its commands, and reports the lowest number that it may still retry.
+            self.idempotency.advance_watermark(user_scoped_key, command, self._time_ms)
+            if self.idempotency.is_key_released(user_scoped_key, command):
                 # The client has declared that it won't retry this command, so this is a delayed duplicate.
                 return self._make_rejection(RejectionCode.KEY_RELEASED)
-        stored = self.idempotency.get_stored_result(scoped_key, command)
+        stored = self.idempotency.get_stored_result(user_scoped_key, command)
         if stored is not None:
             if stored.fingerprint != command.fingerprint:
                 return self._make_rejection(RejectionCode.KEY_REUSED)
             return cast(Result, stored.result)
         result = self.execute(command.command)
-        self.idempotency.store_result(scoped_key, command, self._time_ms, result)
+        self.idempotency.store_result(user_scoped_key, command, self._time_ms, result)
         return result
 
     def _execute_atomically(self, command: Operation | GrantLease, budget: ModelWorkBudget) -> Result:
         """Execute and commit ``command``, or roll it back if it aborts or exceeds ``budget``."""
         saved_leases = self._leases
-        saved_next_lease = self._next_lease_id
+        saved_next_lease_id = self._next_lease_id
         self._budget = budget
         try:
             result: Result = self._execute_operation(command)
         except (_CommandAborted, ModelBudgetExceeded) as error:
             self._leases = saved_leases
-            self._next_lease_id = saved_next_lease
+            self._next_lease_id = saved_next_lease_id
             self._pending_changes = {}
             self._pending_values = []
             if isinstance(error, _CommandAborted):
@@ -360,26 +363,26 @@ class StoreModel:
         self._remove_unused_implicit_leases()
 
     def _remove_unused_implicit_leases(self) -> None:
-        if any(state.is_implicit for state in self._leases.values()):
-            leases_in_use = {key_state.lease for key_state in self.keys.current.values()}
+        if any(lease.is_implicit for lease in self._leases.values()):
+            ids_in_use = {key_state.lease for key_state in self.keys.current.values()}
             self._leases = {
-                lease: state
-                for lease, state in self._leases.items()
-                if lease in leases_in_use or not state.is_implicit
+                lease_id: lease
+                for lease_id, lease in self._leases.items()
+                if lease_id in ids_in_use or not lease.is_implicit
             }
 
     # -- operations (all changes of one command share a revision) ------------------------------------------
 
     def _execute_operation(self, command: Operation | GrantLease) -> Any:
         match command:
-            case Put(key, value, _, condition, lease, ttl_ms):
+            case Put(key=key, value=value, condition=condition, lease=lease_id, ttl_ms=ttl_ms):
                 self._budget.spend(
                     OPERATION_COST
                     + CHANGE_COST
                     + WRITE_KIB_COST * count_whole_kibibytes(value)
                     + (GRANT_COST if ttl_ms else 0)
                 )
-                return self._execute_put(key, value, condition, lease, ttl_ms)
+                return self._execute_put(key, value, condition, lease_id, ttl_ms)
             case Delete(key, condition):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
                 self._abort_if_condition_unmet(key, condition)
@@ -401,22 +404,14 @@ class StoreModel:
             case Increment(key, by):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
                 return self._execute_increment(key, by)
-            case Claim(start, end, lease, waiter):
-                # A claim changes two keys: the job and its claim key.
-                self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
-                # A worker claims a job under its own lease. A claim without one acts for a waiting worker.
-                is_for_waiting_worker = not lease
-                if waiter or is_for_waiting_worker:
-                    self._budget.spend(RANGE_COST + CHANGE_COST)
-                if is_for_waiting_worker:
-                    return self._assign_job_to_waiter(start, end)
-                return self._claim_job(start, end, lease, waiter)
-            case GrantLease(lease, ttl_ms):
+            case Claim(start, end, lease_id, waiter_name):
+                return self._execute_claim(start, end, lease_id, waiter_name)
+            case GrantLease(lease_id, ttl_ms):
                 self._budget.spend(GRANT_COST)
-                if lease in self._leases:
+                if lease_id in self._leases:
                     raise self._make_abort_error(RejectionCode.LEASE_EXISTS)
-                granted = self._grant_lease(lease, ttl_ms, is_implicit=False)
-                return LeaseResult(granted, ttl_ms, self._time_ms + ttl_ms)
+                granted_id = self._grant_lease(lease_id, ttl_ms, is_implicit=False)
+                return LeaseResult(granted_id, ttl_ms, self._time_ms + ttl_ms)
             case Txn(compares, then, otherwise):
                 self._budget.spend(OPERATION_COST + OPERATION_COST * len(compares))
                 succeeded = all(self._evaluate_compare(compare) for compare in compares)
@@ -427,16 +422,16 @@ class StoreModel:
                 assert_never(command)
 
     def _execute_put(
-        self, key: bytes, value: bytes, condition: Condition | None, lease: int, ttl_ms: int
+        self, key: bytes, value: bytes, condition: Condition | None, lease_id: int, ttl_ms: int
     ) -> PutResult:
         self._abort_if_condition_unmet(key, condition)
         if ttl_ms:
-            lease = self._grant_lease(_AUTO_LEASE_ID, ttl_ms, is_implicit=True)
-        elif lease and lease not in self._leases:
+            lease_id = self._grant_lease(_AUTO_LEASE_ID, ttl_ms, is_implicit=True)
+        elif lease_id and lease_id not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
         self._pending_values.append(value)
-        version = self._stage_write(key, value, lease)
-        return PutResult(self.keys.revision + 1, version, lease)
+        version = self._stage_write(key, value, lease_id)
+        return PutResult(self.keys.revision + 1, version, lease_id)
 
     def _execute_get_range(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool
@@ -473,38 +468,52 @@ class StoreModel:
         version = self._stage_write(key, b"%d" % value, current.lease)
         return IncrementResult(value, self.keys.revision + 1, version)
 
-    def _claim_job(self, start: bytes, end: bytes | None, lease: int, waiter_name: bytes) -> ClaimResult:
-        """Claim the first unclaimed job for ``lease``.
+    def _execute_claim(
+        self, start: bytes, end: bytes | None, lease_id: int, waiter_name: bytes
+    ) -> ClaimResult:
+        """Claim a queue's next job for the worker with ``lease_id`` or, if that is 0, for a waiting one."""
+        # A claim changes two keys: the job and its claim key.
+        self._budget.spend(OPERATION_COST + RANGE_COST + 2 * CHANGE_COST)
+        is_for_waiting_worker = not lease_id
+        if waiter_name or is_for_waiting_worker:
+            # The extra cost of looking up and updating the waiting workers.
+            self._budget.spend(RANGE_COST + CHANGE_COST)
+        if is_for_waiting_worker:
+            return self._assign_job_to_waiter(start, end)
+        return self._claim_job(start, end, lease_id, waiter_name)
 
-        If there is none, the result has no job, and the worker is registered as waiting, unless
-        ``waiter_name`` is empty.
-        """
-        if lease not in self._leases:
+    def _claim_job(self, start: bytes, end: bytes | None, lease_id: int, waiter_name: bytes) -> ClaimResult:
+        """Claim the first unclaimed job. If there is none, register ``waiter_name``, if given, as waiting."""
+        if lease_id not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
         waiter_key = start + _WAITER_PREFIX + waiter_name
         job_key = self._find_unclaimed_job(start, end)
         if job_key is None:
             if waiter_name:
-                self._stage_write(waiter_key, b"", lease)
-            return ClaimResult(None, self._current_revision)
+                self._stage_write(waiter_key, b"", lease_id)
+            return ClaimResult(claimed=None, revision=self._current_revision)
         if waiter_name and self._get_key_state(waiter_key).value is not None:
             self._stage_delete(waiter_key)
-        job = self._mark_job_claimed(job_key, lease)
+        job = self._mark_job_claimed(job_key, lease_id)
         return ClaimResult((job_key, job), self._current_revision)
 
     def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
-        """Assign the first unclaimed job to the first waiter, unless the job has been claimed before."""
+        """Assign the first unclaimed job to the first waiter, unless the job has been claimed before.
+
+        Waiters may be dead, and a job that passed through many of them would seem to have crashed them.
+        """
         waiters = self._read_range(start + _WAITER_PREFIX, start + _WAITER_PREFIX_END)
         if not waiters:
-            return ClaimResult(None, self._current_revision)
+            return ClaimResult(claimed=None, revision=self._current_revision)
         waiter_key, waiter = waiters[0]
         job_key = self._find_unclaimed_job(start, end) if waiter.lease else None
         if job_key is None or self._get_key_state(job_key).version >= _FIRST_CLAIMED_VERSION:
-            return ClaimResult(None, self._current_revision)
+            return ClaimResult(claimed=None, revision=self._current_revision)
         self._stage_delete(waiter_key)
         job = self._mark_job_claimed(job_key, waiter.lease)
         receipt_key = start + _RECEIPT_PREFIX + b"%d" % waiter.lease
         self._stage_write(receipt_key, _encode_receipt(job_key, job.value), waiter.lease)
+        # The result omits the job's value, which only the waiter needs.
         return ClaimResult((job_key, job._replace(value=b"")), self._current_revision)
 
     def _find_unclaimed_job(self, start: bytes, end: bytes | None) -> bytes | None:
@@ -519,11 +528,11 @@ class StoreModel:
                 return key
         return None
 
-    def _mark_job_claimed(self, key: bytes, lease: int) -> Item:
+    def _mark_job_claimed(self, key: bytes, lease_id: int) -> Item:
         """Create the claim key for a job, and rewrite the job so that its version counts the claim."""
         job = self._get_key_state(key)
         self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_whole_kibibytes(job.value or b""))
-        self._stage_write(key + _CLAIM_SUFFIX, b"", lease)
+        self._stage_write(key + _CLAIM_SUFFIX, b"", lease_id)
         version = self._stage_write(key, job.value or b"", job.lease)
         # A job that the current command created still has version 1, but must count as claimed too.
         self._pending_changes[key] = self._pending_changes[key]._replace(
@@ -531,7 +540,7 @@ class StoreModel:
         )
         return _to_item(self._pending_changes[key])
 
-    def _stage_write(self, key: bytes, value: bytes, lease: int) -> int:
+    def _stage_write(self, key: bytes, value: bytes, lease_id: int) -> int:
         """Add a write to the pending changes, and return the key's new version.
 
         The version increases once per revision, even if a command sets the key several times.
@@ -540,7 +549,7 @@ class StoreModel:
         revision = self.keys.revision + 1
         version = current.version if current.mod_revision == revision else current.version + 1
         self._pending_changes[key] = KeyVersion(
-            revision, value, current.create_revision or revision, version, lease
+            revision, value, current.create_revision or revision, version, lease_id
         )
         return version
 
@@ -551,16 +560,16 @@ class StoreModel:
             # The current command created the key, so the two changes cancel out.
             del self._pending_changes[key]
 
-    def _grant_lease(self, lease: int, ttl_ms: int, *, is_implicit: bool) -> int:
+    def _grant_lease(self, lease_id: int, ttl_ms: int, *, is_implicit: bool) -> int:
         """Create a lease and return its id."""
-        if lease == _AUTO_LEASE_ID:
-            lease = self._next_lease_id
-        self._next_lease_id = max(self._next_lease_id, lease + 1)
+        if lease_id == _AUTO_LEASE_ID:
+            lease_id = self._next_lease_id
+        self._next_lease_id = max(self._next_lease_id, lease_id + 1)
         self._leases = {
             **self._leases,
-            lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, is_implicit, self._user),
+            lease_id: ModelLease(ttl_ms, self._time_ms + ttl_ms, is_implicit, self._user),
         }
-        return lease
+        return lease_id
 
     # -- the state visible to the current command, including its pending changes ---------------------------
 
@@ -607,8 +616,10 @@ class StoreModel:
         self._budget.spend(RANGE_COST)
         rows = self._read_range(key, end or None)
         visited = []
-        # An empty range is compared like a single absent key.
-        holds = bool(rows) or _is_comparison_true(ABSENT, target, relation, operand)
+        holds = True
+        if not rows:
+            # An empty range is compared like a single absent key.
+            holds = _is_comparison_true(ABSENT, target, relation, operand)
         for _, key_state in rows:
             visited.append(key_state)
             holds = _is_comparison_true(key_state, target, relation, operand)

@@ -80,11 +80,11 @@ class KeyspaceHistory:
             for key, (old, new) in self.changes[revision - 1].items():
                 yield revision, key, old, new
 
-    def apply_changes(self, pending: Mapping[bytes, KeyVersion]) -> None:
-        """Apply the ``pending`` changes as the next revision."""
+    def apply_changes(self, new_versions: Mapping[bytes, KeyVersion]) -> None:
+        """Record ``new_versions`` as the next revision."""
         revision_changes: dict[bytes, tuple[KeyVersion, KeyVersion]] = {}
         self.changes.append(revision_changes)
-        for key, after in pending.items():
+        for key, after in new_versions.items():
             before = self.current.pop(key, ABSENT)
             if after.value is not None:
                 self.current[key] = after
@@ -112,7 +112,7 @@ class ModelStoredResult(NamedTuple):
 
 
 class ModelClientRecord(NamedTuple):
-    """The stored results of a client that uses numbered idempotency keys: (client id, sequence number)."""
+    """The stored results of one client's ``SequencedCommand`` requests."""
 
     # The cluster time of the client's latest command.
     last_used_at_ms: int
@@ -124,11 +124,12 @@ class ModelClientRecord(NamedTuple):
 class IdempotencyModel:
     """Stored results by idempotency key. Expiry isn't modeled, as no run lasts an hour of cluster time.
 
-    An ``IdempotentCommand`` has a string key, and a ``SequencedCommand`` has a numbered key.
+    An ``IdempotentCommand`` is identified by a string, and a ``SequencedCommand`` by a client id and a
+    sequence number. Both the strings and the client ids are scoped by user (``resolve_scoped_key``).
     """
 
     def __init__(self) -> None:
-        # The results for string keys, oldest first, by scoped key (see ``resolve_scoped_key``).
+        # The results of ``IdempotentCommand`` requests by scoped key, oldest first.
         self.results_by_key: dict[str, ModelStoredResult] = {}
 
         # Copy-on-write, because ``ModelStateSummary`` objects share this dict.
@@ -159,7 +160,8 @@ class IdempotencyModel:
         client = self.clients.get(scoped_key)
         if client is None:
             return
-        low_watermark = max(command.low, client.low_watermark)
+        reported_watermark = command.low
+        low_watermark = max(reported_watermark, client.low_watermark)
         results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
         self.clients = {**self.clients, scoped_key: ModelClientRecord(time_ms, low_watermark, results)}
 
@@ -182,7 +184,8 @@ class IdempotencyModel:
         if isinstance(command, IdempotentCommand):
             self.results_by_key[scoped_key] = stored
             return
-        client = self.clients.get(scoped_key, ModelClientRecord(time_ms, command.low, results={}))
+        new_client = ModelClientRecord(time_ms, low_watermark=command.low, results={})
+        client = self.clients.get(scoped_key, new_client)
         results = {**client.results, command.seq: stored}
         self.clients = {**self.clients, scoped_key: client._replace(results=results)}
 
@@ -204,8 +207,8 @@ class ModelWorkBudget:
     - A range has a fixed cost, plus one step per 8 keys that its transaction has changed, plus a cost per row
       that it visits or returns. A range that exceeds the budget uses all of it up.
     - Outside a transaction, a single-key delete is exempt, and so is a put without a lease or TTL.
-    - A ``BatchCommand`` is charged ``PLAIN_COST`` per command, in addition to the commands' own costs. In a
-      batch, a read of less than a KiB is exempt too.
+    - A ``BatchCommand`` has a fixed cost per command (``PLAIN_COST``), in addition to the commands' own
+      costs. In a batch, a read of less than a KiB is exempt too.
     """
 
     def __init__(self, remaining_steps: float) -> None:
@@ -232,6 +235,7 @@ class ModelWorkBudget:
         """
         base_cost = ROW_COST + ROW_DELETE_COST
         self._exhaust_and_raise_if_over_budget(base_cost * len(row_leases))
+        # Deleting a row may also remove its lease, which costs as much as granting one.
         row_costs = [base_cost + (GRANT_COST if lease else 0) for lease in row_leases]
         while is_paginated and len(row_costs) > 1 and sum(row_costs) > self.remaining_steps:
             row_costs = row_costs[: len(row_costs) // 2]
@@ -261,4 +265,6 @@ def count_whole_kibibytes(value: bytes) -> int:
 
 def is_budget_exempt(command: Command) -> TypeGuard[Put | Delete]:
     """Return whether ``command`` is free: a delete, or a put without a lease or TTL."""
-    return isinstance(command, Delete) or (isinstance(command, Put) and command.lease == command.ttl_ms == 0)
+    if isinstance(command, Put):
+        return command.lease == 0 and command.ttl_ms == 0
+    return isinstance(command, Delete)

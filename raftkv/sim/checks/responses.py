@@ -3,6 +3,8 @@
 A response must match the command that was sent. This module also detects violations that only clients can
 observe: a lease that expires too early, and an idempotency key with two different results. ``reference.py``
 checks that the results follow from the log.
+
+``world.probes`` are coverage counters, which show how often a run reaches each situation.
 """
 
 from __future__ import annotations
@@ -73,48 +75,51 @@ class ResponseChecker:
         self._expired_at_ms: dict[int, float] = {}
         reference.model.on_lease_expired = self._on_lease_expired
 
-    def check(self, command: GeneratedCommand, result: Any) -> int:
+    def check(self, request: GeneratedCommand, result: Any) -> int:
         """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``."""
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
             # A client releases an idempotency key when it stops retrying. Only a delayed duplicate of its
             # request can arrive after that.
-            if not command.is_late_duplicate:
+            if not request.is_late_duplicate:
                 raise InvariantViolation("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
             return result.revision
-        if command.idempotency_key is not None:
-            first_result = self._command_generator.first_results.setdefault(command.idempotency_key, result)
+        if request.idempotency_key is not None:
+            first_result = self._command_generator.first_results.setdefault(request.idempotency_key, result)
             if not _are_results_equivalent(first_result, result):
                 raise InvariantViolation(f"the first result for the same idempotency key was {first_result}")
-        sent = command.data
+        sent_command = request.data
         # These two types wrap a command with an idempotency key.
-        if isinstance(sent, IdempotentCommand | SequencedCommand):
-            # ``command.idempotency_key`` is None if the generator deliberately reused another request's key.
-            if command.idempotency_key is None:
+        if isinstance(sent_command, IdempotentCommand | SequencedCommand):
+            # The generator leaves ``idempotency_key`` unset if it has deliberately reused another request's
+            # key.
+            if request.idempotency_key is None:
                 if not isinstance(result, RejectedResult) or result.reason is not RejectionCode.KEY_REUSED:
                     raise InvariantViolation("an idempotency key was accepted for another request")
                 self._world.probes["idempotency key of another request refused"] += 1
                 return result.revision
-            sent = sent.command
-        self._track_granted_lease(command, sent, result)
+            sent_command = sent_command.command
+        self._track_granted_lease(request, sent_command, result)
         revision = getattr(result, "revision", 0)
-        # Linearizability: ``min_revision`` is the highest revision acknowledged before the command was sent.
-        if not isinstance(result, LeaseResult) and revision < command.min_revision:
-            raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
-        if not isinstance(sent, BatchCommand):
-            self._check_revision_contains_writes(command, sent, result)
-        # A batch's ``results`` are None if this is a retry, and they were too large to store.
-        elif result.results is not None:
-            for part, part_result in zip(sent.commands, result.results, strict=True):
-                self._check_revision_contains_writes(command, part, part_result)
+        # Linearizability requires real-time order: a response must not be older than ``min_revision``, the
+        # highest revision acknowledged before the request was sent.
+        if not isinstance(result, LeaseResult) and revision < request.min_revision:
+            raise InvariantViolation(f"real time: {request.min_revision} was acknowledged before the request")
+        if isinstance(sent_command, BatchCommand):
+            # ``results`` is None if this is a retry, and the results were too large to store.
+            if result.results is not None:
+                for command, command_result in zip(sent_command.commands, result.results, strict=True):
+                    self._check_revision_contains_writes(request, command, command_result)
+        else:
+            self._check_revision_contains_writes(request, sent_command, result)
         return int(revision)
 
     def _check_revision_contains_writes(
-        self, command: GeneratedCommand, part: RequestCommand, result: Any
+        self, request: GeneratedCommand, sent_command: RequestCommand, result: Any
     ) -> None:
-        """Check that the revision in ``result`` contains all changes made by ``part``.
+        """Check that the revision in ``result`` contains all changes made by ``sent_command``.
 
-        ``part`` is the command itself, or one command of its batch. It creates at most one revision.
+        A command creates at most one revision. For a batch, call this for each of its commands.
         """
         if isinstance(result, MalformedResult):
             raise InvariantViolation("not a result of this operation")
@@ -122,22 +127,24 @@ class ResponseChecker:
             self._world.probes[f"rejected: {result.reason}"] += 1
             return
         expected: dict[bytes, bytes | None] = {}
-        _collect_expected_changes(expected, part, result)
+        _collect_expected_changes(expected, sent_command, result)
         if not expected:
             return
-        if result.revision <= command.min_revision:
-            raise InvariantViolation(f"real time: {command.min_revision} was acknowledged before the request")
+        if result.revision <= request.min_revision:
+            raise InvariantViolation(f"real time: {request.min_revision} was acknowledged before the request")
         actual = self._reference.values_changed_at(result.revision)
         if any(actual.get(key) != value for key, value in expected.items()):
             raise InvariantViolation(f"revision {result.revision} is {actual!r}, not {expected!r}")
 
-    def _track_granted_lease(self, command: GeneratedCommand, sent: RequestCommand, result: Any) -> None:
+    def _track_granted_lease(
+        self, request: GeneratedCommand, sent_command: RequestCommand, result: Any
+    ) -> None:
         """Record the earliest permitted expiry of the lease that ``result`` grants or renews, if any."""
         if isinstance(result, LeaseResult):
             ttl_ms = result.ttl_ms
-        elif isinstance(sent, Put) and isinstance(result, PutResult) and sent.ttl_ms:
+        elif isinstance(sent_command, Put) and isinstance(result, PutResult) and sent_command.ttl_ms:
             # A put with a TTL creates its own lease.
-            ttl_ms = sent.ttl_ms
+            ttl_ms = sent_command.ttl_ms
         else:
             return
         lease = result.lease
@@ -146,7 +153,7 @@ class ResponseChecker:
         if lease != REUSED_LEASE_ID:
             # A lease must last for its TTL from the time of the request, as measured by the fastest clock.
             until_ms = (
-                command.first_sent_at_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_EXPIRY_TOLERANCE_MS
+                request.first_sent_at_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_EXPIRY_TOLERANCE_MS
             )
             self._guaranteed_until_ms[lease] = max(self._guaranteed_until_ms.get(lease, until_ms), until_ms)
             self._check_no_early_expiry(lease)
@@ -171,13 +178,13 @@ class ResponseChecker:
         if not current_revision:
             return
         random = self._world.random
-        keys = self._reference.keys
+        expected_history = self._reference.keys
         revision = random.randint(max(0, current_revision - _MAX_REVISIONS_BACK), current_revision)
         key = self._command_generator.draw_key()
         try:
             item = machine.store.get_at(key, revision)
             reader = RangeReader(machine.store, revision, _KEY_PREFIX, random.choice((None, _KEY_PREFIX_END)))
-            # Each call processes some of the changes since ``revision``.
+            # The reader must first process all changes since ``revision``, a few per call.
             while not reader.catch_up():
                 pass
             page = reader.read_page(_PAGE_LIMIT)
@@ -190,16 +197,20 @@ class ResponseChecker:
             self._world.probes["history compacted"] += 1
             return
         self._world.probes["history read"] += 1
-        expected = keys.version_at(key, revision)
+
+        # Check the single key.
+        expected = expected_history.version_at(key, revision)
         if item:
             is_correct = (item.mod_revision, item.value) == (expected.mod_revision, expected.value)
         else:
             is_correct = expected.value is None
         if not is_correct:
             raise InvariantViolation(f"at revision {revision}, {key!r} is {item}, expected {expected}")
+
+        # Check the range.
         expected_rows = {
             row_key: (row.mod_revision, row.value)
-            for row_key, row in keys.versions_at(revision).items()
+            for row_key, row in expected_history.versions_at(revision).items()
             if row_key.startswith(_KEY_PREFIX)
         }
         actual_rows = {

@@ -13,8 +13,7 @@ Terms:
   state to persist and the entries to apply.
 - An *incarnation* counts a node's starts. The membership *registers* each member's incarnation and data
   directory id, so that a replaced disk can be detected.
-- A ``ExpectedDiskState`` is the simulator's record of what a node's disk must contain.
-- ``world.probes`` counts rare events, to measure coverage.
+- ``world.probes`` counts rare events, to measure coverage. The *story* is a readable timeline of the run.
 """
 
 from __future__ import annotations
@@ -70,6 +69,7 @@ class SafetyChecker:
     ) -> None:
         """Create a checker that appends each newly committed entry, from index 1, to ``committed``."""
         self._world = world
+        # The simulator's record of what each node's disk must contain.
         self._durable_states = durable_states
         self._initial_membership = initial_membership
 
@@ -134,14 +134,16 @@ class SafetyChecker:
         All disks must belong to the same cluster. Unless the node ``joins`` an existing cluster, its data
         directory id must match the id that the first log entry records for this member.
         """
-        durable = self._durable_states[name]
-        durable.cluster_id = identity.cluster_id
-        durable.directory_id = identity.directory
-        if len({disk.cluster_id for disk in self._durable_states.values() if disk.cluster_id}) > 1:
+        own_disk = self._durable_states[name]
+        own_disk.cluster_id = identity.cluster_id
+        own_disk.directory_id = identity.directory
+        cluster_ids = {disk.cluster_id for disk in self._durable_states.values() if disk.cluster_id}
+        if len(cluster_ids) > 1:
             raise InvariantViolation(f"identity: {name} is in a second cluster, {identity.cluster_id}")
         for disk in self._durable_states.values():
             if disk.entries:
-                registered = decode_membership(disk.entries[0].data).get_incarnation(name)
+                initial_membership = decode_membership(disk.entries[0].data)
+                registered = initial_membership.get_incarnation(name)
                 if not joins and registered is not None and registered.directory != identity.directory:
                     raise InvariantViolation(
                         f"identity: {name} is admitted with a disk other than its registered disk"
@@ -153,7 +155,7 @@ class SafetyChecker:
         The recovered state then becomes the node's ``ExpectedDiskState``. ``snapshot`` is the snapshot from
         which the node started, if any.
         """
-        durable = self._durable_states[name]
+        disk = self._durable_states[name]
         log = startup.log
         incarnation = startup.incarnation_number
         for boundary in (startup.wal_boundary, log.boundary):
@@ -162,27 +164,25 @@ class SafetyChecker:
         recovered = startup.hard_state, entries
 
         # On first startup, accept the disk's contents: either the cluster's initial entries, or none.
-        if durable.is_blank and not durable.entries:
-            durable.hard_state, durable.entries = recovered
-        if incarnation <= durable.incarnation:
-            raise InvariantViolation(
-                f"{name} starts as incarnation {incarnation} after {durable.incarnation}"
-            )
-        if recovered != durable.predict_recovery(snapshot):
-            if recovered != durable.with_in_flight_writes().predict_recovery(snapshot):
+        if disk.is_blank and not disk.entries:
+            disk.hard_state, disk.entries = recovered
+        if incarnation <= disk.incarnation:
+            raise InvariantViolation(f"{name} starts as incarnation {incarnation} after {disk.incarnation}")
+        if recovered != disk.predict_recovery(snapshot):
+            if recovered != disk.with_in_flight_writes().predict_recovery(snapshot):
                 raise InvariantViolation(
                     f"durability: {name} recovers {startup.hard_state} and {len(entries)} entries, but "
-                    f"{durable.hard_state} and {len(durable.entries)} entries were durable"
+                    f"{disk.hard_state} and {len(disk.entries)} entries were durable"
                 )
             self._world.probes["unsynced batch survived"] += 1
-        durable.hard_state, durable.entries = recovered
-        durable.incarnation = incarnation
-        durable.in_flight_writes = []
-        durable.snapshot_index = snapshot.index if snapshot else Index(0)
+        disk.hard_state, disk.entries = recovered
+        disk.incarnation = incarnation
+        disk.in_flight_writes = []
+        disk.snapshot_index = snapshot.index if snapshot else Index(0)
 
         # ``log_restart_index`` is the lowest snapshot index that a later startup may use: the start of the
         # log on disk. This replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
-        durable.log_restart_index = startup.wal_boundary.index
+        disk.log_restart_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
         self._log_boundaries[name] = log.boundary
@@ -201,25 +201,25 @@ class SafetyChecker:
         must also know where its log used to end: if it had 9 entries and recovers 6, it must remember that
         its log reached entry 9.
         """
-        durable = self._durable_states[name]
+        disk = self._durable_states[name]
         entries = self._reconstruct_full_log(startup)
         snapshot = startup.last_applied if startup.last_applied.index else None
-        possible_states = durable, durable.with_in_flight_writes()
+        possible_states = disk, disk.with_in_flight_writes()
         recovered = startup.hard_state, entries
         has_lost_nothing = any(recovered == state.predict_recovery(snapshot) for state in possible_states)
         if has_lost_nothing:
             return
-        if startup.hard_state.current_term <= durable.hard_state.current_term:
+        if startup.hard_state.current_term <= disk.hard_state.current_term:
             raise InvariantViolation(
-                f"repair: {name} continues in {startup.hard_state} after {durable.hard_state}"
+                f"repair: {name} continues in {startup.hard_state} after {disk.hard_state}"
             )
-        # ``lost_end`` is where the node believes that its log ended before the corruption.
-        known_end = max(get_log_end(entries), startup.lost_log_end)
-        if known_end < min(get_log_end(state.entries) for state in possible_states):
+        # ``lost_log_end`` is where the node believes that its log ended before the corruption.
+        remembered_end = max(get_log_end(entries), startup.lost_log_end)
+        if remembered_end < min(get_log_end(state.entries) for state in possible_states):
             raise InvariantViolation(
-                f"repair: the log of {name} ended at {get_log_end(durable.entries)}, not {known_end}"
+                f"repair: the log of {name} ended at {get_log_end(disk.entries)}, not {remembered_end}"
             )
-        durable.record_repair(startup.hard_state, entries, startup.lost_log_end)
+        disk.record_repair(startup.hard_state, entries, startup.lost_log_end)
         self._world.probes["damage repaired"] += 1
 
     def _check_log_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
@@ -270,9 +270,8 @@ class SafetyChecker:
         """Check that a node installs only a snapshot that it needs, and compacts only up to a snapshot."""
         name = node.node_id
         boundary = node.log.boundary
-        if ready.installed_snapshot is not None and self._durable_states[name].has_entry(
-            ready.installed_snapshot
-        ):
+        installed_snapshot = ready.installed_snapshot
+        if installed_snapshot is not None and self._durable_states[name].has_entry(installed_snapshot):
             raise InvariantViolation(
                 f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
             )
@@ -292,9 +291,8 @@ class SafetyChecker:
             learner.node for learner in node.membership.learners if learner.node not in old_members
         )
         for name in new_learners:
-            if name in leader.progress and leader.progress[name].match_index > len(
-                self._durable_states[name].entries
-            ):
+            progress = leader.progress.get(name)
+            if progress is not None and progress.match_index > len(self._durable_states[name].entries):
                 raise InvariantViolation(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
     def _record_and_check_election(self, node: ConsensusNode, leader: Leader) -> None:
@@ -362,6 +360,7 @@ class SafetyChecker:
         for entry in entries:
             recorded = self._seen_entries.setdefault((entry.index, entry.term), (entry, previous_term))
             known_entry, known_previous_term = recorded
+            # The ``is not`` test avoids a slower comparison when nodes share the same ``Entry`` object.
             if (known_entry is not entry and known_entry != entry) or known_previous_term != previous_term:
                 raise InvariantViolation(
                     f"log matching: {node.node_id} has {entry} after {previous_term}, not {recorded}"
@@ -428,44 +427,46 @@ class SafetyChecker:
                 self._check_vote_or_ack_persisted(sender, envelope)
 
     def _check_vote_or_ack_persisted(self, sender: NodeId, envelope: messages.Envelope) -> None:
-        durable = self._durable_states[sender]
+        disk = self._durable_states[sender]
         message = envelope.message
         term = envelope.term
-        on_disk = durable.hard_state
-        if on_disk.current_term < term:
-            raise InvariantViolation(f"{sender} promises in term {term}, but its disk has {on_disk}")
+        hard_state = disk.hard_state
+        if hard_state.current_term < term:
+            raise InvariantViolation(f"{sender} promises in term {term}, but its disk has {hard_state}")
         # A disk write batches several turns, so the disk may be ahead of the message, even in a later term.
-        is_same_term = on_disk.current_term == term
+        is_same_term = hard_state.current_term == term
         match message:
             case messages.AppendEntriesReply():
                 self._paxos_checker.record_ack(sender, term, message.match_index)
-                if is_same_term and message.match_index > len(durable.entries):
+                if is_same_term and message.match_index > len(disk.entries):
                     raise InvariantViolation(
                         f"{sender} acknowledges {message.match_index}, which isn't on disk"
                     )
             case messages.RequestVote():
-                last_entry = durable.entries[-1] if durable.entries else None
+                last_entry = disk.entries[-1] if disk.entries else None
                 durable_log_end = (last_entry.term, last_entry.index) if last_entry else (0, 0)
                 if is_same_term and durable_log_end < (message.last_log_term, message.last_log_index):
                     raise InvariantViolation(f"{sender} is a candidate with a log that its disk doesn't have")
-                self._record_and_check_vote(term, sender, sender, on_disk)
+                self._record_and_check_vote(term, sender, sender, hard_state)
                 transfer_targets = self._timeout_now_targets.get(Term(term - 1), ())
                 if message.transfer and sender not in transfer_targets:
                     raise InvariantViolation(f"transfer: no leader asked {sender} to lead term {term}")
             case _:
                 # A granted ``RequestVoteReply``.
-                self._record_and_check_vote(term, sender, envelope.receiver, on_disk)
+                self._record_and_check_vote(term, sender, envelope.receiver, hard_state)
 
     def _record_and_check_vote(
-        self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState
+        self, term: Term, voter: NodeId, candidate: NodeId, hard_state: HardState
     ) -> None:
         """Check that ``voter`` votes for only one candidate per term, and has persisted the vote."""
         first_vote = self._votes.setdefault((term, voter), candidate)
         if first_vote != candidate:
             raise InvariantViolation(f"{voter} votes for {first_vote} and {candidate} in term {term}")
         self._paxos_checker.record_promise(voter, term)
-        if on_disk.current_term == term and on_disk.voted_for != candidate:
-            raise InvariantViolation(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
+        if hard_state.current_term == term and hard_state.voted_for != candidate:
+            raise InvariantViolation(
+                f"{voter} votes for {candidate} in {term}, but its disk has {hard_state}"
+            )
 
 
 def check_transfer_target(
@@ -492,8 +493,11 @@ def check_membership_changes(
 ) -> None:
     """Check the membership changes among ``entries``, which were just appended to the node's log.
 
-    ``highest_commit`` is the highest commit index of any node. Only the ``force_promoted`` nodes may become
-    voters without a registered incarnation.
+    - At most one change follows ``highest_commit``, the highest commit index of any node.
+    - The node uses the last membership in its log.
+    - A leader makes a change only after it has committed an entry of its own term.
+    - The voters change only through joint consensus.
+    - A new voter has a registered incarnation, unless it is in ``force_promoted``.
     """
     config_entries = [entry for entry in entries if entry.kind is EntryKind.CONFIG]
     if not config_entries:

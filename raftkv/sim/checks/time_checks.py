@@ -6,16 +6,17 @@ which drifts from world time. *Cluster time* is replicated, and advances only wh
 The invariants of cluster time are explained in ``consensus/clock.py``:
 
 - Between two commits, cluster time never advances more than a real clock, even if the leader changes.
-- Between two points at which a leader is able to commit, it advances by at most one election timeout.
+- It advances by at most one election timeout until the leader next proves that it can commit: by committing
+  an entry or, if it is idle, by having a quorum confirm a heartbeat.
 - A new leader continues from the latest cluster time known to itself or to a node that voted for it.
 
-A *grant*, or vote lease, is a voter's promise not to elect another leader for a while. Grants from a majority
-form the *leader lease*, during which the leader serves reads without contacting the voters.
+A *vote lease* is a voter's promise not to elect another leader for a while. Vote leases from a majority form
+the *leader lease*, during which the leader serves reads without contacting the voters.
 
 The main invariant of leader leases is that no node leads a later term while another node holds a lease. A
 violation shows only if an election happens at exactly the wrong time, so the preconditions are checked too:
 
-- Each voter, by its own clock, honors a lease grant for as long as the leader relies on it.
+- Each voter, by its own clock, honors its vote lease for as long as the leader relies on it.
 - A leader that has sent a ``TimeoutNow`` holds no lease.
 - A leader that holds a lease has committed every entry that any node has committed.
 """
@@ -118,9 +119,10 @@ class ClusterTimeChecker:
                 )
 
     def check_leader_time(self, leader: ServerClockView, node: ConsensusNode, role: Leader) -> None:
-        """Check the leader's cluster time.
+        """Check that the leader's cluster time hasn't advanced too far since its baseline was recorded.
 
-        Must be called whenever the leader may have learned that it is able to commit.
+        ``node`` and ``role`` are the leader's consensus state. Must be called whenever the leader may have
+        committed an entry or had a heartbeat confirmed.
         """
         cluster_time_ms = node.cluster_time_ms
         clock_ms = leader.clock_ms
@@ -138,14 +140,17 @@ class ClusterTimeChecker:
             self._check_time_at_term_start(node, role, cluster_time_ms)
             self._leader_baselines[node.node_id] = current
             return
-        has_committed = current.commit_index > baseline.commit_index
+
         elapsed_ms = clock_ms - baseline.clock_ms
         max_advance_ms = min(elapsed_ms, node.timing.election_timeout_min_ms)
         if cluster_time_ms > baseline.cluster_time_ms + max_advance_ms + CLUSTER_TIME_TOLERANCE_MS:
             raise InvariantViolation(f"cluster time: {node.node_id} advances it from {baseline} to {current}")
+
+        has_committed = current.commit_index > baseline.commit_index
         if has_committed:
             fastest_clock_ms = leader.to_world_ms(clock_ms) * self._max_clock_rate
-            self._check_not_faster_than_clocks(node, ahead_ms=cluster_time_ms - fastest_clock_ms)
+            self._check_not_faster_than_clocks(node, offset_ms=cluster_time_ms - fastest_clock_ms)
+
         # An idle leader has nothing to commit, but a confirmation by a quorum proves that it could.
         was_idle = baseline.commit_index == baseline.last_index
         is_newly_confirmed = current.confirmed_round_started_at_ms > baseline.confirmed_round_started_at_ms
@@ -154,21 +159,23 @@ class ClusterTimeChecker:
 
     def _check_time_at_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
         """Check that a new leader continues from the latest cluster time known to it or its voters."""
-        entry = node.log.snapshot_meta_at(Index(role.term_start_index - 1))
+        # The term and time of the last entry before this term. This works even if it is the snapshot's last.
+        previous_entry = node.log.snapshot_meta_at(Index(role.term_start_index - 1))
         name = node.node_id
         term = node.current_term
         heartbeats = (
             self._last_heartbeats.get(name, _NO_HEARTBEAT),
             self._last_voter_heartbeats.get((name, term), _NO_HEARTBEAT),
         )
-        latest_ms = max(*heartbeats, _ClusterTimestamp(entry.term, entry.time_ms)).cluster_time_ms
+        entry_timestamp = _ClusterTimestamp(previous_entry.term, previous_entry.time_ms)
+        latest_ms = max(*heartbeats, entry_timestamp).cluster_time_ms
         if time_ms < latest_ms:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
-    def _check_not_faster_than_clocks(self, node: ConsensusNode, ahead_ms: float) -> None:
+    def _check_not_faster_than_clocks(self, node: ConsensusNode, offset_ms: float) -> None:
         """Check, at a commit, that cluster time hasn't run faster than a real clock.
 
-        ``ahead_ms`` is cluster time minus the fastest possible clock, so it must never grow. For example, if
+        ``offset_ms`` is cluster time minus the fastest possible clock, so it must never grow. For example, if
         it was -500 at an earlier commit and is -490 now, cluster time has gained 10 ms on that clock.
 
         Older terms are skipped, because a deposed leader may learn of a commit late.
@@ -176,16 +183,16 @@ class ClusterTimeChecker:
         if node.current_term < self._last_commit_term:
             return
         self._last_commit_term = node.current_term
-        if ahead_ms > self._min_ahead_ms + CLUSTER_TIME_TOLERANCE_MS:
-            excess_ms = ahead_ms - self._min_ahead_ms
+        if offset_ms > self._min_ahead_ms + CLUSTER_TIME_TOLERANCE_MS:
+            excess_ms = offset_ms - self._min_ahead_ms
             raise InvariantViolation(f"cluster time: {excess_ms:.0f} ms too fast when {node.node_id} commits")
-        self._min_ahead_ms = min(self._min_ahead_ms, ahead_ms)
+        self._min_ahead_ms = min(self._min_ahead_ms, offset_ms)
 
 
 def check_leader_lease(
-    leader: ServerClockView, node: ConsensusNode, role: Leader, checks: SafetyChecker
+    leader: ServerClockView, node: ConsensusNode, role: Leader, safety_checker: SafetyChecker
 ) -> None:
-    """Check the leader lease. Called when ``leader`` may have received a grant or may confirm a read."""
+    """Check the leader lease. Called when ``leader`` may have got a vote lease or may confirm a read."""
     servers = leader.servers
     clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
@@ -201,19 +208,19 @@ def check_leader_lease(
             f"lease: {leader.name} holds a lease in term {term} for another {remaining_ms} ms, but {reason}"
         )
 
-    if checks.has_sent_timeout_now(term):
+    if safety_checker.has_sent_timeout_now(term):
         fail("has sent a TimeoutNow")
-    if node.commit_index < len(checks.committed):
-        fail(f"has committed only {node.commit_index} of {len(checks.committed)} entries")
+    if node.commit_index < len(safety_checker.committed):
+        fail(f"has committed only {node.commit_index} of {len(safety_checker.committed)} entries")
     for other in servers.values():
         if other.consensus is not None and other.consensus.current_term > term and other.is_leader:
             fail(f"{other.name} leads term {other.consensus.current_term}")
 
 
 def _check_lease_grant(leader: ServerClockView, voter: ServerClockView, expires_at_ms: float) -> None:
-    """Check that ``voter`` honors its lease grant for as long as ``leader`` relies on it.
+    """Check that ``voter`` honors its vote lease for as long as ``leader`` relies on it.
 
-    A voter that is down is skipped: it can't vote, and it honors the grant after a restart.
+    A voter that is down is skipped: it can't vote, and it honors the lease after a restart.
     """
     if voter.consensus is None:
         return

@@ -42,14 +42,20 @@ def play_scenario(scenario: ComparisonScenario, algorithm: str) -> ProtocolRecor
 
 
 def _play_stale_hub_scenario(cluster: LockstepCluster) -> None:
+    """Let n3 fall behind, and then make it the only node that can reach a majority."""
     cluster.elect("n1")
     cluster.propose_entry()
+
+    # Cut off n3, so that it misses two entries.
     cluster.set_star_topology("n1", "n2", "n4", "n5")
     cluster.propose_entry()
     cluster.propose_entry()
+
+    # Cut all links, and wait for the leader n1 to step down.
     cluster.set_star_topology("n1")
-    # Wait for the isolated leader n1 to step down.
     cluster.run(duration_ms=1_000)
+
+    # Repair only the links of n3.
     cluster.begin_recording()
     cluster.set_star_topology("n3", "n1", "n2", "n4", "n5")
     cluster.run_until_converged()
@@ -66,6 +72,7 @@ def _play_killed_leader_scenario(cluster: LockstepCluster) -> None:
 def _play_lagging_successor_scenario(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
     cluster.propose_entry()
+    # Cut off n2, so that it misses the next entry.
     cluster.set_star_topology("n1", "n3")
     cluster.propose_entry()
     cluster.begin_recording()

@@ -24,6 +24,7 @@ from rich.text import Text
 from raftkv.sim.world.story import LogView, Story, StoryEvent
 
 MIN_TIME_WIDTH = 5  # in characters
+_COLUMN_GAP = 1
 
 # The total width of all lanes in a diagram that shows logs, in characters.
 TOTAL_LANES_WIDTH = 30
@@ -36,12 +37,12 @@ MIN_CAPTION_WIDTH = 36
 SUBSCRIPT_DIGITS = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
 EMPTY_TEXT = Text()
 SYMBOL_STYLES = {
-    "✓": "bold green",
-    "✗": "bold red",
-    "★": "bold green",
-    "×": "bold red",
-    "●": "bold",
-    "│": "dim",
+    "✓": "bold green",  # a peer that accepts a request
+    "✗": "bold red",  # a peer that rejects it
+    "★": "bold green",  # a local event
+    "×": "bold red",  # a node that goes down
+    "●": "bold",  # the node that sends the requests, or receives the replies
+    "│": "dim",  # a running node that isn't involved
 }
 
 # The symbol for a lane, by the state of its node or process.
@@ -63,8 +64,8 @@ class SequenceDiagramRenderer:
 
     def __init__(self, story: Story, width: int) -> None:
         self._story = story
-        # ``first_logs`` holds each node's initial log. It is empty if the story doesn't show logs.
-        self._lane_width = TOTAL_LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
+        shows_logs = bool(story.first_logs)
+        self._lane_width = TOTAL_LANES_WIDTH // len(story.first_logs) if shows_logs else 0
         # The character position of each lane.
         self._lane_columns: dict[str, int] = {}
         self._header = ""
@@ -73,10 +74,14 @@ class SequenceDiagramRenderer:
             self._header += f"{lane} ".ljust(self._lane_width or _MIN_LANE_WIDTH)
         # The state of each lane, such as "down", as of the last rendered event.
         self._lane_states: dict[str, str] = {}
-        self._shows_seconds = any(event.at_ms >= 1000 for event in story.steps) and not story.first_logs
+
+        self._shows_seconds = any(event.at_ms >= 1000 for event in story.steps) and not shows_logs
         time_width = max(MIN_TIME_WIDTH, len(self._format_time(story.end_ms)))
-        self._has_caption_column = width >= time_width + 1 + len(self._header) + MIN_CAPTION_WIDTH
-        self._grid = Table.grid(padding=(0, 1, 0, 0))
+        caption_width = width - time_width - _COLUMN_GAP - len(self._header)
+        self._has_caption_column = caption_width >= MIN_CAPTION_WIDTH
+
+        # The table's columns are the time, the lanes and, if there is room, the caption.
+        self._grid = Table.grid(padding=(0, _COLUMN_GAP, 0, 0))
         self._grid.add_column(width=time_width, justify="right", style="dim")
         self._grid.add_column(no_wrap=self._has_caption_column, overflow="fold")
         if self._has_caption_column:
@@ -134,25 +139,31 @@ class SequenceDiagramRenderer:
         event. ``event.node`` is empty for an event that concerns no particular node.
         """
         cells = [" "] * len(self._header)
-        for node, column in self._lane_columns.items():
-            cells[column] = LANE_SYMBOLS.get(self._lane_states.get(node, ""), "│")
+        for node, offset in self._lane_columns.items():
+            cells[offset] = LANE_SYMBOLS.get(self._lane_states.get(node, ""), "│")
         if not event.node:
             return Text("".join(cells), style="dim cyan")
-        node_column = self._lane_columns[event.node]
-        endpoints = [node_column, *(self._lane_columns[other] for other in event.others)]
-        cells[min(endpoints) : max(endpoints)] = "─" * (max(endpoints) - min(endpoints))
-        for other, accepted in event.others.items():
-            other_column = self._lane_columns[other]
-            # None marks an outgoing request. True and False mark a reply that accepts or rejects.
-            if accepted is None:
-                cells[other_column] = "◀" if other_column < node_column else "▶"
+
+        # Draw one horizontal line across all the lanes involved.
+        node_offset = self._lane_columns[event.node]
+        involved_offsets = [node_offset, *(self._lane_columns[peer] for peer in event.others)]
+        left, right = min(involved_offsets), max(involved_offsets)
+        cells[left:right] = "─" * (right - left)
+
+        # A request points at the peer, and a reply points back at the node.
+        for peer, has_accepted in event.others.items():
+            peer_offset = self._lane_columns[peer]
+            is_request = has_accepted is None
+            if is_request:
+                cells[peer_offset] = "◀" if peer_offset < node_offset else "▶"
             else:
-                cells[other_column] = "✓" if accepted else "✗"
-                if other_column < node_column:
-                    cells[node_column - 1] = "▶"
+                cells[peer_offset] = "✓" if has_accepted else "✗"
+                if peer_offset < node_offset:
+                    cells[node_offset - 1] = "▶"
                 else:
-                    cells[node_column + 1] = "◀"
-        cells[node_column] = "●" if event.others else EVENT_SYMBOLS.get(event.state, "★")
+                    cells[node_offset + 1] = "◀"
+        cells[node_offset] = "●" if event.others else EVENT_SYMBOLS.get(event.state, "★")
+
         line = Text("".join(cells), style="cyan")
         for symbol, style in SYMBOL_STYLES.items():
             line.highlight_words([symbol], style)

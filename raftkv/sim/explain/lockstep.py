@@ -86,6 +86,7 @@ class LockstepCluster:
         )
 
     def run(self, duration_ms: int, until: Callable[[], bool] = lambda: False) -> None:
+        """Advance the simulated time by ``duration_ms``, or stop earlier once ``until()`` is true."""
         end_at_ms = self._now_ms + duration_ms
         next_step_at_ms = self._now_ms + 1
         while self._now_ms < end_at_ms and not until():

@@ -217,9 +217,8 @@ class DiskFaults:
                 flip_bit,
                 flip_bit,
             )
-            if self._injector.random.random() < (
-                0.5 if is_transfer else self._snapshot_step_failure_probability
-            ):
+            failure_probability = 0.5 if is_transfer else self._snapshot_step_failure_probability
+            if self._injector.random.random() < failure_probability:
                 self._injector.disrupt_after_current_event(
                     server, probe="fault during a snapshot", fail=self._injector.random.choice(failures)
                 )
@@ -234,6 +233,7 @@ class DiskFaults:
         duration_ms = self._injector.random.uniform(2, 6) * self._plan.outage_ms
         self._injector.call_later(duration_ms / 2, self._take_snapshots)
         self._injector.call_later(duration_ms, partial(self._maybe_corrupt_snapshot_and_reconnect, cut_links))
+        # A single-node cluster has no links.
         if not cut_links:
             raise FaultNotApplicable
 

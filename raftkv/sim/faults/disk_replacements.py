@@ -1,22 +1,21 @@
 """Faults that replace a member's disk with an empty disk, or with an older copy of the same disk.
 
-This may also happen while all nodes are down. The other members must reject the node, and no acknowledged
-write may be lost. A majority of the disks always stays intact. A server with a replaced disk has
-``has_replaced_disk`` set, and also ``has_detectably_replaced_disk`` if every member can detect it.
+The other members must reject the node, even if all of them were down when its disk was replaced, and no
+acknowledged write may be lost. A majority of the disks always stays intact.
 
 An older copy is restored only in the two cases in which it can be detected (docs/reference/guarantees.md,
 "What raftkv doesn't guarantee"):
 
-- All members can detect it. For example, the copy is from the node's incarnation (start count) 3, but every
-  log records that the node has reached incarnation 4.
+- All members can detect it (``SimServer.has_detectably_replaced_disk``). For example, the copy is from the
+  node's incarnation (start count) 3, but every log records that the node has reached incarnation 4.
 - Only the leader can detect it. For example, the copy ends at entry 10, but the node has acknowledged entry
   12. The other members may still accept the copy. That is safe only if they all have the missing entries, and
   the node hasn't voted since the copy was made.
 
-Disks are also wiped during bootstrap, in which one of the *initial members* queries the others, and then
+Disks are also wiped during bootstrap, in which one of the initial members queries the others, and then
 creates the cluster. A member that is wiped before the query simply joins with its new disk. A member that is
-wiped after the query is rejected, because the cluster has registered its old disk. An initial member is
-*unjoined* as long as no node has started from its disk (``durable.is_blank``).
+wiped after the query is rejected, because the cluster has registered its old disk. A member's disk counts as
+blank until the member has joined.
 """
 
 from __future__ import annotations
@@ -51,6 +50,8 @@ class DiskReplacementFaults:
 
         # When each initial member's disk was wiped, if that happened before the cluster was created.
         self._wiped_at_ms: dict[NodeId, float] = {}
+
+    # -- replacing a disk ----------------------------------------------------------------------------------
 
     def inject_lost_disk(self) -> None:
         server = self._injector.pick_running_server()
@@ -90,7 +91,7 @@ class DiskReplacementFaults:
         )
 
     def count_lost_disks(self) -> int:
-        """Return the number of members that have lost their data, which must remain a minority."""
+        """Count the members whose disk is replaced, corrupt or under repair. They must remain a minority."""
         lost = [server for server in self._injector.servers if server.has_lost_data]
         return len(lost) + len(self._find_members_wiped_during_bootstrap())
 
@@ -140,14 +141,13 @@ class DiskReplacementFaults:
             self._plan.timing.election_timeout_max_ms, partial(self._injector.heal_links, cut_links)
         )
 
-    def _find_bootstrap_fault_targets(self) -> list[SimServer]:
-        """Return the running initial members that haven't joined yet.
+    # -- faults during bootstrap ---------------------------------------------------------------------------
 
-        The list is empty if all members that haven't joined have lost their disks.
-        """
+    def _find_bootstrap_fault_targets(self) -> list[SimServer]:
+        """Return the running initial members that haven't joined yet, unless no member can still join."""
         unjoined = [server for server in self._injector.servers if server.durable.is_blank]
-        all_replaced = all(server.has_replaced_disk for server in unjoined)
-        return [] if all_replaced else [server for server in unjoined if server.is_up]
+        can_any_join = any(not server.has_replaced_disk for server in unjoined)
+        return [server for server in unjoined if server.is_up] if can_any_join else []
 
     def inject_fail_initial_member(self) -> None:
         """Cut the power of an initial member that hasn't joined yet, or wipe its disk."""
@@ -210,10 +210,10 @@ class DiskReplacementFaults:
 
     def _find_members_wiped_during_bootstrap(self) -> list[SimServer]:
         """Return the unjoined members that may have been wiped after they responded to a bootstrap query."""
-        # A response can't be older than the timeout of its query.
-        earliest_query_at_ms = (
-            self._cluster_created_at_ms or self._world.now_ms
-        ) - DISCOVERY_TIMEOUT_S * 1000
+        # The cluster is created from responses that are at most one query timeout old. A member that was
+        # wiped before then has responded with its new disk.
+        earliest_creation_at_ms = self._cluster_created_at_ms or self._world.now_ms
+        earliest_query_at_ms = earliest_creation_at_ms - DISCOVERY_TIMEOUT_S * 1000
         unjoined = [
             server
             for server in self._injector.servers
@@ -224,6 +224,8 @@ class DiskReplacementFaults:
             for server in unjoined
             if self._wiped_at_ms.get(server.name, -math.inf) >= earliest_query_at_ms
         ]
+
+    # -- restoring an older copy ---------------------------------------------------------------------------
 
     def inject_restore_old_disk(self) -> None:
         """Copy a disk now, and restore the copy once the other members can detect that it is stale.
@@ -245,8 +247,11 @@ class DiskReplacementFaults:
         """Restore ``copy`` if that is safe and detectable. Otherwise, retry later or give up."""
         if not self._is_safe_to_lose_disk(server):
             if self._plan.replaces_members:
-                # The restore may become possible later.
-                self._schedule_restore(server, server.copy_disk() if server.has_replaced_disk else copy)
+                # Replacing members makes the cluster whole again, so the restore may become safe later.
+                if server.has_replaced_disk:
+                    # The copy is of a disk that the server no longer has.
+                    copy = server.copy_disk()
+                self._schedule_restore(server, copy)
         elif self._can_all_members_detect_stale_copy(server, copy.durable):
             self._world.probes["copy from before a known start"] += 1
             self._maybe_cut_all_power()
@@ -263,16 +268,17 @@ class DiskReplacementFaults:
                 copy = server.copy_disk()
             self._schedule_restore(server, copy)
 
-    def _can_all_members_detect_stale_copy(self, server: SimServer, copy: ExpectedDiskState) -> bool:
-        """Return whether all logs register a later incarnation than ``copy``, or another data directory."""
+    def _can_all_members_detect_stale_copy(self, server: SimServer, old_state: ExpectedDiskState) -> bool:
+        """Return whether all logs register a later incarnation or another directory than ``old_state``."""
         # The membership entry that made the copy stale, or None while the copy is acceptable.
         superseding_entry: Entry | None = None
         # ``committed`` is the cluster's current committed log, which all disks and copies share.
-        for entry in copy.committed:
+        for entry in old_state.committed:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)
                 is_copy_acceptable = registered is None or (
-                    registered.directory == copy.directory_id and registered.number <= copy.incarnation
+                    registered.directory == old_state.directory_id
+                    and registered.number <= old_state.incarnation
                 )
                 if is_copy_acceptable:
                     superseding_entry = None
@@ -283,25 +289,29 @@ class DiskReplacementFaults:
             member.durable.has_entry(superseding_entry) for member in members
         )
 
-    def _can_leader_detect_stale_copy(self, server: SimServer, copy: ExpectedDiskState) -> bool:
-        """Return whether a leader knows that ``server`` acknowledged committed entries that ``copy`` lacks.
+    def _can_leader_detect_stale_copy(self, server: SimServer, old_state: ExpectedDiskState) -> bool:
+        """Return whether a leader knows that ``server`` acknowledged committed entries beyond ``old_state``.
 
         The hard state and the incarnation must be unchanged, and all other members must have the server's
         last entry.
         """
-        current = server.durable
-        has_changed = (copy.hard_state, copy.incarnation) != (current.hard_state, current.incarnation)
-        if has_changed or not current.entries:
+        current_state = server.durable
+        has_changed = (old_state.hard_state, old_state.incarnation) != (
+            current_state.hard_state,
+            current_state.incarnation,
+        )
+        if has_changed or not current_state.entries:
             return False
         others = [
             other for other in self._injector.other_servers(server) if not other.has_detectably_replaced_disk
         ]
-        if not all(other.durable.has_entry(current.entries[-1]) for other in others):
+        if not all(other.durable.has_entry(current_state.entries[-1]) for other in others):
             return False
+        old_last_index = len(old_state.entries)
         nodes = [other.consensus for other in others if other.consensus is not None]
         for node in nodes:
             if isinstance(node.role, Leader) and server.name in node.role.progress:
                 acked_index = node.role.progress[server.name].match_index
-                if min(acked_index, node.commit_index) > len(copy.entries):
+                if min(acked_index, node.commit_index) > old_last_index:
                     return True
         return False

@@ -15,6 +15,10 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import TornWriteMode
 from raftkv.sim.world.network import Link
 
+# How often a restart is hit by a power cut, and within how many file system calls.
+_STARTUP_POWER_CUT_PROBABILITY = 0.05
+_STARTUP_POWER_CUT_CALLS = 8
+
 
 class FaultNotApplicable(Exception):
     """The fault can't be injected now, for example because no process is running."""
@@ -86,8 +90,8 @@ class FaultInjector:
         """Start ``server`` if it is down, occasionally with a power cut during startup."""
         if not server.is_up:
             self.world.probes["restart"] += 1
-            if self.random.random() < 0.05:
-                server.files.calls_until_power_cut = self.random.randrange(8)
+            if self.random.random() < _STARTUP_POWER_CUT_PROBABILITY:
+                server.files.calls_until_power_cut = self.random.randrange(_STARTUP_POWER_CUT_CALLS)
             server.start()
 
     def slow_down_disk(self, server: SimServer, fsync_delay_ms: float) -> None:

@@ -1,16 +1,15 @@
 """Faults that hit a leader at the worst possible time.
 
-Leader leases and cluster time (the replicated clock that advances only under a working leader) depend on when
-a leader notices that it has been deposed. The "stale_leader" fault delays this for as long as possible, and
-reads through the stale leader must fail. The fault has four variants, whose method names appear in the trace.
+- "leader_churn" and "fail_on_progress" crash or disconnect leaders soon after an election or a commit.
+- "reelect_leader" deposes a leader, and then gives it the leadership back.
+- "stale_leader" keeps a leader from noticing that it has been deposed, for as long as possible. Reads through
+  it must fail. This tests leader leases and cluster time (the replicated clock that advances only under a
+  working leader).
+- "divergent_logs" forks the log, to test Paxos elections, in which a candidate adopts entries from its
+  voters. See ``inject_divergent_logs``.
 
-The "divergent_logs" fault targets Paxos elections, in which a candidate adopts entries from its voters. For
-example:
-
-1. The first leader, n1, is partitioned, and appends entries that no other node has.
-2. The second leader, n2, is elected, and is isolated with its first entry. The log has now *forked*.
-3. A third node, the *hub*, gets a slow disk, and is connected to only n1 and n2.
-4. The hub adopts n1's log and then n2's, and becomes leader while it is still writing n1's entries.
+Durations are random multiples of the run's settings in ``plan``, such as the election timeout, or the mean
+duration of a fault (``outage_ms``).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ class _LogForkState:
     # Keeps appending entries while it is partitioned.
     first_leader: SimServer
 
-    # The node that adopts both logs.
+    # The node that is connected to both leaders, and adopts both logs.
     hub: SimServer
 
     # None until it is elected. Killed once it has written its first entry.
@@ -77,8 +76,10 @@ class LeaderFaults:
         if self._world.now_ms > until_ms:
             return
         for server in self._injector.current_leaders():
-            fail = random.choice((self._injector.cut_power, self._injector.partition_temporarily))
-            fail(server)
+            crash_or_partition = random.choice(
+                (self._injector.cut_power, self._injector.partition_temporarily)
+            )
+            crash_or_partition(server)
         delay_ms = random.expovariate(1 / mean_interval_ms)
         self._injector.call_later(
             delay_ms, partial(self._fail_leaders_repeatedly, until_ms, mean_interval_ms, random)
@@ -153,6 +154,7 @@ class LeaderFaults:
         if self._plan.timing.lease_ms:
             variants += [self._restart_followers_during_lease, self._delay_leadership_transfer]
         variant = self._injector.random.choice(variants)
+        # The trace shows the variant's method name, such as "n1 becomes stale: delay follower replies".
         self._world.trace(f"{leader.name} becomes stale:{variant.__name__.replace('_', ' ')}")
         variant(leader)
 
@@ -204,8 +206,10 @@ class LeaderFaults:
         """
         random = self._injector.random
         others = self._injector.other_servers(leader)
+        # Leave the leader a majority if possible, so that it can keep renewing its lease.
         max_partitioned = max(1, (len(others) - 1) // 2)
         partitioned = random.sample(others, random.randint(1, max_partitioned))
+        # A little longer than a lease, so that the grants of the partitioned followers expire.
         delay_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
         links = self._list_outgoing_and_incoming_links(leader)
         partitioned_names = [server.name for server in partitioned]
@@ -266,14 +270,22 @@ class LeaderFaults:
             )
 
         def cut() -> None:
-            self._world.record_story_event("", f"cut {format_links(links)}")
+            self._world.record_story_event(name="", action=f"cut {format_links(links)}")
             cut_links = self._network.cut_links(links)
             self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut_links))
 
         self._injector.call_later(delay_ms, cut)
 
     def inject_divergent_logs(self) -> None:
-        """Start a log fork: partition the leader, and make it append entries that it can't replicate."""
+        """Fork the log, and make one node (the hub) adopt both branches. For example:
+
+        1. The first leader, n1, is partitioned, and appends entries that no other node has.
+        2. The second leader, n2, is elected, and is isolated with its first entry.
+        3. The hub gets a slow disk, and is connected to only n1 and n2.
+        4. The hub adopts n1's log and then n2's, and becomes leader while it is still writing n1's entries.
+
+        This method performs step 1, and ``_advance_log_fork`` continues after each election.
+        """
         if self._current_fork is not None:
             raise FaultNotApplicable
         leader = self._injector.pick_server_from(self._injector.current_leaders())
@@ -284,6 +296,7 @@ class LeaderFaults:
             # Compacting revision 1 appends an entry that changes nothing.
             append_noop = partial(leader.compact, 1, self._plan.request_timeout_ms)
             self._injector.call_later(number * self._plan.network.mean_delay_ms, append_noop)
+        # Allow time for several elections, and then give up if the hub hasn't won.
         duration_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
         self._injector.call_later(duration_ms, partial(self._end_log_fork, fork))
 
@@ -298,7 +311,7 @@ class LeaderFaults:
             self._injector.call_later(4 * fork.hub.extra_fsync_delay_ms, partial(self._end_log_fork, fork))
         elif fork.second_leader is None:
             fork.second_leader = self._injector.servers_by_name[new_leader_name]
-            self._cut_all_links_except(fork, links=())
+            self._cut_all_links_except(fork, links=())  # Isolate every node.
             # Give the second leader time to write its first entry.
             self._injector.call_later(
                 3 * self._plan.fsync_ms, partial(self._connect_hub_to_both_leaders, fork, fork.second_leader)
@@ -333,6 +346,6 @@ class LeaderFaults:
     def _end_log_fork(self, fork: _LogForkState) -> None:
         if fork is self._current_fork:
             self._current_fork = None
-            self._cut_all_links_except(fork, self._network.links)
+            self._cut_all_links_except(fork, self._network.links)  # Heal all of the fork's cuts.
             for server in self._injector.servers:
                 server.extra_fsync_delay_ms = 0.0

@@ -24,13 +24,20 @@ from raftkv.sim.node.server import SimServer
 
 POLL_INTERVAL_MS = 10.0
 
+# How often a random new learner replaces another member, and how often it is promoted automatically.
+_REPLACE_PROBABILITY = 0.3
+_PROMOTE_PROBABILITY = 0.8
+
 
 def draw_membership_change(random: Random, names: list[NodeId]) -> MembershipChange:
     """Draw a random change among the servers ``names``. It need not be valid for the current membership."""
     node = random.choice(names)
-    replaces = random.choice(names) if random.random() < 0.3 else None
+    replaces = random.choice(names) if random.random() < _REPLACE_PROBABILITY else None
+    # An address is "host:port". A simulated server's host is its name, and its usual peer port is 1.
     changes: list[MembershipChange] = [
-        AddLearner(node, address=f"{node}:1", promote=random.random() < 0.8, replaces=replaces),
+        AddLearner(
+            node, address=f"{node}:1", promote=random.random() < _PROMOTE_PROBABILITY, replaces=replaces
+        ),
         PromoteLearner(node),
         RemoveMember(node),
         UpdateAddress(node, f"{node}:{random.randrange(1, 3)}"),
@@ -54,10 +61,10 @@ class MemberReplacer:
         # A separate generator. ``outage_ms`` merely serves as a seed that varies from run to run.
         self._random = Random(context.plan.outage_ms)
         self.server_being_replaced: SimServer | None = None
-        self._requested_change_type: type[MembershipChange] | None = None
-
         self.request_timeout_ms = context.plan.request_timeout_ms
 
+        # The type of the last requested change, and when that request times out.
+        self._requested_change_type: type[MembershipChange] | None = None
         self._request_deadline_ms = 0.0
 
     def start_replacement(self, server: SimServer) -> None:
@@ -74,26 +81,35 @@ class MemberReplacer:
         assert server is not None
         # The last committed membership.
         membership = self._checks.membership
-        if server.starts_as_new_member and not membership.is_joint and server.name in membership.voters:
-            self._world.probes["member replaced"] += 1
-            self._world.trace(f"{server.name} is a member again")
-            server.has_replaced_disk = server.durable.is_replaced = False
-            self.server_being_replaced = None
-            return
-        change = None if membership.is_joint else self._choose_next_membership_change(server, membership)
-        # Repeat a request only after it has timed out, because it may still take effect until then.
-        is_pending = (
-            type(change) is self._requested_change_type and self._world.now_ms < self._request_deadline_ms
-        )
-        if change is not None and not is_pending:
-            self._requested_change_type = type(change)
-            self._request_deadline_ms = self._world.now_ms + self.request_timeout_ms
-            if isinstance(change, AddLearner):
-                self._reset_as_new_member(server)
-            self._request_change(change)
+        if not membership.is_joint:
+            if server.starts_as_new_member and server.name in membership.voters:
+                self._finish_replacement(server)
+                return
+            self._maybe_request_next_change(server, membership)
         if server.starts_as_new_member:
+            # Start the new node, or restart it if it has exited. This does nothing if it is running.
             server.start()
         self._world.call_later(POLL_INTERVAL_MS, self._advance_replacement)
+
+    def _finish_replacement(self, server: SimServer) -> None:
+        self._world.probes["member replaced"] += 1
+        self._world.trace(f"{server.name} is a member again")
+        server.has_replaced_disk = server.durable.is_replaced = False
+        self.server_being_replaced = None
+
+    def _maybe_request_next_change(self, server: SimServer, membership: Membership) -> None:
+        change = self._choose_next_membership_change(server, membership)
+        if change is None:
+            return
+        # Repeat a request only after it has timed out, because it may still take effect until then.
+        is_repeat = type(change) is self._requested_change_type
+        if is_repeat and self._world.now_ms < self._request_deadline_ms:
+            return
+        self._requested_change_type = type(change)
+        self._request_deadline_ms = self._world.now_ms + self.request_timeout_ms
+        if isinstance(change, AddLearner):
+            self._reset_as_new_member(server)
+        self._request_change(change)
 
     def _choose_next_membership_change(
         self, server: SimServer, membership: Membership

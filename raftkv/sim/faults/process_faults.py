@@ -12,6 +12,10 @@ from raftkv.sim.world.files import TornWriteMode
 
 POLL_INTERVAL_MS = 5.0
 
+_FAULT_PER_SLICE_PROBABILITY = 0.2
+_SNAPSHOT_INSTEAD_OF_CRASH_PROBABILITY = 0.5
+_FORCED_CHANGE_PROBABILITY = 0.2
+
 
 class ProcessFaults:
     """Each ``inject_<kind>`` method starts one kind of fault, or raises ``FaultNotApplicable``."""
@@ -37,15 +41,17 @@ class ProcessFaults:
         self._injector.pick_running_server().kill()
 
     def inject_strike_in_slice(self) -> None:
-        """Queue a fault for ``on_slice`` to inject while a command is partially applied."""
+        """Queue a crash or snapshot request, for ``on_slice`` to inject in the middle of a large command."""
         self._pending_slice_faults += 1
 
     def on_slice(self, server: SimServer) -> None:
         """Randomly inject a queued crash or snapshot request. Called between two slices of a command."""
         injector = self._injector
-        if self._pending_slice_faults and not injector.is_stopped and injector.random.random() < 0.2:
+        if not self._pending_slice_faults or injector.is_stopped:
+            return
+        if injector.random.random() < _FAULT_PER_SLICE_PROBABILITY:
             self._pending_slice_faults -= 1
-            if server.accepts_requests and injector.random.random() < 0.5:
+            if server.accepts_requests and injector.random.random() < _SNAPSHOT_INSTEAD_OF_CRASH_PROBABILITY:
                 injector.disrupt_after_current_event(
                     server, "snapshot requested between slices", SimServer.take_snapshot
                 )
@@ -54,6 +60,7 @@ class ProcessFaults:
                 injector.disrupt_after_current_event(server, "crash between slices", crash)
 
     def inject_mass_power_cut(self) -> None:
+        """Cut the power of about half of the servers, or of all of them."""
         probability = self._injector.random.choice((0.5, 1.0))
         torn_write_mode = self._injector.random.choice(list(TornWriteMode))
         for server in self._injector.running_servers():
@@ -72,6 +79,7 @@ class ProcessFaults:
         for server in servers:
             server.pause()
         self._injector.call_later(duration_ms, partial(self._resume_servers, servers))
+        # Nothing was paused, so this doesn't count as a fault.
         if not servers:
             raise FaultNotApplicable
 
@@ -88,13 +96,14 @@ class ProcessFaults:
 
     def inject_rolling_restart(self) -> None:
         """Restart all nodes one by one, as in an upgrade, but without waiting for each to catch up."""
-        shuffled = self._injector.random.sample(self._injector.servers, len(self._injector.servers))
-        self._continue_rolling_restart(
-            shuffled, self._injector.random.choice((0.0, 0.3)) * self._plan.outage_ms
-        )
+        injector = self._injector
+        shuffled_servers = injector.random.sample(injector.servers, len(injector.servers))
+        delay_between_restarts_ms = injector.random.choice((0.0, 0.3)) * self._plan.outage_ms
+        self._continue_rolling_restart(shuffled_servers, delay_between_restarts_ms)
 
     def _continue_rolling_restart(self, remaining: list[SimServer], delay_ms: float) -> None:
         if not remaining:
+            # Probes count the situations that a simulation has covered.
             self._world.probes["rolling restart completed"] += 1
             return
         server = remaining.pop()
@@ -130,20 +139,19 @@ class ProcessFaults:
         in the same term.
         """
         server = self._pick_server_accepting_requests()
-        self._injector.request_leadership_transfer(
-            server, self._injector.random.choice([*self._injector.server_names, None])
-        )
-        for _ in range(self._injector.random.choice((0, 0, 3))):
-            delay_ms = self._injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
-            target = self._injector.random.choice(self._injector.server_names)
-            self._injector.call_later(
-                delay_ms, partial(self._injector.request_leadership_transfer, server, target)
-            )
+        injector = self._injector
+        injector.request_leadership_transfer(server, injector.random.choice([*injector.server_names, None]))
+        # One time in three, more requests follow.
+        extra_request_count = injector.random.choice((0, 0, 3))
+        for _ in range(extra_request_count):
+            delay_ms = injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
+            target = injector.random.choice(injector.server_names)
+            injector.call_later(delay_ms, partial(injector.request_leadership_transfer, server, target))
 
     def inject_change_members(self) -> None:
         server = self._pick_server_accepting_requests()
         change = draw_membership_change(self._injector.random, self._injector.server_names)
-        force = self._injector.random.random() < 0.2
+        force = self._injector.random.random() < _FORCED_CHANGE_PROBABILITY
         self._world.trace(f"{server.name} is asked for {change}{' by force' if force else ''}")
         server.change_members(change, force=force, timeout_ms=self._plan.request_timeout_ms)
 

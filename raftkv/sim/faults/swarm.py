@@ -26,7 +26,8 @@ _FaultRates = tuple[tuple[str, float], ...]
 
 CLUSTER_SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 
-# Kinds of faults in addition to ``plan.FAULTS``.
+# Kinds of faults in addition to ``plan.FAULTS``. Each kind is implemented and documented by the method
+# ``inject_<kind>`` in this package.
 GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
 DISK_REPLACEMENT_FAULTS = ("lost_disk", "restore_old_disk")
 LOG_TAIL_FAULTS = ("shortened_segment", "missing_segment", "zeros_after_stop")
@@ -36,7 +37,8 @@ CORRUPT_SNAPSHOT_FAULT = "send_damaged_snapshot"
 MINORITY_READS_FAULT = "minority_reads"
 DISK_SHORTAGE_FAULTS = ("tight_disk", "disk_full", "slow_disk")
 
-# A run may end with a trial, which tests one of these faults in isolation (``trials.py``).
+# A run may end with a *trial*, which tests one of these faults in isolation (``trials.py``). The plan's
+# ``gray_failure`` field selects it.
 GRAY_FAILURE_TRIALS = (*GRAY_FAULTS, "disk_full")
 
 # The trial at the end of low-memory runs.
@@ -45,7 +47,8 @@ SLOW_MEMBER_TRIAL = "slow_member"
 # This much memory limits the log to 20 kB.
 LOW_MEMORY_BYTES = 480_000
 
-# Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change.
+# Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change. A range
+# operation costs ``RANGE_COST`` plus the cost of its rows.
 WORK_LIMIT_CHOICES = (
     (DEFAULT_WORK_LIMIT,),  # allows every command
     (50, RANGE_COST + 60),  # allows few or no range operations
@@ -57,8 +60,9 @@ WORK_LIMIT_CHOICES = (
 # occasionally be considered slow.
 _MIN_DISK_TIMEOUT_FSYNCS = 15
 
-# *Urgent* messages, up to ``max_urgent_bytes``, share the heartbeats' connection, and so can delay them. For
-# example, if followers tolerate a heartbeat that is 100 ms late, urgent messages may delay it by 40 ms.
+# The share of the tolerated heartbeat delay that other messages may use up. For example, if followers
+# tolerate a heartbeat that is 100 ms late, it may be held up for 40 ms. Only messages of up to
+# ``max_urgent_bytes`` share the heartbeats' connection.
 _MAX_HEARTBEAT_DELAY_FRACTION = 0.4
 
 # Nodes are configured to expect links this many times slower than a bandwidth-limited link.
@@ -67,16 +71,13 @@ _SLOWEST_LINK_FACTOR = 5
 
 def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationPlan:
     """Return the plan for ``seed``. ``random`` is the main generator, which the run continues to use."""
+    # The labels have no meaning: they only give each feature its own random sequence.
     plan = maybe_add_spare_servers(draw_base_plan(random), Random(f"members of {seed}"))
     plan = maybe_add_stale_leaders(plan, Random(f"traps of {seed}"))
     plan = maybe_add_disk_replacements(plan, Random(f"disks of {seed}"))
     plan = maybe_add_bootstrap_faults(plan, Random(f"initial members of {seed}"))
     plan = maybe_add_gray_failures(plan, Random(f"gray failures of {seed}"))
-    # The interval between messages to followers that aren't needed for a quorum. 0 disables this pacing.
-    pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
-    # Clients use all nodes, so followers become idle only if the idle threshold is short.
-    idle_after_ms = Random(f"idleness of {seed}").choice((1.0, 1.0, 100.0, plan.timing.idle_after_ms))
-    plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms, idle_after_ms=idle_after_ms))
+    plan = _add_follower_pacing(plan, seed)
     plan = maybe_add_lost_log_tails(plan, Random(f"ends of logs of {seed}"))
     plan = maybe_add_kv_features(plan, Random(f"machine of {seed}"))
     plan = maybe_add_disk_shortages(plan, Random(f"shortages of {seed}"))
@@ -88,11 +89,12 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationP
     return maybe_add_snapshot_entry_limit(plan, Random(f"snapshot entries of {seed}"))
 
 
-def maybe_add_snapshot_entry_limit(plan: SimulationPlan, random: Random) -> SimulationPlan:
-    """Add the entry count trigger to some of the plans that take automatic snapshots."""
-    if not plan.snapshots.trigger_bytes:
-        return plan
-    return replace(plan, snapshots=replace(plan.snapshots, trigger_entries=random.choice((0, 3, 20))))
+def _add_follower_pacing(plan: SimulationPlan, seed: int) -> SimulationPlan:
+    # The interval between messages to followers that aren't needed for a quorum. 0 disables this pacing.
+    pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
+    # Clients use all nodes, so followers become idle only if the idle threshold is short.
+    idle_after_ms = Random(f"idleness of {seed}").choice((1.0, 1.0, 100.0, plan.timing.idle_after_ms))
+    return replace(plan, timing=replace(plan.timing, pace_ms=pace_ms, idle_after_ms=idle_after_ms))
 
 
 def draw_base_plan(random: Random) -> SimulationPlan:
@@ -104,6 +106,7 @@ def draw_base_plan(random: Random) -> SimulationPlan:
     # per message.
     is_figure_8 = random.random() < 0.25
     has_small_limits = random.random() < (0.8 if is_figure_8 else 0.4)
+    draw_fault_rates = _draw_figure_8_fault_rates if is_figure_8 else _draw_mixed_fault_rates
     return SimulationPlan(
         size=pick((3, 3, 3, 5) if is_figure_8 else CLUSTER_SIZES),
         timing=timing,
@@ -127,9 +130,7 @@ def draw_base_plan(random: Random) -> SimulationPlan:
         fsync_ms=pick((0.2, 1.0, 5.0, 20.0)),
         segment_bytes=pick((1024, 4096, 16384, 1 << 20)),
         clock_drift=pick((0.0, 0.01, 0.1)),
-        fault_rates=_draw_figure_8_fault_rates(random, timing)
-        if is_figure_8
-        else _draw_mixed_fault_rates(random, timing),
+        fault_rates=draw_fault_rates(random, timing),
         outage_ms=uniform(0.2, 2) * timing.election_timeout_max_ms,
         duration_ms=(uniform(15, 45) if is_figure_8 else uniform(5, 18)) * timing.election_timeout_max_ms,
         client_count=random.randint(1, 6),
@@ -188,6 +189,7 @@ def _draw_fault_rate(random: Random, timing: RaftTiming, min_faults: float, max_
 
 
 def _draw_figure_8_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
+    """Draw frequent leader changes, failures right after an election or commit, and one other fault."""
     per_second = _draw_fault_rate(random, timing, 0.3, 1)
     other_kind = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
     return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other_kind, per_second / 4)
@@ -211,13 +213,17 @@ def _draw_mixed_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
 # -- optional features -------------------------------------------------------------------------------------
 
 
+def _is_selected(random: Random, *, probability: float) -> bool:
+    return random.random() < probability
+
+
 def maybe_add_spare_servers(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add spare servers and membership changes.
 
     Disk corruption is excluded, because the nodes with corrupt disks could become a majority as the voters
     change.
     """
-    if random.random() >= 0.3:
+    if not _is_selected(random, probability=0.3):
         return plan
     membership_changes = MEMBER_CHANGE_FAULT, _draw_fault_rate(random, plan.timing, 0.3, 3)
     return replace(
@@ -234,7 +240,7 @@ def _exclude_corruption_faults(plan: SimulationPlan) -> _FaultRates:
 def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add leaders that are replaced without noticing (``leader_faults.py``)."""
     has_leases = plan.timing.lease_ms > 0
-    if random.random() >= (0.6 if has_leases else 0.3):
+    if not _is_selected(random, probability=0.6 if has_leases else 0.3):
         return plan
     faults = (*plan.fault_rates, ("stale_leader", _draw_fault_rate(random, plan.timing, 0.1, 0.4)))
     lease_read_fraction = plan.lease_read_fraction
@@ -252,7 +258,7 @@ def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> Simulation
     """
     has_long_lease = plan.timing.lease_ms > plan.timing.election_timeout_min_ms / 2
     min_voters = 3 if plan.spare_count else 5
-    if has_long_lease or plan.size < min_voters or random.random() >= 0.8:
+    if has_long_lease or plan.size < min_voters or not _is_selected(random, probability=0.8):
         return plan
     return replace(
         plan,
@@ -265,7 +271,7 @@ def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> Simulation
 
 def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are lost or restored from an old copy (``disk_replacements.py``)."""
-    if plan.spare_count or plan.size < 3 or random.random() >= 0.4:
+    if plan.spare_count or plan.size < 3 or not _is_selected(random, probability=0.4):
         return plan
     per_second = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
     lost_disk, old_copy = DISK_REPLACEMENT_FAULTS
@@ -287,7 +293,8 @@ def maybe_add_lost_log_tails(plan: SimulationPlan, random: Random) -> Simulation
 
     In most of these plans, nodes repair their logs.
     """
-    if plan.spare_count or plan.replaces_members or plan.size < 3 or random.random() >= 0.2:
+    changes_members = plan.spare_count or plan.replaces_members
+    if changes_members or plan.size < 3 or not _is_selected(random, probability=0.2):
         return plan
     per_second = _draw_fault_rate(random, plan.timing, 0.05, 0.3)
     faults = (*plan.fault_rates, *((kind, per_second) for kind in LOG_TAIL_FAULTS))
@@ -296,7 +303,7 @@ def maybe_add_lost_log_tails(plan: SimulationPlan, random: Random) -> Simulation
 
 def maybe_add_disk_shortages(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are temporarily low on space, full or slow (``disk_faults.py``)."""
-    if random.random() >= 0.1:
+    if not _is_selected(random, probability=0.1):
         return plan
     rates = dict(plan.fault_rates)
     for kind in DISK_SHORTAGE_FAULTS:
@@ -309,7 +316,8 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
 
     All other faults are omitted, because the sender must remain the leader until it has read the snapshot.
     """
-    if plan.spare_count or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
+    changes_members = plan.spare_count or plan.replaces_members
+    if changes_members or plan.size < 3 or not _is_selected(random, probability=0.025):
         return plan
     faults = ((CORRUPT_SNAPSHOT_FAULT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
     # The leader retains no extra entries for slow followers, so they need the snapshot.
@@ -318,7 +326,7 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
 
 def maybe_add_bootstrap_faults(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Make the initial members bootstrap the cluster while faults occur."""
-    if random.random() >= 0.2:
+    if not _is_selected(random, probability=0.2):
         return plan
     bootstrap_faults = (BOOTSTRAP_FAULT, random.choice((0.5, 3.0, 10.0)))
     return replace(
@@ -328,7 +336,7 @@ def maybe_add_bootstrap_faults(plan: SimulationPlan, random: Random) -> Simulati
 
 def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add gray failures (Huang et al., HotOS 2017): part of a node fails while its heartbeats continue."""
-    if random.random() >= 0.3:
+    if not _is_selected(random, probability=0.3):
         return plan
     timing = plan.timing
     disk_timeout_ms = random.uniform(0.5, 2) * timing.election_timeout_max_ms
@@ -360,7 +368,7 @@ def min_bandwidth_bytes_per_ms(limits: RaftLimits, timing: RaftTiming) -> float:
 
 def maybe_add_kv_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add leases, transactions, watches and reads of earlier revisions."""
-    if random.random() >= 0.4:
+    if not _is_selected(random, probability=0.4):
         return plan
     timeout_ms = plan.timing.election_timeout_max_ms
     features = FeaturesPlan(
@@ -384,7 +392,9 @@ def maybe_add_kv_features(plan: SimulationPlan, random: Random) -> SimulationPla
 
 def maybe_add_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add slow disks, and a memory limit so low that logs fill up while a snapshot is being taken."""
-    if plan.gray_failure or plan.size < 3 or not plan.snapshots.trigger_bytes or random.random() >= 0.15:
+    if plan.gray_failure or plan.size < 3 or not plan.snapshots.trigger_bytes:
+        return plan
+    if not _is_selected(random, probability=0.15):
         return plan
     faults = (*plan.fault_rates, ("slow_disk", _draw_fault_rate(random, plan.timing, 0.1, 0.5)))
     return replace(
@@ -401,7 +411,7 @@ def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> Simulation
 
     These faults need five voters, because two of three are already a majority.
     """
-    if random.random() >= 0.3:
+    if not _is_selected(random, probability=0.3):
         return plan
     # Retain at most two of the basic faults.
     other_faults = [(kind, rate) for kind, rate in plan.fault_rates if kind in FAULTS][:2]
@@ -413,3 +423,10 @@ def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> Simulation
         snapshots=replace(plan.snapshots, trigger_bytes=0),
         replica_limits=ReplicaLimits(max_batch_commands=1),
     )
+
+
+def maybe_add_snapshot_entry_limit(plan: SimulationPlan, random: Random) -> SimulationPlan:
+    """Add the entry count trigger to some of the plans that take automatic snapshots."""
+    if not plan.snapshots.trigger_bytes:
+        return plan
+    return replace(plan, snapshots=replace(plan.snapshots, trigger_entries=random.choice((0, 3, 20))))

@@ -40,7 +40,7 @@ _MAX_PENDING_REQUESTS_PER_SERVER = 3
 _CLIENT_NUMBER = 0
 _NO_BYTE_LIMIT = 1 << 62
 _NO_BANDWIDTH_LIMIT = 0.0
-# Makes ``check_availability`` skip the write. Each element is the ``is_read`` of one request.
+# The ``is_read_flags`` with which ``check_availability`` sends one read and no write.
 _READS_ONLY = (True,)
 
 # The slow-member trial writes enough to fill the log ``_LOG_FILL_COUNT`` times, with ``_VALUES_PER_LOG``
@@ -79,7 +79,10 @@ class ClusterUnderTest(Protocol):
     def check_availability(
         self, servers: Sequence[SimServer], is_read_flags: Sequence[bool] = ..., /
     ) -> None:
-        """Check that requests through each server succeed: by default, one write and one read."""
+        """Check that requests through each server succeed: by default, one write and one read.
+
+        ``is_read_flags`` has one element per request: True for a read, and False for a write.
+        """
 
     def run_until_converged(self, servers: Sequence[SimServer], /) -> None: ...
 
@@ -101,6 +104,7 @@ def run_gray_failure_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     if sim.plan.gray_failure:
         _wait_until_healthy(sim, servers)
         sim.world.trace(f"trial: {sim.plan.gray_failure}")
+        # Probes are coverage counters, which show the situations that a run has reached.
         sim.world.probes[f"trial {sim.plan.gray_failure}"] += 1
         trials[sim.plan.gray_failure](sim, servers)
         sim.run_until_converged(servers)
@@ -183,7 +187,9 @@ def _run_large_value_load(
     The load is throttled, because a leader that is the only voter could commit more than its links can carry.
     """
     world = sim.world
-    value_bytes = sim.clients.max_padding_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
+    value_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
+    # Make the random writes below pad their values by up to this size.
+    sim.clients.max_padding_bytes = value_bytes
     # The number of large values that a link can carry within the recovery timeout.
     max_backlog = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
     send_until_ms = world.now_ms + LOW_BANDWIDTH_ELECTION_TIMEOUTS * sim.plan.timing.election_timeout_max_ms
@@ -261,10 +267,11 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     """
     random = sim.world.random
     leader = _find_leader(servers)
-    slow_server = random.choice([server for server in servers if server is not leader] or [leader])
-    if slow_server is leader or not _is_voter_majority(
-        sim, [server for server in servers if server is not slow_server]
-    ):
+    followers = [server for server in servers if server is not leader]
+    slow_server = random.choice(followers or [leader])
+    healthy_servers = [server for server in servers if server is not slow_server]
+    if not followers or not _is_voter_majority(sim, healthy_servers):
+        # The trial needs a follower that the cluster can do without.
         return
     if random.random() < 0.5:
         slow_server.fsync_gate.hang()
@@ -313,9 +320,10 @@ def _measure_log_bytes(server: SimServer) -> int:
 def _knows_of_no_full_log(server: SimServer) -> bool:
     """Return whether ``server`` accepts the leader's entries, and knows of no member with a full log."""
     node = server.node
-    return node is not None and not (
-        node.replica.node.is_replication_paused or node.database.quota.blocking_members_text
-    )
+    if node is None or node.replica.node.is_replication_paused:
+        return False
+    members_with_full_log = node.database.quota.blocking_members_text
+    return not members_with_full_log
 
 
 def _find_leader(servers: Sequence[SimServer]) -> SimServer:
@@ -360,7 +368,7 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
             role = server.consensus.role if server.consensus is not None else None
             if isinstance(role, Leader):
                 followers = [progress for name, progress in role.progress.items() if name in names]
-                is_leader_healthy = role.unhealthy_since_ms == float("inf")
+                is_leader_healthy = role.unhealthy_since_ms == float("inf")  # inf means "not unhealthy"
                 keeps_leadership = is_leader_healthy and role.transfer is None
                 return keeps_leadership and not any(
                     progress.is_disk_slow or progress.unhealthy_reason for progress in followers

@@ -52,6 +52,8 @@ _ROUNDING_TOLERANCE_MS = 2.0
 # Tolerance for times in runs with clock jumps. Nodes can't tell a smaller backward jump from a delayed write.
 _JUMP_TOLERANCE_MS = 2_500.0
 _HTTP_INTERNAL_ERROR = 500
+_PAGE_SIZE = 1000
+_TINY_PAGE_SIZE = 3
 
 JsonObject = dict[str, Any]
 
@@ -76,8 +78,7 @@ class KeySelector(NamedTuple):
 class WallClockReading(NamedTuple):
     """The value of a member's wall clock at the virtual time ``at_ms``.
 
-    The state that the reading refers to may change until a member pins it, that is, resolves it to a fixed
-    point in the history.
+    Members resolve the timestamp anew for each request, so two requests may see different states.
     """
 
     wall_ms: int
@@ -102,7 +103,10 @@ class DiffSummary(NamedTuple):
 
 
 class CheckedHistoryClients:
-    """Sends history requests, checks the responses, and counts the ``outcomes`` by error code."""
+    """Sends history requests, checks the responses, and counts the ``outcomes`` by error code.
+
+    It also increments ``world.probes``, the coverage counters that show which situations a run has reached.
+    """
 
     def __init__(self, clusters: HistoryClusterRegistry) -> None:
         self._clusters = clusters
@@ -137,12 +141,13 @@ class CheckedHistoryClients:
         """Follow the cursor to the last page. A GET sometimes requests a tiny first page, to test paging."""
         is_get = "GET" in route
         if is_get:
-            query = {**query, "limit": self._world.random.choice((3, 1000, 1000))}
+            first_page_size = self._world.random.choice((_TINY_PAGE_SIZE, _PAGE_SIZE, _PAGE_SIZE))
+            query = {**query, "limit": first_page_size}
         pages = [await self.send_request(server, route, query)]
         while cursor := pages[-1]["cursor"]:
             page_query = {**query, "cursor": cursor}
             if is_get:
-                page_query["limit"] = 1000
+                page_query["limit"] = _PAGE_SIZE
             pages.append(await self.send_request(server, route, page_query))
         return pages
 
@@ -154,11 +159,10 @@ class CheckedHistoryClients:
             return when
         earliest_at_ms, latest_at_ms = self._compute_time_bounds(when, requested_at_ms, responded_at_ms)
         tolerance_ms = _JUMP_TOLERANCE_MS if self._clusters.clock_jumps else _ROUNDING_TOLERANCE_MS
+        # A time that still lies in the future shows the current state, which may be as old as the request.
+        earliest_at_ms = min(earliest_at_ms, requested_at_ms)
         return self._model.make_point_between(
-            text,
-            min(earliest_at_ms, requested_at_ms) - tolerance_ms,
-            latest_at_ms + tolerance_ms,
-            responded_at_ms,
+            text, earliest_at_ms - tolerance_ms, latest_at_ms + tolerance_ms, responded_at_ms
         )
 
     def _compute_time_bounds(
@@ -170,67 +174,85 @@ class CheckedHistoryClients:
         between 800 and 830. Clock jumps widen the range. An infinite value means that there is no bound on
         that side.
         """
-        jumps = self._clusters.clock_jumps
         if isinstance(when, WallClockReading):
             earliest_at_ms = latest_at_ms = when.at_ms
         else:
             earliest_at_ms = requested_at_ms - when.age_ms
             latest_at_ms = responded_at_ms - when.age_ms
-        if not jumps:
+        if not self._clusters.clock_jumps:
             return earliest_at_ms, latest_at_ms
 
-        # The timeline is a cluster's record of when each change happened. It is unreliable in two cases:
-        # - There are several groups, because each uses its own clocks.
-        # - A backward jump may have gone undetected, because there was no leader.
-        jump_cutoff_ms = earliest_at_ms - _JUMP_TOLERANCE_MS
-        is_single_group = len(self._clusters.all_groups) == 1
-        is_timeline_reliable = is_single_group and self._clusters.jumps_undetected_until_ms < jump_cutoff_ms
-        clocks_agree = len({server.clock_skew_ms for server in self._clusters.member_servers()}) == 1
-        is_after_last_jump = jumps[-1].at_ms < jump_cutoff_ms
-        if is_timeline_reliable and clocks_agree and is_after_last_jump:
+        relevant_since_ms = earliest_at_ms - _JUMP_TOLERANCE_MS
+        are_change_times_reliable = self._are_change_times_reliable_since(relevant_since_ms)
+        if are_change_times_reliable and self._have_clocks_agreed_since(relevant_since_ms):
             self._world.probes["moment after a jump of clocks"] += 1
             return earliest_at_ms, latest_at_ms
-        if isinstance(when, RelativeTime):
+        if isinstance(when, WallClockReading):
+            return self._compute_bounds_for_any_skew(when)
+        if are_change_times_reliable:
             # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
-            return (earliest_at_ms if is_timeline_reliable else -inf), inf
-        # The reading may be interpreted with any skew that a clock has had. For example, if a clock was ever
-        # 3000 ms ahead, the reading ``EPOCH_MS + 5000`` refers to a virtual time between 2000 and 5000.
-        skews_ms = (0.0, *(jump.skew_ms for jump in jumps))
-        candidates_ms = [when.wall_ms - EPOCH_MS - skew_ms for skew_ms in skews_ms]
+            return earliest_at_ms, inf
+        return -inf, inf
+
+    def _are_change_times_reliable_since(self, since_ms: float) -> bool:
+        """Return whether the store's record of when each change happened has survived the clock jumps.
+
+        That requires a single group, because each group uses its own clocks. It also requires that no
+        backward jump went undetected, which can happen while there is no leader.
+        """
+        is_single_group = len(self._clusters.all_groups) == 1
+        were_all_jumps_detected = self._clusters.jumps_undetected_until_ms < since_ms
+        return is_single_group and were_all_jumps_detected
+
+    def _have_clocks_agreed_since(self, since_ms: float) -> bool:
+        """Return whether all members' clocks show the same time, and none has jumped since ``since_ms``."""
+        distinct_skews_ms = {server.clock_skew_ms for server in self._clusters.member_servers()}
+        last_jump = self._clusters.clock_jumps[-1]
+        return len(distinct_skews_ms) == 1 and last_jump.at_ms < since_ms
+
+    def _compute_bounds_for_any_skew(self, reading: WallClockReading) -> tuple[float, float]:
+        """Return the earliest and latest virtual time of ``reading``, given every skew that a clock has had.
+
+        For example, if a clock was ever 3000 ms ahead, ``EPOCH_MS + 5000`` lies between 2000 and 5000.
+        """
+        skews_ms = (0.0, *(jump.skew_ms for jump in self._clusters.clock_jumps))
+        candidates_ms = [reading.wall_ms - EPOCH_MS - skew_ms for skew_ms in skews_ms]
         return min(candidates_ms), max(candidates_ms)
 
-    def _list_keys_to_check(self, keys: KeySelector) -> list[bytes]:
-        return (
-            [keys.key_or_prefix]
-            if keys.kind == "key"
-            else list(filter(keys.covers, self._model.versions_by_key))
-        )
+    def _list_keys_to_check(self, selector: KeySelector) -> list[bytes]:
+        if selector.kind == "key":
+            return [selector.key_or_prefix]
+        return [key for key in self._model.versions_by_key if selector.covers(key)]
 
     # -- reads -----------------------------------------------------------------------------------------------
 
     async def check_read_at(
-        self, server: SimServer, keys: KeySelector, when: QueriedPointInTime | WallClockReading
+        self, server: SimServer, selector: KeySelector, when: QueriedPointInTime | WallClockReading
     ) -> None:
         """Read a key or list a prefix as of ``when``, and check the response."""
         requested_at_ms = self._world.now_ms
         at_text = _format_point_in_time(when)
         observed: dict[bytes, ObservedVersion | None] = {}
         list_revision: int | None = None
-        if keys.kind == "key":
+        if selector.kind == "key":
             with suppress(NotFound):
-                route = f"GET /v1/kv/{quote(keys.key_or_prefix)}"
+                route = f"GET /v1/kv/{quote(selector.key_or_prefix)}"
                 response = await self.send_request(server, route, {"at": at_text, "format": "json"})
-                observed[keys.key_or_prefix] = _parse_observed_version(response)
+                observed[selector.key_or_prefix] = _parse_observed_version(response)
         else:
-            pages = await self._fetch_all_pages(server, "GET /v1/kv", {**keys.query_params, "at": at_text})
+            pages = await self._fetch_all_pages(
+                server, "GET /v1/kv", {**selector.query_params, "at": at_text}
+            )
             items = [item for page in pages for item in page["items"]]
             observed = {item["key"].encode(): _parse_observed_version(item) for item in items}
             # Each group has its own revisions, so one revision can't describe a list from several groups.
             if len(self._clusters.all_groups) == 1:
                 list_revision = pages[0]["revision"]
 
-        point = self._resolve_point_in_time(when, at_text, requested_at_ms, self._world.now_ms)
-        for key in (*self._list_keys_to_check(keys), *observed):
+        point = self._resolve_point_in_time(
+            when, at_text, requested_at_ms, responded_at_ms=self._world.now_ms
+        )
+        for key in (*self._list_keys_to_check(selector), *observed):
             self._model.check_observed_version(server.name, point, key, observed.get(key), requested_at_ms)
             if list_revision and self._find_version_at_revision(key, list_revision) != observed.get(key):
                 raise InvariantViolation(
@@ -245,15 +267,15 @@ class CheckedHistoryClients:
         return versions[-1].as_observed
 
     async def fetch_and_check_diff(
-        self, server: SimServer, keys: KeySelector, when: _AnyPointInTime
+        self, server: SimServer, selector: KeySelector, when: _AnyPointInTime
     ) -> DiffSummary:
         """Request a diff from ``when`` to now, and check it."""
         requested_at_ms = self._world.now_ms
         pages = await self._fetch_all_pages(
-            server, "GET /v1/diff", {**keys.query_params, "from": _format_point_in_time(when)}
+            server, "GET /v1/diff", {**selector.query_params, "from": _format_point_in_time(when)}
         )
         since = self._resolve_diff_start(when, pages[0], requested_at_ms)
-        return self._check_diff(server, keys, pages, since, requested_at_ms)
+        return self._check_diff(server, selector, pages, since, requested_at_ms)
 
     def _resolve_diff_start(
         self, when: _AnyPointInTime, page: JsonObject, requested_at_ms: float
@@ -263,7 +285,7 @@ class CheckedHistoryClients:
     def _check_diff(
         self,
         server: SimServer,
-        keys: KeySelector,
+        selector: KeySelector,
         pages: Sequence[JsonObject],
         since: QueriedPointInTime,
         requested_at_ms: float,
@@ -274,10 +296,16 @@ class CheckedHistoryClients:
         until = model.make_point_during_request(pages[0]["to_moment"], requested_at_ms, self._world.now_ms)
         changes = {change["key"].encode(): change for page in pages for change in page["changes"]}
         keys_without_history = [key for key, change in changes.items() if change["change"] == "unknown"]
-        for key in dict.fromkeys((*self._list_keys_to_check(keys), *changes)):
-            # For evictable keys, one key without history also stands for all keys that sort after it.
-            if key in keys_without_history or (
-                keys.is_evictable and keys_without_history and min(keys_without_history) <= key
+        first_key_without_history = min(keys_without_history, default=None)
+        unique_keys = dict.fromkeys((*self._list_keys_to_check(selector), *changes))
+        for key in unique_keys:
+            if key in keys_without_history:
+                continue
+            # A member can't list the keys that it has evicted, so any later key may lack history too.
+            if (
+                selector.is_evictable
+                and first_key_without_history is not None
+                and key >= first_key_without_history
             ):
                 continue
             if key in changes:
@@ -291,14 +319,14 @@ class CheckedHistoryClients:
         return DiffSummary(since, until, keys_without_history)
 
     async def compare_member_diffs(
-        self, servers: Sequence[SimServer], keys: KeySelector, reading: WallClockReading
+        self, servers: Sequence[SimServer], selector: KeySelector, reading: WallClockReading
     ) -> None:
         """Request a diff since ``reading`` from several members concurrently, and check the responses.
 
         Unless a write is applied in the meantime, all members must resolve ``reading`` to the same state.
         """
         requested_at_ms = self._world.now_ms
-        query = {**keys.query_params, "from": _format_point_in_time(reading)}
+        query = {**selector.query_params, "from": _format_point_in_time(reading)}
         requests = (self._fetch_all_pages(server, "GET /v1/diff", query) for server in servers)
         results = await asyncio.gather(*requests, return_exceptions=True)
         responses = []
@@ -312,11 +340,12 @@ class CheckedHistoryClients:
         was_idle = self._clusters.last_applied_at_ms < requested_at_ms
         if was_idle and len(responses) > 1:
             self._world.probes["members compared"] += 1
-        for server, pages, since in responses:
             # The model requires all responses about one point in time to agree. So to compare the members,
             # check every response against the first response's point in time.
-            _, _, first_since = responses[0]
-            self._check_diff(server, keys, pages, first_since if was_idle else since, requested_at_ms)
+            _server, _pages, shared_since = responses[0]
+            responses = [(server, pages, shared_since) for server, pages, _ in responses]
+        for server, pages, since in responses:
+            self._check_diff(server, selector, pages, since, requested_at_ms)
 
     async def check_version_list(self, server: SimServer, key: bytes) -> None:
         """List the versions of ``key``, and check the response."""
@@ -333,9 +362,9 @@ class CheckedHistoryClients:
             for version in page["versions"]
         ]
         # The timestamp before which all history was discarded, or "" if none was.
-        history_start = max(page["since"] or "" for page in pages)
+        history_start = max((page["since"] for page in pages if page["since"]), default="")
         # "purged" or "thinned" (evicted) if later versions of this key were discarded too, otherwise "".
-        removal_reason = max(page["removed"] or "" for page in pages)
+        removal_reason = max((page["removed"] for page in pages if page["removed"]), default="")
         if removal_reason or (history_start and self._clusters.clock_jumps):
             complete_after_ms = inf  # any version may be missing
         elif history_start:
@@ -349,25 +378,25 @@ class CheckedHistoryClients:
         extent = "cut off" if history_start else "whole"
         self._world.probes[f"versions {removal_reason or extent}"] += 1
 
-    async def check_deleted_list(self, server: SimServer, keys: KeySelector) -> None:
+    async def check_deleted_list(self, server: SimServer, selector: KeySelector) -> None:
         """List the deleted keys, and check the response. If it claims to be complete, check for omissions."""
         requested_at_ms = self._world.now_ms
-        pages = await self._fetch_all_pages(server, "GET /v1/history/deleted", keys.query_params)
+        pages = await self._fetch_all_pages(server, "GET /v1/history/deleted", selector.query_params)
         listed = {
             deletion["key"].encode(): deletion["revision"] for page in pages for deletion in page["keys"]
         }
         # A page has a ``since`` time if older history was discarded.
         is_complete = not any(page["since"] for page in pages)
-        known_keys = self._list_keys_to_check(keys) if is_complete else []
+        known_keys = self._list_keys_to_check(selector) if is_complete else []
         for key in (*listed, *known_keys):
             self._model.check_listed_deletion(server.name, key, listed.get(key), requested_at_ms)
         if listed:
             self._world.probes["deleted keys listed"] += 1
 
-    async def check_watch(self, server: SimServer, key: bytes, first: ModelVersion) -> None:
-        """Watch a key briefly, starting at its version ``first``, and check the events."""
+    async def check_watch(self, server: SimServer, key: bytes, first_version: ModelVersion) -> None:
+        """Watch a key briefly, starting at ``first_version``, and check the events."""
         requested_at_ms = self._world.now_ms
-        query = _build_query({"key": key, "from": first.revision, "prev": "true"})
+        query = _build_query({"key": key, "from": first_version.revision, "prev": "true"})
         request = Request("GET", "/v1/watch", query, {"Accept": "application/x-ndjson"})
         self._world.trace(f"{server.name} GET {build_request_target(request)}")
         response = await read_http_stream(server, request, _WATCH_DURATION_S)
@@ -382,7 +411,7 @@ class CheckedHistoryClients:
             for event in map(msgspec.json.decode, response.body.splitlines())
             if event["event"] in ("put", "delete")
         ]
-        self._model.check_watch_events(server.name, key, first, events, requested_at_ms)
+        self._model.check_watch_events(server.name, key, first_version, events, requested_at_ms)
         if events:
             self._world.probes["past watched"] += 1
             if FORWARDED_HEADER.lower() in response.headers:
@@ -391,7 +420,10 @@ class CheckedHistoryClients:
     # -- changes ---------------------------------------------------------------------------------------------
 
     async def roll_back(
-        self, server: SimServer, keys: KeySelector, to: DiffSummary | QueriedPointInTime | WallClockReading
+        self,
+        server: SimServer,
+        selector: KeySelector,
+        to: DiffSummary | QueriedPointInTime | WallClockReading,
     ) -> list[bytes]:
         """Roll keys back, check the result, and return the keys that were skipped.
 
@@ -403,7 +435,7 @@ class CheckedHistoryClients:
         if isinstance(to, DiffSummary):
             target = to.since
             unchanged_since = to.until
-            query = {"unchanged_since": to.until.text}
+            preview_params = {"unchanged_since": to.until.text}
         else:
             target = self._resolve_point_in_time(
                 to, _format_point_in_time(to), requested_at_ms, responded_at_ms=inf
@@ -411,11 +443,11 @@ class CheckedHistoryClients:
             # Without a preview, keys are skipped if they change after the request. That point in time isn't a
             # parameter of the request, so it needs no text.
             unchanged_since = model.make_point_during_request(text="", requested_at_ms=requested_at_ms)
-            query = {}
-        rollback = PendingRollback(keys.covers, target, unchanged_since, requested_at_ms)
+            preview_params = {}
+        rollback = PendingRollback(selector.covers, target, unchanged_since, requested_at_ms)
         model.pending_rollbacks.append(rollback)
         pages = await self._fetch_all_pages(
-            server, "POST /v1/rollback", {**keys.query_params, "to": target.text, **query}
+            server, "POST /v1/rollback", {**selector.query_params, "to": target.text, **preview_params}
         )
         skipped = {item["key"].encode(): item["reason"] for page in pages for item in page["skipped"]}
         model.finish_and_check_rollback(server.name, rollback, skipped)

@@ -88,8 +88,9 @@ class ModelVersion:
 
 @dataclass(slots=True, eq=False)
 class QueriedPointInTime:
-    """A point in time that requests refer to as ``text``. Its exact instant may be uncertain."""
+    """A point in time in the store's history. Its exact instant may be uncertain."""
 
+    # The point as it is written in a request: a revision, a timestamp, or a token from an earlier response.
     text: str
     # Returns whether a version may have been the current one at this point in time.
     may_be_current: Callable[[ModelVersion], bool]
@@ -147,7 +148,8 @@ class HistoryModel:
         of the first two applies, a pending rollback must explain it.
         """
         previous = self.get_or_create_versions(key)[-1]
-        if not (version.user or version.is_restored or previous.is_leased):
+        must_be_rollback = not version.user and not version.is_restored and not previous.is_leased
+        if must_be_rollback:
             self._check_rollback_write(key, previous, version)
         if self._last_cluster_revision != (cluster_id, version.revision):
             self._last_global_order += 1
@@ -165,7 +167,9 @@ class HistoryModel:
 
     def get_or_create_versions(self, key: bytes) -> list[ModelVersion]:
         """Return the versions of ``key``, oldest first. For a new key, create the placeholder."""
-        return self.versions_by_key.get(key) or self.versions_by_key.setdefault(key, [ModelVersion()])
+        if key not in self.versions_by_key:
+            self.versions_by_key[key] = [ModelVersion()]
+        return self.versions_by_key[key]
 
     # -- points in time --------------------------------------------------------------------------------------
 
@@ -173,13 +177,11 @@ class HistoryModel:
         self, text: str, requested_at_ms: float, responded_at_ms: float = inf
     ) -> QueriedPointInTime:
         """Return the point in time for "now", which is any instant between the request and its response."""
-        return QueriedPointInTime(
-            text,
-            lambda version: (
-                version.applied_at_ms <= responded_at_ms and version.replaced_at_ms >= requested_at_ms
-            ),
-            requested_at_ms,
-        )
+
+        def may_be_current(version: ModelVersion) -> bool:
+            return version.applied_at_ms <= responded_at_ms and version.replaced_at_ms >= requested_at_ms
+
+        return QueriedPointInTime(text, may_be_current, at_ms=requested_at_ms)
 
     def make_point_at_revision(self, version: ModelVersion) -> QueriedPointInTime:
         """Return the point in time that the revision of ``version`` identifies."""
@@ -274,12 +276,7 @@ class HistoryModel:
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
-        current_since_request = [version for version in versions if version.replaced_at_ms >= requested_at_ms]
-        if matched and matched[0].value is not None:
-            starts_with_current = matched[0] in current_since_request
-        else:
-            # The list is empty or starts with a deletion, so it claims that the key doesn't exist.
-            starts_with_current = any(version.value is None for version in current_since_request)
+        starts_with_current = _starts_with_current_version(matched, versions, requested_at_ms)
         is_valid_sequence = all(_may_be_listed_adjacently(old, new) for new, old in pairwise(matched))
         required_versions = [
             version
@@ -314,10 +311,11 @@ class HistoryModel:
         _check_not_purged(member, key, candidates, requested_at_ms)
         version = candidates[0]
         version.reported_time = version.reported_time or reported.reported_time
-        if reported.reported_time is not None and (reported.reported_time, reported.user) != (
-            version.reported_time,
-            version.user,
-        ):
+        has_same_time_and_user = (
+            reported.reported_time == version.reported_time and reported.user == version.user
+        )
+        # A version whose change is no longer in the history is listed without a time and a user.
+        if reported.reported_time is not None and not has_same_time_and_user:
             raise InvariantViolation(
                 f"history: {member} has revision {reported.revision} by {reported.user!r} "
                 f"at {reported.reported_time}, others by {version.user!r} at {version.reported_time}"
@@ -328,13 +326,13 @@ class HistoryModel:
         self,
         member: str,
         key: bytes,
-        first: ModelVersion,
+        first_version: ModelVersion,
         events: Sequence[ObservedWatchEvent],
         requested_at_ms: float,
     ) -> None:
-        """Check that a watch from ``first`` received each change once and in order, until it ended."""
+        """Check that a watch from ``first_version`` got each change once and in order, until it ended."""
         versions = self.get_or_create_versions(key)
-        start = versions.index(first)
+        start = versions.index(first_version)
         # Pair each expected version with its predecessor, as (old, new).
         pairs = list(pairwise(versions[start - 1 : start + len(events)]))
         expected = [ObservedWatchEvent(new.revision, old.as_observed, new.as_observed) for old, new in pairs]
@@ -425,9 +423,25 @@ class HistoryModel:
                     )
 
 
+def _starts_with_current_version(
+    listed: Sequence[ModelVersion], all_versions: Sequence[ModelVersion], requested_at_ms: float
+) -> bool:
+    """Return whether ``listed`` starts with a state that the key had at some time during the request."""
+    current_since_request = [version for version in all_versions if version.replaced_at_ms >= requested_at_ms]
+    if listed and listed[0].value is not None:
+        return listed[0] in current_since_request
+    # The list is empty or starts with a deletion, so it claims that the key doesn't exist.
+    return any(version.value is None for version in current_since_request)
+
+
 def _may_be_listed_adjacently(old: ModelVersion, new: ModelVersion) -> bool:
-    """Return whether ``new`` directly replaced ``old``, or ``old`` is any earlier deletion."""
-    return old.successor is new or (old.value is None and old.global_order < new.global_order)
+    """Return whether ``new`` directly replaced ``old``, or ``old`` is any earlier deletion.
+
+    A member links each change to the previous one by the value that it replaced. All deletions look alike in
+    that respect, so the member may not notice missing versions between two deletions.
+    """
+    is_earlier_deletion = old.value is None and old.global_order < new.global_order
+    return old.successor is new or is_earlier_deletion
 
 
 def _distinct_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:

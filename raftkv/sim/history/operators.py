@@ -22,6 +22,7 @@ from raftkv.state_machine.store.ring import shard_of_key
 
 SECOND_GROUP = "g2"
 _RETRY_DELAY_S = 0.5
+_MEMBERSHIP_POLL_INTERVAL_S = 0.05
 
 
 class OperatorWorkload:
@@ -56,7 +57,7 @@ class OperatorWorkload:
             steps.insert(self._random.randint(earliest_position, len(steps)), self.restore_group)
         for step in steps:
             # Spread the steps over roughly the plan's duration.
-            await self._sleep_randomly(1.2 / (len(steps) + 1))
+            await self._sleep_randomly(max_fraction=1.2 / (len(steps) + 1))
             await step()
 
     async def _sleep_randomly(self, max_fraction: float) -> None:
@@ -160,6 +161,7 @@ class OperatorWorkload:
     async def replace_member(self) -> None:
         """Replace a member of the home cluster with the spare server, and delete the old member's archive."""
         group = self._live_groups[HOME_GROUP_NAME]
+        # The last server is the spare, which isn't a member yet.
         *voters, spare = group.servers.values()
         replaced = self._random.choice(voters)
         *voter_archive_bytes, spare_archive_bytes = group.plan.archive_limits_bytes
@@ -172,7 +174,7 @@ class OperatorWorkload:
                     await self._clients.send_request(
                         self._random.choice(voters), "POST /v1/cluster/members", query={}, body=change
                     )
-            await asyncio.sleep(_RETRY_DELAY_S / 10)
+            await asyncio.sleep(_MEMBERSHIP_POLL_INTERVAL_S)
         replaced.kill()
         replaced.archive.delete()
         if force:

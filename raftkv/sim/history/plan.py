@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from random import Random
+from typing import NamedTuple
 
 # An archive of this size never needs to evict history.
 LARGE_ARCHIVE_BYTES = 1 << 30
@@ -16,8 +17,9 @@ MEDIUM_ARCHIVE_BYTES = 4 << 20
 # An archive of this size fits the history of small settings, but not the history of jobs.
 SETTINGS_ARCHIVE_BYTES = 192 << 10
 
-# Faults that ``history_faults.py`` implements.
+# Faults that damage a node's history, or leave gaps in it. See ``inject_<name>`` in ``history_faults.py``.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
+# Faults from the same module that hinder an archive for only a few seconds.
 TRANSIENT_FAULTS = ("short_of_space", "block_archive", "slow_archive")
 # Faults that other simulations use too.
 _GENERAL_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
@@ -48,17 +50,32 @@ class HistoryPlan:
     # (kind, faults per second) pairs, as in ``SimulationPlan``.
     fault_rates: tuple[tuple[str, float], ...] = ()
 
+    # Whether a second group (cluster) joins the store, and takes over some shards.
     adds_second_group: bool = False
 
-    # Whether the second group (cluster) is removed from the store and then added again.
+    # Whether the second group is removed from the store and then added again.
     removes_second_group: bool = False
     # Whether a group is restored from a backup.
     restores_group: bool = False
 
+    # Whether a spare server replaces a member of the home cluster.
     replaces_member: bool = False
 
     # Whether the disks are small. If so, the nodes check their free space more often.
     has_small_disks: bool = False
+
+
+class _SizeProfile(NamedTuple):
+    """Archive sizes, and the workload that goes with them. The fields are those of ``HistoryPlan``."""
+
+    archive_limits_bytes: tuple[int, ...]
+    value_bytes: int
+    has_jobs: bool
+
+
+def _draw_faults_per_s(random: Random, duration_ms: float, *, max_per_run: int) -> float:
+    """Draw a rate at which a fault occurs, on average, between once and ``max_per_run`` times per run."""
+    return random.uniform(1, max_per_run) / duration_ms * 1000
 
 
 def draw_plan(random: Random) -> HistoryPlan:
@@ -66,31 +83,35 @@ def draw_plan(random: Random) -> HistoryPlan:
         return random.random() < probability
 
     duration_ms = random.uniform(10_000, 30_000)
-    archive_limits_bytes, value_bytes, has_jobs = random.choice(
-        (
-            # Nothing is evicted.
-            ((LARGE_ARCHIVE_BYTES,), 20, False),
-            # Some archives evict the history of jobs.
-            ((SETTINGS_ARCHIVE_BYTES, SETTINGS_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), 20, True),
-            # Some archives are disabled, or too small even for the settings.
-            ((0, 64 << 10, 96 << 10, LARGE_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), 1_500, chance(0.3)),
-        )
+    evicts_nothing = _SizeProfile((LARGE_ARCHIVE_BYTES,), value_bytes=20, has_jobs=False)
+    evicts_jobs = _SizeProfile(
+        (SETTINGS_ARCHIVE_BYTES, SETTINGS_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), value_bytes=20, has_jobs=True
     )
-    kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)] + [
-        kind for kind in _GENERAL_FAULTS if chance(0.2)
-    ]
+    # Some archives are disabled, or too small even for the settings.
+    evicts_settings = _SizeProfile(
+        (0, 64 << 10, 96 << 10, LARGE_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES),
+        value_bytes=1_500,
+        has_jobs=chance(0.3),
+    )
+    profile = random.choice((evicts_nothing, evicts_jobs, evicts_settings))
+
+    fault_kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)]
+    fault_kinds += [kind for kind in _GENERAL_FAULTS if chance(0.2)]
     adds_second_group = chance(0.3)
+    node_count = random.choice((1, 3, 3))
+    shuffled_limits_bytes = random.sample(profile.archive_limits_bytes, len(profile.archive_limits_bytes))
     return HistoryPlan(
         duration_ms=duration_ms,
-        node_count=random.choice((1, 3, 3)),
-        archive_limits_bytes=tuple(random.sample(archive_limits_bytes, len(archive_limits_bytes))),
+        node_count=node_count,
+        archive_limits_bytes=tuple(shuffled_limits_bytes),
         archive_retention_ms=6_000.0 if chance(0.1) else HistoryPlan().archive_retention_ms,
         snapshot_bytes_choices=(0, 30_000),
-        value_bytes=value_bytes,
-        has_jobs=has_jobs,
+        value_bytes=profile.value_bytes,
+        has_jobs=profile.has_jobs,
         has_purges=chance(0.5),
-        # On average, each kind of fault occurs one to three times per run.
-        fault_rates=tuple((kind, random.uniform(1, 3) / duration_ms * 1000) for kind in kinds),
+        fault_rates=tuple(
+            (kind, _draw_faults_per_s(random, duration_ms, max_per_run=3)) for kind in fault_kinds
+        ),
         adds_second_group=adds_second_group,
         removes_second_group=adds_second_group and chance(0.4),
         restores_group=chance(0.2),
@@ -103,12 +124,12 @@ def maybe_add_transient_faults(plan: HistoryPlan, random: Random) -> HistoryPlan
     if random.random() < 0.5:
         return plan
     kinds = random.sample(TRANSIENT_FAULTS, random.randint(1, len(TRANSIENT_FAULTS)))
-    faults = tuple((kind, random.uniform(1, 4) / plan.duration_ms * 1000) for kind in kinds)
+    added_rates = tuple((kind, _draw_faults_per_s(random, plan.duration_ms, max_per_run=4)) for kind in kinds)
     return replace(
         plan,
         archive_limits_bytes=tuple(
             min(limit_bytes, MEDIUM_ARCHIVE_BYTES) for limit_bytes in plan.archive_limits_bytes
         ),
-        fault_rates=plan.fault_rates + faults,
+        fault_rates=plan.fault_rates + added_rates,
         has_small_disks=True,
     )

@@ -40,16 +40,18 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
     for group in clusters.live_groups.values():
         assert isinstance(group, HistorySimGroup)
         members = [server for server in clusters.member_servers() if server in group.servers.values()]
-        deadline_ms = clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
-        changes_may_expire = clusters.plan.archive_retention_ms < deadline_ms
+        # The simulation's clock starts at 0, so no change can get older than this.
+        max_change_age_ms = clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
+        changes_may_expire = clusters.plan.archive_retention_ms < max_change_age_ms
         checker = _RecoveryChecker(
             group, members, workload.possibly_purged_keys, changes_may_expire=changes_may_expire
         )
-        for remaining_s in reversed(range(_RECOVERY_TIMEOUT_S)):
-            if (problem := next(checker.scrub_and_find_problems(), None)) is None:
+        for second in range(1, _RECOVERY_TIMEOUT_S + 1):
+            first_problem = next(checker.scrub_and_find_problems(), None)
+            if first_problem is None:
                 break
-            if not remaining_s:
-                raise LivenessViolation(f"no recovery within {_RECOVERY_TIMEOUT_S} s: {problem}")
+            if second == _RECOVERY_TIMEOUT_S:
+                raise LivenessViolation(f"no recovery within {_RECOVERY_TIMEOUT_S} s: {first_problem}")
             await asyncio.sleep(1.0)
 
 
@@ -79,11 +81,13 @@ class _RecoveryChecker:
 
         Use only the first problem, because later checks assume that the earlier ones passed.
         """
-        archives: dict[SimServer, ArchiveContentsSummary] = {}
+        contents_by_server: dict[SimServer, ArchiveContentsSummary] = {}
         for server in self._members:
             if server.node is None or server.name not in self._group.checks.membership.voters:
                 yield f"{server.name} isn't a running voter"
             elif (node_archive := server.node.database.archive) is not None:
+                # ``node_archive`` is the code under test. ``server.archive`` is the simulator's access to its
+                # file.
                 was_corruption_injected = server.archive.was_corrupted
                 if node_archive.corruption_count and not was_corruption_injected:
                     raise InvariantViolation(f"history: {server.name} erased an archive that wasn't corrupt")
@@ -94,13 +98,14 @@ class _RecoveryChecker:
                 if (contents := server.archive.summarize_contents()) is None:
                     yield f"{server.name} has no usable archive"
                 else:
-                    archives[server] = contents
+                    contents_by_server[server] = contents
         for server in self._members:
-            is_too_small = server in archives and self._is_archive_too_small(server, archives[server])
-            yield from self._describe_health_problems(server, archives, is_too_small=is_too_small)
-            if server in archives and not is_too_small and not self._changes_may_expire:
-                yield from self._describe_unfetched_changes(server, archives)
-                yield from self._describe_unreported_loss(server, archives)
+            contents = contents_by_server.get(server)
+            is_too_small = contents is not None and self._is_archive_too_small(server, contents)
+            yield from self._describe_health_problems(server, contents_by_server, is_too_small=is_too_small)
+            if contents is not None and not is_too_small and not self._changes_may_expire:
+                yield from self._describe_unfetched_changes(server, contents_by_server)
+                yield from self._describe_unreported_loss(server, contents_by_server)
 
     @property
     def _history_base_revision(self) -> int:
@@ -109,9 +114,10 @@ class _RecoveryChecker:
 
     def _find_missing_changes(self, contents: ArchiveContentsSummary) -> set[_ChangeId]:
         """Return every change that an archive lacks, including the changes of purged keys."""
+        all_changes = self._group.bytes_by_change.keys()
         return {
             (revision, key)
-            for revision, key in self._group.bytes_by_change.keys() - contents.changes
+            for revision, key in all_changes - contents.changes
             if revision > self._history_base_revision
         }
 
@@ -133,36 +139,48 @@ class _RecoveryChecker:
         return {(revision, key) for revision, key in changes if key not in self._possibly_purged_keys}
 
     def _describe_unfetched_changes(
-        self, server: SimServer, archives: dict[SimServer, ArchiveContentsSummary]
+        self, server: SimServer, contents_by_server: dict[SimServer, ArchiveContentsSummary]
     ) -> Iterator[str]:
         """Yield a problem for each peer that has changes that ``server`` lacks."""
-        for peer, peer_contents in archives.items():
-            fetchable = self._find_missing_changes(archives[server]) & peer_contents.changes
+        for peer, peer_contents in contents_by_server.items():
+            fetchable = self._find_missing_changes(contents_by_server[server]) & peer_contents.changes
             if missing := self._exclude_purged(fetchable):
                 yield f"{server.name} lacks {len(missing)} changes that {peer.name} has: {max(missing)}"
 
     def _describe_unreported_loss(
-        self, server: SimServer, archives: dict[SimServer, ArchiveContentsSummary]
+        self, server: SimServer, contents_by_server: dict[SimServer, ArchiveContentsSummary]
     ) -> Iterator[str]:
         """Yield a problem if all members lack a change, but ``server`` doesn't warn about the loss."""
-        missing_per_member = [self._find_missing_changes(contents) for contents in archives.values()]
+        missing_per_member = [
+            self._find_missing_changes(contents) for contents in contents_by_server.values()
+        ]
         lost = self._exclude_purged(set.intersection(*missing_per_member))
         # Only settings (the long-lived keys) count. The other keys' history is expected to be evicted.
         if any(SETTINGS.covers(key) for _, key in lost) and not _has_history_lost_warning(server):
             yield f"{server.name} doesn't say that history is lost"
 
     def _describe_health_problems(
-        self, server: SimServer, archives: dict[SimServer, ArchiveContentsSummary], *, is_too_small: bool
+        self,
+        server: SimServer,
+        contents_by_server: dict[SimServer, ArchiveContentsSummary],
+        *,
+        is_too_small: bool,
     ) -> Iterator[str]:
         """Yield the server's health problems, except for warnings about history that really is missing."""
         allowed_warnings = []
-        if not any(archive.is_complete_after(self._history_base_revision) for archive in archives.values()):
+        complete_servers = [
+            member
+            for member, contents in contents_by_server.items()
+            if contents.is_complete_after(self._history_base_revision)
+        ]
+        if not complete_servers:
             allowed_warnings.append(_HISTORY_LOST_WARNING)
-        if is_too_small and not archives[server].is_complete_after(self._history_base_revision):
+        if is_too_small and server not in complete_servers:
             allowed_warnings += [f"{server.name}/history_cut_short", f"{server.name}/history_missing"]
         for problem in find_health_problems(server, allowed_warnings):
             yield f"{server.name}: {problem}"
         if _has_history_lost_warning(server):
+            # Count the case for the simulator's coverage report.
             self._group.world.probes["history lost on all members"] += 1
 
 

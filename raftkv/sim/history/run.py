@@ -47,6 +47,9 @@ _SAMPLE_SIZE = 2
 # Because clocks differ, members needn't serve points in time this soon after the start of the history.
 _CLOCK_MARGIN_MS = 2_000.0
 
+# The timeout of ``CheckedHistoryClients.send_request``.
+_MAX_REQUEST_DURATION_MS = 2_000
+
 
 class HistorySimulation:
     """A simulated store with archives. Scripted scenarios pass a ``plan`` and override ``run_scenario``."""
@@ -98,6 +101,7 @@ class HistorySimulation:
         ]
         operators = self.clusters.start_client_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
+        # The operators need healthy clusters to finish, and may still start new ones.
         while not operators.done():
             self._heal_clusters()
             await asyncio.sleep(_RETRY_DELAY_S)
@@ -116,6 +120,8 @@ class HistorySimulation:
             group.end_faults()
             group.network.heal_all()
             membership = group.checks.membership
+            # If the plan replaces a member, the last server is the spare. If the first server is no longer a
+            # member, the replacement is certainly over.
             first_name = group.plan.server_names[0]
             spare_name = group.plan.server_names[-1]
             may_need_spare = self.plan.replaces_member and first_name in membership.members
@@ -143,11 +149,12 @@ class HistorySimulation:
         has_clock_jumps = bool(self.clusters.clock_jumps)
         is_single_group = len(self.groups) == 1
         for server in self.clusters.member_servers():
-            for when in self._sample_points_in_time():
-                check_diff = partial(self._require_complete_diff, server, when)
-                # The end of an earlier diff doesn't depend on a clock.
-                survives_clock_jumps = is_single_group and when in workload.diff_end_points
-                if when.at_ms > retained_since_ms and (survives_clock_jumps or not has_clock_jumps):
+            for since in self._sample_points_in_time():
+                check_diff = partial(self._require_complete_diff, server, since)
+                is_retained = since.at_ms > retained_since_ms
+                is_clock_independent = is_single_group and since in workload.diff_end_points
+                is_ambiguous = has_clock_jumps and not is_clock_independent
+                if is_retained and not is_ambiguous:
                     await self._require_success_with_retries(server, check_diff)
                     self.world.probes["member knows the past"] += 1
                 else:
@@ -171,32 +178,31 @@ class HistorySimulation:
 
         Return ``inf`` if no history is guaranteed to be retained.
         """
-        plan = self.plan
-        if (
-            min(plan.archive_limits_bytes) < SETTINGS_ARCHIVE_BYTES
-            or plan.archive_retention_ms < self.world.now_ms
-        ):
+        has_small_archive = min(self.plan.archive_limits_bytes) < SETTINGS_ARCHIVE_BYTES
+        may_have_expired = self.plan.archive_retention_ms < self.world.now_ms
+        if has_small_archive or may_have_expired or self._may_have_lost_history_to_faults():
             return inf
-        for group in self.clusters.running_groups:
-            # A server whose archive was corrupted or degraded may have lost changes.
-            affected = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
-            # A server that joins late or installs a snapshot never applies some of the changes.
-            servers = group.servers.values()
-            has_skipped_changes = group.plan.spare_count or any(
-                server.installed_snapshot_count for server in servers
-            )
-            has_intact_copy = len(affected) == 1 and group.plan.size > 1 and not has_skipped_changes
-            if affected and not has_intact_copy:
-                return inf
         return max(self.operators.history_discarded_at_ms, 0.0) + _CLOCK_MARGIN_MS
 
+    def _may_have_lost_history_to_faults(self) -> bool:
+        """Return whether some cluster has a damaged archive, and possibly no complete one to repair it."""
+        for group in self.clusters.running_groups:
+            damaged_servers = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
+            # A server that joins late or installs a snapshot never applies some of the changes.
+            has_installed_snapshot = any(server.installed_snapshot_count for server in group.servers.values())
+            has_skipped_changes = group.plan.spare_count > 0 or has_installed_snapshot
+            has_intact_copy = len(damaged_servers) == 1 and group.plan.size > 1 and not has_skipped_changes
+            if damaged_servers and not has_intact_copy:
+                return True
+        return False
+
     async def _require_complete_diff(
-        self, server: SimServer, when: QueriedPointInTime | WallClockReading
+        self, server: SimServer, since: QueriedPointInTime | WallClockReading
     ) -> None:
-        """Diff the settings since ``when``. Raise ``RaftkvError`` if an unpurged key lacks history."""
-        preview = await self.clients.fetch_and_check_diff(server, SETTINGS, when)
-        if unknown := set(preview.keys_without_history) - self.workload.possibly_purged_keys:
-            raise RaftkvError(f"it lacks the history of {sorted(unknown)} at {preview.since.text}")
+        """Diff the settings from ``since`` to now. Raise ``RaftkvError`` if an unpurged key lacks history."""
+        diff = await self.clients.fetch_and_check_diff(server, SETTINGS, since)
+        if unknown := set(diff.keys_without_history) - self.workload.possibly_purged_keys:
+            raise RaftkvError(f"it lacks the history of {sorted(unknown)} at {diff.since.text}")
 
     async def _require_success_with_retries(
         self, server: SimServer, request: Callable[[], Awaitable[None]]
@@ -227,10 +233,9 @@ class HistorySimulation:
             page = await self.clients.send_request(
                 diff_server, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
             )
-            # The request was sent at most 2 s ago, which is its timeout.
             before = self.model.make_point_during_request(
                 page["to_moment"],
-                requested_at_ms=self.world.now_ms - 2_000,
+                requested_at_ms=self.world.now_ms - _MAX_REQUEST_DURATION_MS,
                 responded_at_ms=self.world.now_ms,
             )
             self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))

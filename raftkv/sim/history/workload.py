@@ -24,7 +24,7 @@ SETTINGS = KeySelector("prefix", b"app/")
 # The tag "{pair}" puts two keys in the same shard, so that one transaction can write both.
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
 _SETTING_WRITE_WEIGHTS = (10, 2, 2, 3, 1)  # relative write frequencies of ``SETTING_KEYS``
-_PURGEABLE_KEYS = SETTING_KEYS[:2]
+_PURGEABLE_KEYS = (b"app/busy", b"app/{pair}/a")
 JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
 _SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
 _SHORT_LIVED_VALUE_BYTES = 3_000
@@ -48,7 +48,7 @@ class HistoryWorkload:
         # Points in time that a member has *pinned*: resolved to a fixed position in the history, so that they
         # refer to the same state in every request.
         self.pinned_points: list[QueriedPointInTime] = []
-        # The ends of diffs. They were resolved from "now", so they don't depend on any clock.
+        # The points up to which earlier diffs ran. Each was "now" at the time, so it depends on no clock.
         self.diff_end_points: list[QueriedPointInTime] = []
         self.clock_readings: list[WallClockReading] = []
 
@@ -76,9 +76,14 @@ class HistoryWorkload:
                     await action()
 
     def _pick_member(self) -> SimServer:
-        return self._random.choice(
-            self._clusters.member_servers() or list(self._clusters.all_groups[0].servers.values())
-        )
+        """Pick a member of the store or, while it has none, any server of the original cluster."""
+        servers = self._clusters.member_servers() or list(self._clusters.all_groups[0].servers.values())
+        return self._random.choice(servers)
+
+    def _pick_kind(self, **percent_by_kind: int) -> str:
+        """Return the name of one keyword argument. Its value is its probability in percent."""
+        [kind] = self._random.choices(list(percent_by_kind), list(percent_by_kind.values()))
+        return kind
 
     # -- writes ----------------------------------------------------------------------------------------------
 
@@ -112,11 +117,11 @@ class HistoryWorkload:
 
     async def _change_setting(self) -> None:
         [key] = self._random.choices(SETTING_KEYS, _SETTING_WRITE_WEIGHTS)
-        draw = self._random.random()
+        kind = self._pick_kind(delete=15, put_pair=35, put=50)
         command: RequestCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
-        if draw < 0.15:
+        if kind == "delete":
             command = Delete(key)
-        elif draw < 0.5 and b"{pair}" in key:
+        elif kind == "put_pair" and b"{pair}" in key:
             pair_keys = [setting for setting in SETTING_KEYS if b"{pair}" in setting]
             puts = [Put(pair_key, self.next_unique_value()) for pair_key in pair_keys]
             command = Txn(compares=[], then=puts, otherwise=[])
@@ -151,19 +156,21 @@ class HistoryWorkload:
 
     def _pick_favoring_recent(self, items: list[T]) -> T:
         """Pick a random item, with a bias towards the last ten."""
-        return self._random.choice(self._random.choice((items, items[-10:])))
+        candidates = self._random.choice((items, items[-10:]))
+        return self._random.choice(candidates)
 
     def _pick_point_in_time(self, keys: KeySelector) -> QueriedPointInTime | WallClockReading:
         """Pick a revision of one of the ``keys``, a pinned point in time, or a wall-clock reading."""
-        draw = self._random.random()
+        kind = self._pick_kind(revision=25, pinned=40, clock_reading=35)
         reading = self._record_and_pick_clock_reading()
         candidate_keys = list(filter(keys.covers, self._model.versions_by_key)) or [keys.key_or_prefix]
         versions = self._list_written_versions(self._random.choice(candidate_keys))
-        if draw < 0.25 and versions:
+        # If there is no point of the chosen kind yet, fall back to the next kind.
+        if kind == "revision" and versions:
             return self._model.make_point_at_revision(self._pick_favoring_recent(versions))
-        return (
-            self._pick_favoring_recent(self.pinned_points) if draw < 0.65 and self.pinned_points else reading
-        )
+        if kind in ("revision", "pinned") and self.pinned_points:
+            return self._pick_favoring_recent(self.pinned_points)
+        return reading
 
     def _list_written_versions(self, key: bytes) -> list[ModelVersion]:
         # The model's version 0 is a placeholder for the time before the first write.
@@ -177,32 +184,40 @@ class HistoryWorkload:
     async def _read_history(self) -> None:
         """Send a random kind of history read. ``CheckedHistoryClients`` checks the response."""
         clients = self._clients
-        draw = self._random.random()
+        kind = self._pick_kind(
+            list_deleted=5,
+            watch=7,
+            read_at=21,
+            list_versions=12,
+            compare_members=10,
+            relative_diff=15,
+            absolute_diff=30,
+        )
         keys = self._pick_key_selector()
         if self._plan.has_jobs and self._random.random() < 0.1:
             keys = self._random.choice((JOBS, _SESSIONS))
-        if draw < 0.05:
+        if kind == "list_deleted":
             await clients.check_deleted_list(self._pick_member(), SETTINGS if keys.kind == "key" else keys)
-        elif draw < 0.12:
+        elif kind == "watch":
             await self._watch_random_setting()
-        elif draw < 0.33:
+        elif kind == "read_at":
             await clients.check_read_at(self._pick_member(), keys, self._pick_point_in_time(keys))
-        elif draw < 0.45:
+        elif kind == "list_versions":
             await clients.check_version_list(self._pick_member(), self._random.choice(SETTING_KEYS))
-        elif draw < 0.55:
+        elif kind == "compare_members":
             await clients.compare_member_diffs(
                 self._clusters.member_servers(), keys, self._record_and_pick_clock_reading()
             )
         else:
-            preview = await clients.fetch_and_check_diff(
+            diff = await clients.fetch_and_check_diff(
                 self._pick_member(),
                 keys,
-                self._pick_relative_time() if draw < 0.7 else self._pick_point_in_time(keys),
+                self._pick_relative_time() if kind == "relative_diff" else self._pick_point_in_time(keys),
             )
-            self.pinned_points.append(preview.until)
-            self.diff_end_points.append(preview.until)
-            if preview.since not in self.pinned_points and not preview.since.is_revision:
-                self.pinned_points.append(preview.since)
+            self.pinned_points.append(diff.until)
+            self.diff_end_points.append(diff.until)
+            if diff.since not in self.pinned_points and not diff.since.is_revision:
+                self.pinned_points.append(diff.since)
 
     async def _watch_random_setting(self) -> None:
         key = self._random.choice(SETTING_KEYS)
@@ -211,16 +226,16 @@ class HistoryWorkload:
             await self._clients.check_watch(server, key, self._pick_favoring_recent(versions))
 
     async def _roll_back(self) -> None:
-        """Roll keys back. Most rollbacks follow a preview, which may come from a different member."""
+        """Roll keys back. Most rollbacks are previewed with a diff, possibly on a different member."""
         keys = self._pick_key_selector()
-        draw = self._random.random()
-        if draw < 0.3:
+        kind = self._pick_kind(no_preview=30, relative_preview=30, absolute_preview=40)
+        if kind == "no_preview":
             await self._clients.roll_back(self._pick_member(), keys, self._pick_point_in_time(keys))
             return
         preview = await self._clients.fetch_and_check_diff(
             self._pick_member(),
             keys,
-            self._pick_relative_time() if draw < 0.6 else self._pick_point_in_time(keys),
+            self._pick_relative_time() if kind == "relative_preview" else self._pick_point_in_time(keys),
         )
         await asyncio.sleep(self._random.choice((0.0, 0.5)))
         await self._clients.roll_back(self._pick_member(), keys, preview)

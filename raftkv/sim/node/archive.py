@@ -30,12 +30,12 @@ class ArchiveContentsSummary(NamedTuple):
     base_revision: int
     # The (revision, key) of every change that isn't in a gap (a part of the history that was removed).
     changes: set[tuple[int, bytes]]
-    # The highest revision up to which the versions of an individual key were evicted, or 0.
+    # The highest revision that ``ArchiveFile.trim_hot_keys`` has evicted, or 0.
     thinned_revision: int
     size_bytes: int
 
     def is_complete_after(self, revision: int) -> bool:
-        """Return whether the history reaches back to ``revision``, with no later per-key eviction."""
+        """Return whether the history reaches back to ``revision``, and no later change was trimmed."""
         return max(self.base_revision, self.thinned_revision) <= revision
 
 
@@ -56,7 +56,8 @@ class _FaultyArchiveFile(ArchiveFile):
     def _transaction(self) -> Iterator[None]:
         with super()._transaction():
             yield
-            if self._storage.files.get_space_errno(_JOURNAL_BYTES):
+            is_disk_full = self._storage.files.get_space_errno(_JOURNAL_BYTES) != 0
+            if is_disk_full:
                 raise apsw.FullError
 
 
@@ -72,7 +73,7 @@ class SimArchiveStorage:
         # Extra delay before the archive's thread wakes up from idle to run a call.
         self.wakeup_delay_ms = 0.0
 
-        # If set, every access to the file raises this error.
+        # If set, every access to the file raises an error of this type.
         self.injected_error: type[Exception] | None = None
 
         # Whether the file has been corrupted at any time since its creation.
@@ -109,19 +110,21 @@ class SimArchiveStorage:
             ) as connection:
                 query = "SELECT revision, key FROM changes WHERE revision > ?"
                 rows: list[Any] = list(connection.execute(query, [after_revision]))
-                gaps: list[Any] = list(connection.execute("SELECT key, revision, is_purged FROM gaps"))
+                key_gaps: list[Any] = list(connection.execute("SELECT key, revision, is_purged FROM gaps"))
         except apsw.Error:
             return None
         # A gap hides the changes up to its revision, either of one key or of a range of keys.
-        gap_end_by_key = {key: revision for key, revision, _ in gaps}
+        gap_end_by_key = {key: revision for key, revision, _ in key_gaps}
         changes = {
             (revision, key)
             for revision, key in rows
             if revision > gap_end_by_key.get(key, 0)
             and not any(gap.contains_key(key) and revision <= gap.revision for gap in state.range_gaps)
         }
-        thinned_revision = max((revision for _, revision, is_purged in gaps if not is_purged), default=0)
-        return ArchiveContentsSummary(after_revision, changes, thinned_revision, self._file.size_bytes)
+        last_trimmed_revision = max(
+            (revision for _, revision, is_purged in key_gaps if not is_purged), default=0
+        )
+        return ArchiveContentsSummary(after_revision, changes, last_trimmed_revision, self._file.size_bytes)
 
     def write_corrupted_data(self, data: bytes) -> None:
         """Overwrite the file with ``data``, a corrupted copy of what ``close_and_read`` just returned."""

@@ -60,13 +60,13 @@ def build_node_config(
         snapshot_bytes=plan.snapshots.trigger_bytes or _UNLIMITED_BYTES,
         snapshot_entries=plan.snapshots.trigger_entries or _UNLIMITED_ENTRIES,
         snapshot_margin_bytes=plan.snapshots.retained_entries * _TYPICAL_ENTRY_BYTES,
-        # 0 would derive the quota from the memory limit, if there is one. That must not happen, because most
-        # simulated clients bypass the quota.
+        # Most simulated clients bypass the quota, so there must be none. With a memory limit, the default of
+        # 0 would derive a quota from that limit.
         quota_bytes=_UNLIMITED_BYTES if plan.memory_bytes else 0,
         history_changes=plan.features.retained_changes,
-        archive_bytes=plan.archive_limits_bytes[plan.server_names.index(name)]
-        if plan.archive_limits_bytes
-        else 0,
+        archive_bytes=(
+            plan.archive_limits_bytes[plan.server_names.index(name)] if plan.archive_limits_bytes else 0
+        ),
         archive_ms=plan.archive_retention_ms,
         repair=plan.repairs_corruption,
         scrub_interval_s=plan.scrub_interval_ms / 1000,
@@ -103,13 +103,13 @@ def bootstrap_cluster(
         for name in voters
     ]
     new_cluster = build_new_cluster(initial_members, plan.cluster_id, plan.former_cluster_ids)
-    for name, (files, durable) in disks.items():
+    for name, (files, expected_state) in disks.items():
         initial_state = new_cluster if name in voters else replace(new_cluster, entries=())
         initialize_log(files, DATA_DIRECTORY, identities[name], initial_state)
-        durable.cluster_id = plan.cluster_id
+        expected_state.cluster_id = plan.cluster_id
         if initial_state.entries:
-            durable.hard_state = HardState(Term(1), None)
+            expected_state.hard_state = HardState(Term(1), None)
             entries = enumerate(initial_state.entries, start=1)
-            durable.entries = [
+            expected_state.entries = [
                 Entry(Index(index), Term(1), kind, time_ms=0, data=data) for index, (kind, data) in entries
             ]

@@ -95,6 +95,9 @@ class _SnapshotTransferState:
     # The receiver's commit index when the offer arrived.
     receiver_commit_index: int = 0
 
+    # Where the receiver writes the chunks. None unless it has accepted the offer.
+    incoming: IncomingSnapshot | None = None
+
 
 async def call_peer(
     server: SimHost,
@@ -226,42 +229,42 @@ class SimPeerTransport:
         node = self.server.consensus
         is_member = node is not None and sender in node.membership.members
 
-        # If this server's own disk was replaced too, its log may be too old to detect the sender's
-        # replacement.
+        # Check that a member which has lost its data is never accepted as if nothing had happened. The
+        # exception is if this server's own disk was replaced too: its log may be too old to detect the loss.
         if remote.has_detectably_replaced_disk and is_member and not self.server.has_replaced_disk:
             raise InvariantViolation(f"identity: {self.server.name} accepts {sender} with another disk")
         self._accepted_connections[sender] = connection_id
         return True
 
     def try_handshake(self, listener: SimPeerTransport) -> bool:
-        """Perform the handshake with ``listener``, and return whether both sides accept each other."""
-        local_name = self.server.name
-        remote_name = listener.server.name
-        local_registry = self.registry
-        remote_registry = listener.registry
+        """Dial ``listener`` from this node, and return whether both sides accept each other's ``Hello``."""
+        dialer_name = self.server.name
+        listener_name = listener.server.name
+        dialer_registry = self.registry
+        listener_registry = listener.registry
 
         # The listener validates this node.
-        hello = local_registry.build_hello(remote_name)
-        allowed_nodes = (local_name,) if remote_registry.can_admit(hello) else ()
-        rejection = remote_registry.validate_hello(
-            hello, allowed_nodes, remote_registry.capture_known_states()
+        dialer_hello = dialer_registry.build_hello(listener_name)
+        allowed_nodes = (dialer_name,) if listener_registry.can_admit(dialer_hello) else ()
+        rejection = listener_registry.validate_hello(
+            dialer_hello, allowed_nodes, listener_registry.capture_known_states()
         )
         if rejection is not None:
             if rejection.code in NODE_REJECTION_CODES:
-                local_registry.rejections_by_peers[remote_name] = rejection.code, rejection.reason
-            self._context.world.trace(f"{remote_name} rejects {local_name}: {rejection.reason}")
+                dialer_registry.rejections_by_peers[listener_name] = rejection.code, rejection.reason
+            self._context.world.trace(f"{listener_name} rejects {dialer_name}: {rejection.reason}")
             return False
 
         # This node validates the listener.
-        remote_hello = remote_registry.build_hello(local_name)
-        allowed_nodes = (remote_name,)
-        rejection = local_registry.validate_hello(
-            remote_hello, allowed_nodes, local_registry.capture_known_states()
+        listener_hello = listener_registry.build_hello(dialer_name)
+        allowed_nodes = (listener_name,)
+        rejection = dialer_registry.validate_hello(
+            listener_hello, allowed_nodes, dialer_registry.capture_known_states()
         )
         if rejection is not None:
             return False
-        remote_registry.on_link_up(LinkDirection.IN, hello)
-        local_registry.on_link_up(LinkDirection.OUT, remote_hello)
+        listener_registry.on_link_up(LinkDirection.IN, dialer_hello)
+        dialer_registry.on_link_up(LinkDirection.OUT, listener_hello)
         return True
 
     def on_connection_lost(self, peer: NodeId) -> None:
@@ -270,16 +273,25 @@ class SimPeerTransport:
         links = self._context.network.links
         remote_transport = self.server.servers[peer].peer_network
         # Report a direction as down unless its current connection has already been accepted.
-        incoming = self._accepted_connections.get(peer)
-        if incoming is None or incoming.connection_number != links[peer, local_name].connection_number:
+        accepted_incoming_id = self._accepted_connections.get(peer)
+        if (
+            accepted_incoming_id is None
+            or accepted_incoming_id.connection_number != links[peer, local_name].connection_number
+        ):
             self._accepted_connections.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
-        outgoing = _ConnectionId(self.server.process_number, links[local_name, peer].connection_number)
-        if remote_transport is None or remote_transport._accepted_connections.get(local_name) != outgoing:
+        current_outgoing_id = _ConnectionId(
+            self.server.process_number, links[local_name, peer].connection_number
+        )
+        if (
+            remote_transport is None
+            or remote_transport._accepted_connections.get(local_name) != current_outgoing_id
+        ):
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.callbacks.on_peer_lost(peer)
 
     async def query_archive(self, peer: NodeId, request: bytes) -> bytes:
+        """Send a query to the peer's on-disk history of keys, and return the response."""
         if not any(view.node == peer and view.connected for view in self.get_peer_views()):
             raise OSError("it isn't connected")
         remote = self.server.servers[peer]
@@ -289,8 +301,7 @@ class SimPeerTransport:
                 remote.loop.spawn(partial(remote.peer_network.handle_archive_query, request, reply))
 
         response: bytes = await call_peer(self.server, peer, on_arrival, ARCHIVE_TIMEOUT_S)
-        # Probes are the simulator's coverage counters.
-        self._context.world.probes["archive asked by a peer"] += 1
+        self._count_coverage("archive asked by a peer")
         return response
 
     async def handle_archive_query(self, request: bytes, reply: ReplyCallback) -> None:
@@ -299,7 +310,10 @@ class SimPeerTransport:
         except Exception as error:
             self._context.world.fail(error)
         else:
-            reply(response, OSError("it can't answer now") if response is None else None)
+            if response is None:
+                reply(None, OSError("it can't answer now"))
+            else:
+                reply(response)
 
     async def send_snapshot(
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
@@ -357,14 +371,15 @@ class SimPeerTransport:
             )
         except TimeoutError:
             if transfer.has_acknowledged_message:
-                self._context.world.probes["stream cut in the middle"] += 1
+                self._count_coverage("stream cut in the middle")
             raise SnapshotTransferError(f"{peer} took nothing in time") from None
         transfer.has_acknowledged_message = True
         return response
 
     def _maybe_inject_transfer_fault(self) -> None:
         """Give the faults that target snapshot transfers a chance to hit this server."""
-        self._context.on_snapshot_step(self.server.name, True)  # True: the step belongs to a transfer
+        is_transfer = True
+        self._context.on_snapshot_step(self.server.name, is_transfer)
 
     def receive_snapshot_message(
         self, transfer: _SnapshotTransferState, message: SnapshotMessage, reply: ReplyCallback
@@ -383,38 +398,56 @@ class SimPeerTransport:
 
     async def _receive_snapshot(self, transfer: _SnapshotTransferState) -> None:
         """Process the messages of one transfer until it completes, is rejected or times out."""
-        incoming: IncomingSnapshot | None = None
         queue = self._incoming_snapshots[transfer]
         timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
         if len(self._incoming_snapshots) > 1:
-            self._context.world.probes["snapshot offered during another"] += 1
+            self._count_coverage("snapshot offered during another")
         with suppress(TimeoutError):
             try:
-                while True:
+                expects_more = True
+                while expects_more:
                     async with asyncio.timeout(timeout_s):
                         message, reply = await queue.get()
-                    try:
-                        if isinstance(message, SnapshotOffer):
-                            incoming = self._handle_snapshot_offer(transfer)
-                        else:
-                            assert incoming is not None
-                            await _write_chunk_or_finish(incoming, message)
-                    except SnapshotRejected as error:
-                        self._count_transfer_result(transfer, incoming, is_rejected=True)
-                        self._reject_snapshot(reply, str(error))
-                        return
-                    is_needed = incoming is not None
-                    is_last_message = message is None
-                    if is_last_message or not is_needed:
-                        self._count_transfer_result(transfer, incoming, is_rejected=False)
-                        reply("taken" if is_needed else "not needed")
-                        return
-                    reply(_CONTINUE_TRANSFER)
-                    self._maybe_inject_transfer_fault()
+                    expects_more = await self._handle_snapshot_message(transfer, message, reply)
             finally:
                 del self._incoming_snapshots[transfer]
-                if incoming is not None:
-                    incoming.abort()
+                if transfer.incoming is not None:
+                    transfer.incoming.abort()
+
+    async def _handle_snapshot_message(
+        self, transfer: _SnapshotTransferState, message: SnapshotMessage, reply: ReplyCallback
+    ) -> bool:
+        """Process one message and reply to it. Return whether the transfer continues."""
+        try:
+            if isinstance(message, SnapshotOffer):
+                transfer.incoming = self._handle_snapshot_offer(transfer)
+            else:
+                assert transfer.incoming is not None
+                await _write_chunk_or_finish(transfer.incoming, message)
+        except SnapshotRejected as error:
+            node = self.server.consensus
+            if node is not None and transfer.offer.term < node.current_term:
+                self._count_coverage("stale-term stream refused")
+            self._reject_snapshot(reply, str(error))
+            return False
+
+        is_offer_declined = transfer.incoming is None
+        if is_offer_declined:
+            was_committed = transfer.offer.meta.index <= transfer.receiver_commit_index
+            self._count_coverage("snapshot not needed" if was_committed else "snapshot matched the log")
+            reply("not needed")
+            return False
+
+        is_last_message = message is None
+        if is_last_message:
+            if transfer.is_relayed:
+                self._count_coverage("installed snapshot sent on")
+            reply("taken")
+            return False
+
+        reply(_CONTINUE_TRANSFER)
+        self._maybe_inject_transfer_fault()
+        return True
 
     def _handle_snapshot_offer(self, transfer: _SnapshotTransferState) -> IncomingSnapshot | None:
         """Pass the transfer's offer to the node. Return None if the node doesn't need the snapshot."""
@@ -422,20 +455,9 @@ class SimPeerTransport:
             transfer.receiver_commit_index = self.server.consensus.commit_index
         return self.callbacks.on_snapshot_offer(transfer.sender.name, transfer.offer)
 
-    def _count_transfer_result(
-        self, transfer: _SnapshotTransferState, incoming: IncomingSnapshot | None, *, is_rejected: bool
-    ) -> None:
-        """Count how a transfer ended. ``incoming`` is None if the node didn't accept the offer."""
-        node = self.server.consensus
-        probes = self._context.world.probes
-        if is_rejected:
-            if node is not None and transfer.offer.term < node.current_term:
-                probes["stale-term stream refused"] += 1
-        elif incoming is None:
-            was_committed = transfer.offer.meta.index <= transfer.receiver_commit_index
-            probes["snapshot not needed" if was_committed else "snapshot matched the log"] += 1
-        elif transfer.is_relayed:
-            probes["installed snapshot sent on"] += 1
+    def _count_coverage(self, situation: str) -> None:
+        """Record that the simulation has reached ``situation`` (see ``sim/probes.py``)."""
+        self._context.world.probes[situation] += 1
 
 
 async def _write_chunk_or_finish(incoming: IncomingSnapshot, message: bytes | None) -> None:

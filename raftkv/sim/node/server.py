@@ -1,8 +1,10 @@
 """A simulated server: a disk that survives restarts, and the successive processes of one node.
 
 Each process runs the real node (``server/runtime.py``) on its own virtual event loop, in a
-``SimEnvironment``. In names, ``machine`` is the node's state machine, and a *batch* is a log entry with
-commands. *Probes* count the situations that a run has covered.
+``SimEnvironment``. A *batch* is a log entry with commands.
+
+The server also updates the run's *probes* (coverage counters) and its *story* (a timeline for failure
+reports).
 """
 
 from __future__ import annotations
@@ -102,6 +104,7 @@ class SimServer:
         self.setup = setup
         self.servers = servers
         self.durable = durable
+        # The disk.
         self.files = SimFileSystem(context.world.random, self._on_directory_synced)
         self.archive = SimArchiveStorage(self.files)
 
@@ -213,6 +216,8 @@ class SimServer:
             self.context.checks.record_and_check_identity(
                 self.name, identity, joins=self.starts_as_new_member
             )
+            # A new member takes the place of one that lost its disk. The flag stays set until it is a voter
+            # (see ``MemberReplacer``).
             self.has_replaced_disk = self.starts_as_new_member
             self.has_detectably_replaced_disk = False
         startup = self._recover_from_disk(config, identity)
@@ -243,14 +248,14 @@ class SimServer:
         """Load the startup state from the disk, and check it against the data known to be durable."""
         corrupt_files = self.files.list_corrupt_files()
         file_names = self.files.list_directory(DATA_DIRECTORY)
-        must_succeed = self.durable.is_recoverable(file_names, corrupt_files)
+        is_recoverable = self.durable.is_recoverable(file_names, corrupt_files)
         self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
         # Once a startup has begun a repair, startups may fail with corruption until one of them succeeds.
-        if config.repair and not must_succeed:
+        if config.repair and not is_recoverable:
             self.durable.needs_startup_repair = True
-        must_succeed = must_succeed and not self.durable.needs_startup_repair
+        must_succeed = is_recoverable and not self.durable.needs_startup_repair
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
@@ -277,9 +282,8 @@ class SimServer:
         # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
         slice_sizes = self.context.plan.features.slice_rows
         server_offset = int.from_bytes(self.name.encode())
-        self.machine.store.rows_per_slice = slice_sizes[
-            (self.process_number + server_offset) % len(slice_sizes)
-        ]
+        size_index = (self.process_number + server_offset) % len(slice_sizes)
+        self.machine.store.rows_per_slice = slice_sizes[size_index]
 
     def _check_and_record_startup(
         self, config: Config, startup: StartupState, corrupt_files: list[str]
@@ -301,7 +305,7 @@ class SimServer:
             self.context.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in corrupt_files):
             self.context.world.probes["log used without its snapshot"] += 1
-        self.context.world.record_story_event(self.name, "starts", "running")
+        self.context.world.record_story_event(self.name, "starts", state="running")
 
     def _on_main_task_done(self, task: asyncio.Task[None]) -> None:
         """Handle the exit of a process that wasn't killed."""
@@ -342,7 +346,7 @@ class SimServer:
 
     def _terminate_process(self, description: str, torn_writes: TornWriteMode | None) -> None:
         """Terminate the process. Unless ``torn_writes`` is None, the server also loses power."""
-        self.context.world.record_story_event(self.name, description, "down")
+        self.context.world.record_story_event(self.name, description, state="down")
         if self.durable.is_blank:
             self.context.world.probes["initial member ended before it joined"] += 1
         self.is_up = self.is_open_to_clients = False
@@ -367,12 +371,12 @@ class SimServer:
             self.loop.post_external_callback(self._main_task.cancel)
 
     def pause(self) -> None:
-        self.context.world.record_story_event(self.name, "is paused", "paused")
+        self.context.world.record_story_event(self.name, "is paused", state="paused")
         self.loop.pause()
 
     def resume(self) -> None:
         if self.loop.is_paused:
-            self.context.world.record_story_event(self.name, "continues", "running")
+            self.context.world.record_story_event(self.name, "continues", state="running")
             self.resumed_at_ms = self.context.world.now_ms
             self.loop.resume()
 
@@ -394,9 +398,8 @@ class SimServer:
         return self.files.sync_calls * self.context.plan.fsync_ms / 1000
 
     def draw_fsync_ms(self) -> float:
-        return self.extra_fsync_delay_ms + self.context.world.random.expovariate(
-            1 / self.context.plan.fsync_ms
-        )
+        mean_ms = self.context.plan.fsync_ms
+        return self.extra_fsync_delay_ms + self.context.world.random.expovariate(1 / mean_ms)
 
     def copy_disk(self) -> DiskCopy:
         return DiskCopy(self.files.copy_durable_files(), self.durable.copy())
@@ -543,6 +546,7 @@ class SimServer:
     # -- the state machine ---------------------------------------------------------------------------------
 
     def _on_batch_applied(self, time_ms: int, data: bytes, applied: ApplyResult | None) -> None:
+        """Compare a batch's results with the reference model's. ``applied`` is None if it was malformed."""
         if applied is not None:
             if applied.results is None:
                 self.context.world.probes["duplicate batch dropped"] += 1
@@ -570,9 +574,10 @@ class SimServer:
                 f"{self.name} has applied {self._applied_batch_count} of {batch_count} batches"
             )
         if self.node.replica.has_partly_applied_entry:
-            time_ms, batch_data, is_new = self.machine.current_batch
-            reference.ensure_batch_replayed(batch_count, time_ms, batch_data, is_new)
+            time_ms, batch_data, is_first_occurrence = self.machine.current_batch
+            reference.ensure_batch_replayed(batch_count, time_ms, batch_data, is_first_occurrence)
             reference.check_no_partial_command_visible(self.name, batch_count, self.machine)
+            # Give the fault injector a chance to interrupt the half-applied entry.
             self.context.on_slice(self.name)
             return
         reference.check_machine(self.name, batch_count, self.machine)

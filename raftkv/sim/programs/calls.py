@@ -1,9 +1,11 @@
-"""Instrumentation of the client library, which records the programs' calls and triggers faults.
+"""Instruments the client library, to record the calls of the user's code under test and to trigger faults.
 
-Calls are recorded in the *story*, the step-by-step report of a run, and in the *history*, which can be
-checked for linearizability. The nodes' state machine is observed too, to detect a write that is applied
-although the client has reported otherwise. Such writes are matched by their *numbered key*, the idempotency
-key that the client generates.
+The user's programs run in simulated processes, each represented by its event loop (``ProgramLoop``). Their
+calls are recorded in the *story*, the step-by-step report of a run, and in the history that is checked for
+linearizability.
+
+The nodes' state machine is observed too, to detect a write that is applied although the client has reported
+otherwise. Such writes are matched by the idempotency key that the client generates (``NumberedKey``).
 
 Methods are patched on their classes, so that clients that a program creates itself are observed too. Each
 ``_observe_...`` function receives the original function and its arguments, and is responsible for calling it.
@@ -45,10 +47,24 @@ _LOCK_RELEASE_DELAY_MS = 100.0
 # The ``waiting_for_lock_since_ms`` of a process that isn't waiting for a lock.
 _NOT_WAITING = float("inf")
 
+# The trigger for faults that are aimed at a process while it holds a lock.
+_HOLDING_LOCK_TRIGGER = "holding"
+
 # These methods aren't observed, because they aren't single requests for the store's data.
 _IGNORED_METHODS = {
-    *("close", "partition_table", "status", "cluster", "ready", "transfer", "take_snapshot"),
-    *("members", "add_member", "replace_member", "promote_member", "remove_member", "move_member"),
+    "close",
+    "partition_table",
+    "status",
+    "cluster",
+    "ready",
+    "transfer",
+    "take_snapshot",
+    "members",
+    "add_member",
+    "replace_member",
+    "promote_member",
+    "remove_member",
+    "move_member",
 }
 _cached_signature = cache(inspect.signature)
 
@@ -112,76 +128,78 @@ def _wrap_with_observer(method: Method, observer: Method) -> Method:
 
 
 async def _observe_request(
-    loop: ProgramLoop, method: Method, client: Any, /, *args: Any, **options: Any
+    loop: ProgramLoop, original: Method, client: Any, /, *args: Any, **options: Any
 ) -> Any:
     """Record a request and its result, and allow a fault before it is sent and after it succeeds."""
     run = get_program_run(loop)
-    name = method.__name__
+    method_name = original.__name__
 
     # A batch's operations may be an iterator. Convert them to a list, because they are also recorded.
-    if name == "batch":
+    if method_name == "batch":
         operations = args[0] if args else options.pop("operations", ())
         args = (list(operations), *args[1:])
     await run.faults.on_process_step(loop)
-    request = method(client, *args, **options)
-    arguments = _cached_signature(method).bind(client, *args, **options).arguments
+    request_coroutine = original(client, *args, **options)
+    arguments = _cached_signature(original).bind(client, *args, **options).arguments
+    # A transaction is passed in its builder, so record it as if it were an argument.
     if isinstance(client, AsyncTxnBuilder):
         arguments["txn"] = client.txn
         args = (client.txn,)
-    call_text = format_call(name, args, options)
-    call = run.history.record_call(loop.name, name, arguments)
+    call_text = format_call(method_name, args, options)
+    recorded_call = run.history.record_call(loop.name, method_name, arguments)
+    # The TTLs that the program uses determine how long faults must last to expire them.
     run.faults.record_ttl(arguments.get("ttl"))
 
     # All methods that write keys take an idempotency key, except ``delete_prefix``.
-    is_write = "idempotency_key" in _cached_signature(method).parameters or name == "delete_prefix"
+    is_write = "idempotency_key" in _cached_signature(original).parameters or method_name == "delete_prefix"
     if is_write:
-        run.writes_in_flight[call] = loop, call_text
+        run.writes_in_flight[recorded_call] = loop, call_text
     try:
-        result = await request
+        result = await request_coroutine
     except BaseException as error:
-        run.history.record_result(call, error)
+        run.history.record_result(recorded_call, error)
         loop.add_to_story(f"calls {call_text}{format_error_suffix(error)}")
         raise
     finally:
-        run.writes_in_flight.pop(call, None)
-    run.history.record_result(call, result)
+        run.writes_in_flight.pop(recorded_call, None)
+    run.history.record_result(recorded_call, result)
     loop.add_to_story(f"calls {call_text}{format_result_suffix(result)}")
     await run.faults.on_process_step(loop)
     return result
 
 
-async def _observe_retrying_call(loop: ProgramLoop, method: Method, call: RetryingCall[Any]) -> Any:
+async def _observe_retrying_call(loop: ProgramLoop, original: Method, call: RetryingCall[Any]) -> Any:
     """Record writes that the client reports as not applied.
 
     Every error passes through ``RetryingCall.run``, including errors of calls over a WebSocket.
     """
     try:
-        return await method(call)
+        return await original(call)
     except RaftkvError as error:
         if error.outcome is Outcome.NOT_APPLIED:
-            key = parse_numbered_key(call._request.idempotency_key or "")
-            if key:
-                get_program_run(loop).outcome_checker.record_not_applied(key, loop.name, error)
+            idempotency_key = parse_numbered_key(call._request.idempotency_key or "")
+            if idempotency_key:
+                get_program_run(loop).outcome_checker.record_not_applied(idempotency_key, loop.name, error)
         raise
 
 
 def _observe_idempotent_command(
-    execute: Method, state: Any, key: str | NumberedKey, *args: Any
+    original: Method, state: Any, idempotency_key: str | NumberedKey, *args: Any
 ) -> Sliced[Any]:
     """Execute a command in a node's state machine, and record it as applied if it changed the store."""
     revision_before = state.store.revision
-    result = yield from execute(state, key, *args)
-    if isinstance(key, NumberedKey) and state.store.revision > revision_before:
-        _record_applied_write(key)
+    result = yield from original(state, idempotency_key, *args)
+    if isinstance(idempotency_key, NumberedKey) and state.store.revision > revision_before:
+        _record_applied_write(idempotency_key)
     return result
 
 
 def _observe_bulk_writes(
-    execute: Method, state: Any, client: str, writes: Iterable[SequencedCommand], *args: Any
+    original: Method, state: Any, client: str, writes: Iterable[SequencedCommand], *args: Any
 ) -> Any:
     """Execute writes through the state machine's bulk path, and record those that weren't rejected."""
     writes, writes_copy = tee(writes)
-    results = execute(state, client, writes, *args)
+    results = original(state, client, writes, *args)
     # The bulk path may stop early, so there may be fewer results than writes.
     for result, write in zip(results, writes_copy, strict=False):
         if not isinstance(result, RejectedResult):
@@ -189,23 +207,23 @@ def _observe_bulk_writes(
     return results
 
 
-def _record_applied_write(key: NumberedKey) -> None:
+def _record_applied_write(idempotency_key: NumberedKey) -> None:
     if isinstance(loop := running_loop(), HostLoop):
-        get_program_run(loop).outcome_checker.record_applied(key)
+        get_program_run(loop).outcome_checker.record_applied(idempotency_key)
 
 
-async def _observe_worker_function(loop: ProgramLoop, method: Method, function: Method) -> Any:
+async def _observe_worker_function(loop: ProgramLoop, original: Method, user_function: Method) -> Any:
     """Run a worker's function, and fail the test on a failed assertion, which the worker would only log."""
-    error = await method(function)
+    error = await original(user_function)
     if isinstance(error, AssertionError):
         get_program_run(loop).report_exception(loop.name, error)
     return error
 
 
-async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> int:
+async def _observe_lock_acquire(loop: ProgramLoop, original: Method, lock: BaseLock, **options: Any) -> int:
     loop.waiting_for_lock_since_ms = get_program_run(loop).world.now_ms
     try:
-        token: int = await method(lock, **options)
+        token: int = await original(lock, **options)
     except RaftkvError as error:
         loop.add_to_story(f"doesn't get {lock}{format_error_suffix(error)}")
         raise
@@ -217,46 +235,46 @@ async def _observe_lock_acquire(loop: ProgramLoop, method: Method, lock: BaseLoc
 
     # Allow a fault that targets lock holders. Don't await here, because the task could be cancelled after it
     # has already acquired the lock.
-    get_program_run(loop).faults.fire_trigger("holding", loop)
+    get_program_run(loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, loop)
     return token
 
 
-async def _observe_lock_release(loop: ProgramLoop, method: Method, lock: BaseLock, **options: Any) -> None:
+async def _observe_lock_release(loop: ProgramLoop, original: Method, lock: BaseLock, **options: Any) -> None:
     # Without a fencing token, the lock isn't held, so there is nothing to record.
     if lock._fencing_token is None:
-        await method(lock, **options)
+        await original(lock, **options)
         return
     run = get_program_run(loop)
-    lease = lock.lease
+    lease_id = lock.lease
     is_lost = lock.lost
     loop.held_lock_count -= 1
     loop.add_to_story(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
-    if not is_lost and (holder := run.lock_holders_by_lease.pop(lease, None)):
+    if not is_lost and (holder := run.lock_holders_by_lease.pop(lease_id, None)):
         # If the lease still exists after the delay, the release hasn't reached the cluster. In that case,
         # track the lease again, so that the story shows when it ends.
         def track_lease_if_alive() -> None:
-            if run.cluster.leases.get(lease):
-                run.lock_holders_by_lease[lease] = holder
+            if run.cluster.leases.get(lease_id):
+                run.lock_holders_by_lease[lease_id] = holder
 
         run.world.call_later(_LOCK_RELEASE_DELAY_MS, track_lease_if_alive)
-    await method(lock, **options)
+    await original(lock, **options)
 
 
 async def _observe_lease_start(
-    loop: ProgramLoop, method: Method, lease: AsyncKeptLease, **options: Any
+    loop: ProgramLoop, original: Method, lease: AsyncKeptLease, **options: Any
 ) -> None:
     get_program_run(loop).faults.record_ttl(lease.ttl_s, is_renewed=True)
-    await method(lease, **options)
+    await original(lease, **options)
 
 
 async def _observe_work_partition_change(
-    loop: ProgramLoop, method: Method, /, *args: Any, **options: Any
+    loop: ProgramLoop, original: Method, /, *args: Any, **options: Any
 ) -> Any:
     """Record the work partitions that a process gains or loses, and allow a fault as for a lock holder."""
-    change = await method(*args, **options)
+    change = await original(*args, **options)
     if change is not None:
         for verb, partitions in (("gets", change.gained), ("gives up", change.lost)):
             if partitions:
                 loop.add_to_story(f"{verb} the partitions {short_repr(sorted(partitions))}")
-        get_program_run(loop).faults.fire_trigger("holding", loop)
+        get_program_run(loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, loop)
     return change

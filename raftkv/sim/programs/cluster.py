@@ -1,7 +1,7 @@
-"""The cluster that simulated programs use: three simulated nodes with the real REST API.
+"""Three simulated nodes with the real REST API, against which users test their own programs.
 
-The program is under test here, not raftkv, so the simulator's invariant checks are disabled. They would take
-a quarter of the running time.
+A *program* is application code that uses a raftkv client. It is under test here, not raftkv, so the
+simulator's invariant checks are disabled. They would take a quarter of the running time.
 """
 
 from __future__ import annotations
@@ -28,6 +28,11 @@ from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FeaturesPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.store.lease import LeaseTable
 
+# Every simulated node serves clients on this port.
+_CLIENT_PORT = 2
+# Large enough never to fill up.
+_DISK_BYTES = 1 << 40
+
 # The nodes are mostly idle. With the default intervals, their periodic work would dominate the running time.
 _PLAN = SimulationPlan(
     timing=RaftTiming(heartbeat_ms=1_000.0, election_timeout_min_ms=1_500.0, election_timeout_max_ms=2_500.0),
@@ -41,7 +46,10 @@ _PLAN = SimulationPlan(
 
 
 class _UncheckedNode(CheckedNode):
-    """A node that skips the invariant checks, and reports applied entries to its cluster."""
+    """A node that skips the invariant checks, and reports applied entries to its cluster.
+
+    It extends ``CheckedNode`` only because ``SimServer`` requires that type.
+    """
 
     # Undo the overrides of ``CheckedNode``.
     replica_class = NodeRuntime.replica_class
@@ -50,11 +58,12 @@ class _UncheckedNode(CheckedNode):
     def attach_checks(self, server: CheckedNodeHost) -> None:
         """Connect the node to its server and cluster, without enabling any checks."""
         assert isinstance(server, SimServer)
-        assert isinstance(server.setup, ProgramClusterSimulation)
+        cluster = server.setup
+        assert isinstance(cluster, ProgramClusterSimulation)
         self._server = server
         self._context = server.context
         self.replica = self._replica
-        self._report_applied: Callable[[CheckedNodeHost, Entry], None] = server.setup.on_entry_applied
+        self._report_applied: Callable[[CheckedNodeHost, Entry], None] = cluster.on_entry_applied
 
     def _on_turn_with_changes(self, ready: Ready) -> None:
         """After each iteration of the node's driver, report the last entry that it applied."""
@@ -69,17 +78,16 @@ class ProgramClusterSimulation(Simulation):
     node_class = _UncheckedNode
     checks_invariants = False
 
-    def __init__(self, seed: int, run: HostLoopOwner, on_applied: Callable[[], None]) -> None:
+    def __init__(self, seed: int, loop_owner: HostLoopOwner, on_applied: Callable[[], None]) -> None:
         """``on_applied`` is called whenever a node is the first to apply an entry."""
-        super().__init__(seed, world=run.world, plan=_PLAN)
+        super().__init__(seed, world=loop_owner.world, plan=_PLAN)
         for server in self.servers.values():
-            # Make the disks large enough never to fill up.
-            server.files.total_bytes = 1 << 40
+            server.files.total_bytes = _DISK_BYTES
         # The leases of the node that has applied the most entries.
         self.leases = LeaseTable()
         # Process name -> the error with which the nodes reject all requests from that process.
         self.access_errors_by_process: dict[str, type[RaftkvError]] = {}
-        self._run = run
+        self._loop_owner = loop_owner
         self._on_applied = on_applied
 
         # The index and term of the latest entry that any node has applied.
@@ -88,8 +96,7 @@ class ProgramClusterSimulation(Simulation):
 
         # ``ProgramFaultInjector`` injects the faults instead.
         self.faults.stop()
-        # Every simulated node serves clients on port 2.
-        self.endpoints = [f"http://{name}:2" for name in self.servers]
+        self.endpoints = [f"http://{name}:{_CLIENT_PORT}" for name in self.servers]
 
     @property
     def leader(self) -> SimServer | None:
@@ -110,19 +117,22 @@ class ProgramClusterSimulation(Simulation):
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         """Create a node's event loop. All hosts share one clock here, so the clock options are ignored."""
-        return HostLoop(self._run, name)  # type: ignore[abstract]
+        return HostLoop(self._loop_owner, name)  # type: ignore[abstract]
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         """Serve the REST API on the simulated sockets, and return a stub that tracks whether it is open."""
         rest = RestServer(database, build_api_limits(config))
+        # Wrap authentication, so that a fault can lock a process out without any real accounts.
         authenticate = rest._dispatcher._authenticate
 
         async def authenticate_unless_rejected(exchange: HttpExchange, route: Route | None) -> Database:
-            error_class = self.access_errors_by_process.get(get_client_address(exchange.http.transport))
+            # A simulated process's address is its name.
+            process_name = get_client_address(exchange.http.transport)
+            error_class = self.access_errors_by_process.get(process_name)
             if error_class is not None:
                 raise error_class("an operator has locked this process out by mistake")
             return await authenticate(exchange, route)
 
         rest._dispatcher._authenticate = authenticate_unless_rejected  # type: ignore[method-assign]
-        self._run.sockets.listeners[server.name] = server.loop, rest
+        self._loop_owner.sockets.listeners[server.name] = server.loop, rest
         return StubFrontEnd(server)

@@ -1,7 +1,7 @@
-"""Fault scheduling and injection for simulated programs.
+"""Fault scheduling and injection for the simulation of a user's program that is a client of raftkv.
 
-A *process* runs the user's program, and a *node* belongs to the raftkv cluster. A process takes a *step* when
-it makes a call or sleeps. To *repair* a fault is to undo it.
+The program runs in simulated *processes*, each with its own event loop, whereas *nodes* form the raftkv
+cluster. A process takes a *step* when it makes a call or sleeps.
 
 A program may run for milliseconds or minutes, and is vulnerable only during short windows. Most faults are
 therefore scheduled not for a time, but for the nth occurrence of an event, called a *trigger*: for example,
@@ -9,7 +9,8 @@ the third step of a process that holds a lock. Early occurrences are more likely
 faults too. The duration of a fault is scaled to the TTLs that the program uses.
 
 Each kind of fault is implemented by the method ``_inject_<kind>``, except for the "request" faults, which
-``services.py`` implements.
+``services.py`` implements. ``record_story_event`` adds a sentence to the account of the run that the user
+sees.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ _FOREIGN_SERVER_PROBABILITY = 1 / 5
 _FOREIGN_SERVER_TRIGGERS = ("time", "step", "commit")
 _FOREIGN_STATUSES = ("200 OK", "302 Found", "403 Forbidden", "404 Not Found", "500 Internal Server Error")
 
-# In a refusal, the nodes deny a process access for a while.
+# In the "refusal" fault, the nodes reject a process's credentials or permissions for a while.
 _REFUSAL_PROBABILITY = 1 / 4
 _REFUSAL_TRIGGERS = ("time", "step", "holding")
 
@@ -82,11 +83,15 @@ _CLIENT_TIMEOUT_MS = 10_000.0
 
 # Choices for the time after which a proxy terminates an idle connection.
 _PROXY_IDLE_TIMEOUTS_S = (2, 4, 15, 30, 60)
+# What the proxy does to an idle connection, as worded for the user.
 _PROXY_DESCRIPTIONS: dict[ProxyIdleAction, str] = {
     "closes": "closes",
     "drops": "silently drops",
     "answers": "answers 504 on",
 }
+
+# The host name for an event that concerns no particular process or node.
+_NO_HOST = ""
 
 
 class _TriggerOccurrence(NamedTuple):
@@ -98,6 +103,10 @@ class _TriggerOccurrence(NamedTuple):
 
     trigger: str
     number: int
+
+
+_PROXY_AT_START = _TriggerOccurrence("start", 1)
+_BALANCER_AT_START = _TriggerOccurrence("start", 2)
 
 
 class _DrawnFault(NamedTuple):
@@ -141,7 +150,8 @@ class ProgramFaultInjector:
         # Keyed by the callback that repairs the fault. Only pending repairs are included.
         self._repair_deadlines_ms: dict[Callback, float] = {}
 
-        # Each injection replaces ``_random`` with a generator for that fault's own seed.
+        # Each injection replaces ``_random`` with a generator for that fault's own seed, so that its random
+        # choices stay the same when ``only`` omits other faults.
         self._random = Random(f"faults of {run.seed}")
         faults = _draw_faults(self._random, refusal_random=Random(f"refusal of {run.seed}"))
         for number, (occurrence, fault) in enumerate(faults.items(), start=1):
@@ -184,45 +194,47 @@ class ProgramFaultInjector:
 
     # -- triggers ------------------------------------------------------------------------------------------
 
-    async def on_process_step(self, loop: ProgramLoop) -> None:
+    async def on_process_step(self, process_loop: ProgramLoop) -> None:
         """Allow a fault to be injected before a process sends a request or uses a response."""
-        if self.fire_step_triggers(loop):
+        if self.fire_step_triggers(process_loop):
             # Yield to the event loop, so that the fault hits before the process continues.
             await asyncio.sleep(0)
 
-    def fire_step_triggers(self, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
+    def fire_step_triggers(self, process_loop: ProgramLoop, within_ms: float = 0.0) -> bool:
         """Fire "step", and also "holding" if the process holds a lock. Return whether a fault is due."""
-        has_step_fault = self.fire_trigger("step", loop, within_ms)
-        has_holding_fault = loop.held_lock_count > 0 and self.fire_trigger("holding", loop, within_ms)
+        has_step_fault = self.fire_trigger("step", process_loop, within_ms)
+        has_holding_fault = process_loop.held_lock_count > 0 and self.fire_trigger(
+            "holding", process_loop, within_ms
+        )
         return has_step_fault or has_holding_fault
 
-    def fire_trigger(self, trigger: str, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
+    def fire_trigger(self, trigger: str, process_loop: ProgramLoop, within_ms: float = 0.0) -> bool:
         """Count an occurrence of ``trigger``, and return whether a fault is due.
 
         The fault is injected at a random time within the next ``within_ms``.
         """
-        fault = self._count_trigger_and_get_fault(trigger, loop)
+        fault = self._count_trigger_and_get_fault(trigger, process_loop)
         if fault is not None:
-            inject = partial(self._dispatch_fault, fault, self._run.processes[loop.name])
+            inject = partial(self._dispatch_fault, fault, self._run.processes[process_loop.name])
             self._world.call_later(_seed_to_fraction(fault) * within_ms, inject)
         return fault is not None
 
     def on_commit(self) -> None:
-        if writers := [loop for loop, _ in self._run.writes_in_flight.values() if not loop.is_closed()]:
-            self.fire_trigger("commit", writers[0])
+        if writer_loops := [loop for loop, _ in self._run.writes_in_flight.values() if not loop.is_closed()]:
+            self.fire_trigger("commit", writer_loops[0])
 
-    def draw_request_fault(self, loop: ProgramLoop) -> tuple[str | None, float]:
+    def draw_request_fault(self, process_loop: ProgramLoop) -> tuple[str | None, float]:
         """Return the kind of fault, if any, for a request to a service, and its extra delay in ms."""
-        fault = self._count_trigger_and_get_fault("request", loop)
+        fault = self._count_trigger_and_get_fault("request", process_loop)
         if fault is None:
             return None, 0.0
         self._record_injection_and_reseed(fault)
         delay_ms = self._draw_duration_ms() if fault.kind == "delay_request" else 0.0
         return fault.kind, delay_ms
 
-    def _count_trigger_and_get_fault(self, trigger: str, loop: ProgramLoop) -> ScheduledFault | None:
+    def _count_trigger_and_get_fault(self, trigger: str, process_loop: ProgramLoop) -> ScheduledFault | None:
         """Count an occurrence of ``trigger``, and return the fault that is scheduled for it, if any."""
-        if self.has_injection_ended or loop.name not in self._run.processes:
+        if self.has_injection_ended or process_loop.name not in self._run.processes:
             return None
         self._trigger_counts[trigger] += 1
         return self._faults_by_occurrence.get(_TriggerOccurrence(trigger, self._trigger_counts[trigger]))
@@ -266,11 +278,12 @@ class ProgramFaultInjector:
     def _schedule_repair(self, repair: Callback, after_ms: float | None = None) -> None:
         """Undo a fault by calling ``repair`` after ``after_ms``, or by default after a random duration."""
         # Wrap the callback, so that scheduling it twice creates two distinct dictionary keys.
-        repair = partial(repair)
+        unique_repair = partial(repair)
         if after_ms is None:
             after_ms = self._draw_duration_ms()
-        self._repair_deadlines_ms[repair] = self._world.now_ms + after_ms
-        self._world.call_at(self._repair_deadlines_ms[repair], partial(self._run_repair, repair))
+        deadline_ms = self._world.now_ms + after_ms
+        self._repair_deadlines_ms[unique_repair] = deadline_ms
+        self._world.call_at(deadline_ms, partial(self._run_repair, unique_repair))
 
     def _run_repair(self, repair: Callback) -> None:
         if self._repair_deadlines_ms.pop(repair, None) is not None:
@@ -323,22 +336,22 @@ class ProgramFaultInjector:
         self._schedule_repair(restore_access)
 
     def _inject_isolate(self, process: SimProcess) -> None:
-        self._partition_host(process.name, "is cut off from the cluster", from_clients=True)
+        self._partition_host(process.name, "is cut off from the cluster", cut_client_traffic=True)
 
-    def _partition_host(self, host: str, description: str, *, from_clients: bool) -> None:
-        """Cut the links of ``host`` to other nodes, if it is a node, and schedule their repair.
+    def _partition_host(self, host: str, description: str, *, cut_client_traffic: bool) -> None:
+        """Temporarily disconnect ``host``, which is a node or a process.
 
-        With ``from_clients``, also cut all connections between clients and nodes that involve ``host``.
+        Its node-to-node traffic is always cut, and its process-to-node traffic with ``cut_client_traffic``.
         """
         sockets = self._run.sockets
         network = self._run.cluster.network
         links = network.cut_links(network.node_links(NodeId(host)))
-        if from_clients:
+        if cut_client_traffic:
             sockets.partition_counts[host] += 1
 
         def reconnect() -> None:
             network.heal_links(links)
-            if from_clients:
+            if cut_client_traffic:
                 sockets.heal_partition(host)
             self._world.record_story_event(host, "is connected again")
 
@@ -365,18 +378,18 @@ class ProgramFaultInjector:
         idle_s = random.choice(_PROXY_IDLE_TIMEOUTS_S)
         idle_action = random.choice(tuple(_PROXY_DESCRIPTIONS))
 
-        # The proxy that responds with 504 imitates nginx, which doesn't forward WebSocket upgrades by
-        # default.
-        passes_upgrade = idle_action != "answers"
+        # This proxy imitates nginx, which doesn't forward WebSocket upgrades by default.
+        responds_with_504 = idle_action == "answers"
+        passes_upgrade = not responds_with_504
         self._run.sockets.proxy = ProxyConfig(self._run.processes, idle_s * 1000, idle_action, passes_upgrade)
         self._world.record_story_event(
-            "", f"A proxy {_PROXY_DESCRIPTIONS[idle_action]} connections that are idle for {idle_s} s"
+            _NO_HOST, f"A proxy {_PROXY_DESCRIPTIONS[idle_action]} connections that are idle for {idle_s} s"
         )
 
     def _inject_balancer(self, _: SimProcess) -> None:
         """Put a TCP load balancer between the processes and the nodes until the end of the run."""
         self._run.sockets.enable_load_balancer(self._run.processes, [server.name for server in self._servers])
-        self._world.record_story_event("", "A TCP load balancer passes each connection on to any node")
+        self._world.record_story_event(_NO_HOST, "A TCP load balancer passes each connection on to any node")
 
     # -- nodes ---------------------------------------------------------------------------------------------
 
@@ -423,13 +436,13 @@ class ProgramFaultInjector:
         self._pause_node_temporarily(self._run.cluster.leader or self._pick_node())
 
     def _inject_isolate_node(self, _: SimProcess) -> None:
-        self._partition_host(self._pick_node().name, "is cut off from the network", from_clients=True)
+        self._partition_host(self._pick_node().name, "is cut off from the network", cut_client_traffic=True)
 
     def _inject_split_nodes(self, _: SimProcess) -> None:
         self._partition_host(
             self._pick_node().name,
             "is cut off from the other nodes, but not from clients",
-            from_clients=False,
+            cut_client_traffic=False,
         )
 
     def _inject_slow_node(self, _: SimProcess) -> None:
@@ -450,11 +463,12 @@ class ProgramFaultInjector:
 def _draw_faults(random: Random, refusal_random: Random) -> dict[_TriggerOccurrence, _DrawnFault]:
     """Draw the faults of a run.
 
-    An occurrence has at most one fault. Reordering the draws would change the faults of every run.
+    An occurrence has at most one fault. Reordering the draws would change the faults of every run. The
+    "refusal" fault has its own generator, which makes it independent of the other draws.
     """
     faults: dict[_TriggerOccurrence, _DrawnFault] = {}
 
-    def add_if_free(occurrence: _TriggerOccurrence, kind: str, seed_source: Random = random) -> None:
+    def add_unless_occupied(occurrence: _TriggerOccurrence, kind: str, seed_source: Random = random) -> None:
         faults.setdefault(occurrence, _DrawnFault(kind, seed_source.getrandbits(_SEED_BITS)))
 
     for trigger, kinds in _FAULTS_BY_TRIGGER.items():
@@ -462,18 +476,20 @@ def _draw_faults(random: Random, refusal_random: Random) -> dict[_TriggerOccurre
             occurrence = _TriggerOccurrence(trigger, _draw_occurrence_number(random))
             faults[occurrence] = _DrawnFault(random.choice(kinds), random.getrandbits(_SEED_BITS))
     if random.random() < _PROXY_PROBABILITY:
-        add_if_free(_TriggerOccurrence("start", 1), "proxy")
+        add_unless_occupied(_PROXY_AT_START, "proxy")
     for trigger in _DEPLOY_TRIGGERS:
         for _ in range(random.choice(_FAULT_COUNT_CHOICES)):
-            add_if_free(_TriggerOccurrence(trigger, _draw_occurrence_number(random)), "deploy")
+            add_unless_occupied(_TriggerOccurrence(trigger, _draw_occurrence_number(random)), "deploy")
     if random.random() < _BALANCER_PROBABILITY:
-        add_if_free(_TriggerOccurrence("start", 2), "balancer")
+        add_unless_occupied(_BALANCER_AT_START, "balancer")
     if random.random() < _FOREIGN_SERVER_PROBABILITY:
         number = _draw_occurrence_number(random)
-        add_if_free(_TriggerOccurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), number), "foreign_server")
+        add_unless_occupied(
+            _TriggerOccurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), number), "foreign_server"
+        )
     if refusal_random.random() < _REFUSAL_PROBABILITY:
         number = _draw_occurrence_number(refusal_random)
-        add_if_free(
+        add_unless_occupied(
             _TriggerOccurrence(refusal_random.choice(_REFUSAL_TRIGGERS), number), "refusal", refusal_random
         )
     return faults

@@ -84,7 +84,7 @@ def _find_untracked_ranges(call: RecordedClientCall) -> Iterator[KeyRange]:
     arguments = call.arguments
     match call.method:
         # The history represents plain puts and deletes.
-        case "put" | "delete" if not any(map(arguments.get, ("ttl", "lease", "idempotency_key"))):
+        case "put" | "delete" if not any(arguments.get(name) for name in ("ttl", "lease", "idempotency_key")):
             pass
         # These methods change no keys.
         case "get" | "read" | "poll" | "grant":
@@ -93,6 +93,7 @@ def _find_untracked_ranges(call: RecordedClientCall) -> Iterator[KeyRange]:
             prefix, start, end = map(arguments.get, ("prefix", "start", "end"))
             yield from _iter_written_ranges([operations.DeleteRange(prefix, start, end)])
         case "commit" | "batch":
+            # A batch has the argument ``operations``, and a commit has a single ``txn``.
             yield from _iter_written_ranges(arguments.get("operations", [arguments.get("txn")]))
         # Any other write changes its key in a way that the history doesn't show.
         case _ if "key" in arguments:

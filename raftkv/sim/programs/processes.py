@@ -75,7 +75,7 @@ class SimProcess:
     def no_progress_warning(self) -> str:
         """An end-of-run warning that the process may never have done its work, or "" if there is none.
 
-        The warning is needed because ``always`` conditions can't detect a process that does nothing.
+        The warning is needed because a process that does nothing violates none of the test's invariants.
         """
         if len(self._crashes_after_faults) >= _CRASH_LOOP_THRESHOLD and not self.has_finished:
             return f"{self.name} keeps crashing even without faults: {self._crashes_after_faults[-1]}"
@@ -151,6 +151,7 @@ class SimProcess:
         async def wait_and_exit() -> None:
             if remaining_tasks:
                 await asyncio.wait(remaining_tasks)
+            # The teardown kills the loop, so it must run outside of it.
             loop.call_later_off_loop(
                 0.0, partial(self._tear_down_and_maybe_restart, loop, main_task.result())
             )

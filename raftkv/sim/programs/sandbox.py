@@ -46,12 +46,25 @@ _FIRST_SIMULATED_PID = 100
 
 # Forbidden audit events (PEP 578), each with the index of the argument to show in the error message.
 _FORBIDDEN_AUDIT_EVENTS = {
-    **dict.fromkeys(
-        ("open", "os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.listdir", "os.scandir"), 0
-    ),
-    **dict.fromkeys(("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.fork"), 0),
-    **dict.fromkeys(("sqlite3.connect", "socket.getaddrinfo", "socket.gethostbyname", "builtins.input"), 0),
-    **dict.fromkeys(("socket.connect", "socket.bind", "socket.sendto"), 1),
+    "open": 0,
+    "os.remove": 0,
+    "os.rename": 0,
+    "os.mkdir": 0,
+    "os.rmdir": 0,
+    "os.listdir": 0,
+    "os.scandir": 0,
+    "subprocess.Popen": 0,
+    "os.system": 0,
+    "os.exec": 0,
+    "os.posix_spawn": 0,
+    "os.fork": 0,
+    "sqlite3.connect": 0,
+    "socket.getaddrinfo": 0,
+    "socket.gethostbyname": 0,
+    "builtins.input": 0,
+    "socket.connect": 1,
+    "socket.bind": 1,
+    "socket.sendto": 1,
 }
 # I/O by these packages is allowed: they read source code or write diagnostics, which doesn't affect the
 # simulated program.
@@ -86,14 +99,14 @@ def sandbox() -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         _patch_method(stack, threading.Thread, "start", _guard_thread_start)
-        loop_bound_class, get_loop_name = LOOP_BINDING_METHOD
-        _patch_method(stack, loop_bound_class, get_loop_name, _fake_get_loop)
+        asyncio_primitive_base, get_loop_name = LOOP_BINDING_METHOD
+        _patch_method(stack, asyncio_primitive_base, get_loop_name, _fake_get_loop)
         modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
         for module in modules:
+            needs_real_functions = vars(module) is globals()  # True only for this module.
             if _is_user_module(module):
                 _patch_user_namespace(stack, module, module.__name__)
-            # This module is skipped, because it needs the real functions.
-            elif vars(module) is not globals():
+            elif not needs_real_functions:
                 _patch_library_module(stack, module)
         yield
 
@@ -123,10 +136,11 @@ def _patch_library_module(stack: ExitStack, module: ModuleType) -> None:
 def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> None:
     """Patch the real functions in a user's module or class, including default arguments and closures."""
     for name, value in list(vars(owner).items()):
-        if (simulated := _get_replacement_or_original(value)) is not value:
-            patch(stack, owner, name, simulated)
-        # Recurse into the classes that the module itself defines.
-        elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module_name:
+        # Unlike ``isinstance``, this runs no code of a lazy proxy object.
+        is_class = issubclass(type(value), type)
+        if (replacement := _get_replacement_or_original(value)) is not value:
+            patch(stack, owner, name, replacement)
+        elif is_class and type(owner) is ModuleType and value.__module__ == module_name:
             _patch_user_namespace(stack, value, module_name)
         elif type(value) is FunctionType and value.__module__ == module_name:
             _patch_defaults_and_closure(stack, value)
@@ -147,8 +161,8 @@ def _patch_defaults_and_closure(stack: ExitStack, function: FunctionType) -> Non
     for cell in function.__closure__ or ():
         # An empty cell raises ValueError.
         with suppress(ValueError):
-            if (simulated := _get_replacement_or_original(cell.cell_contents)) is not cell.cell_contents:
-                patch(stack, cell, "cell_contents", simulated)
+            if (replacement := _get_replacement_or_original(cell.cell_contents)) is not cell.cell_contents:
+                patch(stack, cell, "cell_contents", replacement)
 
 
 def _get_replacement_or_original(value: object) -> object:
@@ -168,22 +182,23 @@ def _is_user_module(module: ModuleType) -> bool:
 
 
 class _SandboxedFunction:
-    """A wrapper that calls ``simulated(loop, ...)`` on a simulated host, and ``real(...)`` elsewhere."""
+    """A wrapper that calls ``fake(loop, ...)`` in a simulated event loop, and ``real(...)`` elsewhere."""
 
-    def __init__(self, real: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+    def __init__(self, real: Callable[..., Any], fake: Callable[..., Any]) -> None:
         update_wrapper(self, real)
         self._real = real
-        self._simulated = simulated
+        self._fake = fake
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         loop = running_loop()
         if isinstance(loop, HostLoop):
-            return self._simulated(loop, *args, **options)
+            return self._fake(loop, *args, **options)
         return self._real(*args, **options)
 
 
 _real_asyncio_sleep = asyncio.sleep
 _real_getpid = os.getpid
+_real_strftime = time.strftime
 _real_time_sleep = time.sleep
 
 
@@ -243,8 +258,21 @@ def _fake_getpid(loop: HostLoop) -> int:
     )
 
 
+def _read_monotonic_s(loop: HostLoop) -> float:
+    return get_program_run(loop).read_clock_s(loop)
+
+
 def _read_unix_time_s(loop: HostLoop) -> float:
-    return get_program_run(loop).start_unix_time_s + get_program_run(loop).read_clock_s(loop)
+    return get_program_run(loop).start_unix_time_s + _read_monotonic_s(loop)
+
+
+def _fake_clock_gettime(loop: HostLoop, clock: int) -> float:
+    return _read_unix_time_s(loop) if clock == time.CLOCK_REALTIME else _read_monotonic_s(loop)
+
+
+def _fake_strftime(loop: HostLoop, time_format: str, time_tuple: time.struct_time | None = None) -> str:
+    # ``time.localtime`` is patched too, so it returns the simulated time.
+    return _real_strftime(time_format, time_tuple or time.localtime())
 
 
 def _wrap_with_simulated_now(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -279,39 +307,35 @@ class _SimulatedDatetime(datetime.datetime, metaclass=_SimulatedDatetimeMeta):
         return cls.now(datetime.UTC).replace(tzinfo=None)
 
 
-# Real function -> replacement. Each replacement takes the host's event loop as an extra first argument.
+# Each fake takes the simulated event loop as an extra first argument.
 _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
-    time.monotonic: lambda loop: get_program_run(loop).read_clock_s(loop),
-    time.perf_counter: lambda loop: get_program_run(loop).read_clock_s(loop),
-    time.monotonic_ns: lambda loop: round(get_program_run(loop).read_clock_s(loop) * 1e9),
-    time.perf_counter_ns: lambda loop: round(get_program_run(loop).read_clock_s(loop) * 1e9),
+    time.monotonic: _read_monotonic_s,
+    time.perf_counter: _read_monotonic_s,
+    time.monotonic_ns: lambda loop: round(_read_monotonic_s(loop) * 1e9),
+    time.perf_counter_ns: lambda loop: round(_read_monotonic_s(loop) * 1e9),
     time.time: _read_unix_time_s,
     time.time_ns: lambda loop: round(_read_unix_time_s(loop) * 1e9),
     time.gmtime: _wrap_with_simulated_now(time.gmtime),
     time.localtime: _wrap_with_simulated_now(time.localtime),
-    time.strftime: lambda loop, time_format, time_tuple=None, real=time.strftime: real(
-        time_format, time_tuple or time.localtime()
-    ),
+    time.strftime: _fake_strftime,
     time.sleep: _guard_time_sleep,
     asyncio.sleep: _fake_asyncio_sleep,
     os.urandom: lambda loop, size: get_program_run(loop).entropy.randbytes(size),
     os.getpid: _fake_getpid,
     socket.gethostname: lambda loop: loop.name,
-    # ``gc.collect`` does nothing, because ``internals.disable_coroutine_finalizers`` finds only the
-    # coroutines that were created since the last garbage collection.
+    # A killed process must not run its ``finally`` blocks. ``internals.disable_coroutine_finalizers`` ensures
+    # that, but only for coroutines created since the last collection, so collecting is disabled.
     gc.collect: lambda loop, generation=2: 0,
 }
 # Not available on Windows.
 if hasattr(time, "clock_gettime"):
-    _SIMULATED_FUNCTIONS[time.clock_gettime] = lambda loop, clock: (
-        _read_unix_time_s(loop) if clock == time.CLOCK_REALTIME else get_program_run(loop).read_clock_s(loop)
-    )
+    _SIMULATED_FUNCTIONS[time.clock_gettime] = _fake_clock_gettime
 # A copy of the ``datetime`` module with the simulated class, for user code that has ``import datetime``.
 _SIMULATED_DATETIME_MODULE = ModuleType("datetime")
 vars(_SIMULATED_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
 # Both tables are keyed by the ``id`` of the real object. ``datetime`` is replaced only in user code.
 _GLOBAL_REPLACEMENTS: dict[int, object] = {
-    id(real): _SandboxedFunction(real, simulated) for real, simulated in _SIMULATED_FUNCTIONS.items()
+    id(real): _SandboxedFunction(real, fake) for real, fake in _SIMULATED_FUNCTIONS.items()
 }
 _USER_CODE_REPLACEMENTS = {
     **_GLOBAL_REPLACEMENTS,

@@ -48,14 +48,14 @@ class ServiceProxy:
             return ServiceProxy(self._service_loop, f"{self._service_path}.{name}", attribute)
         return attribute
 
-    def __call__(self, /, *args: Any, **options: Any) -> Any:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         loop = self._service_loop
         path = self._service_path
         # A synchronous ``sim.always`` or ``sim.eventually`` check can't await, so it bypasses the network.
         if get_program_run(loop).conditions.is_calling_condition:
-            return _resolve_synchronously(path, self.__wrapped__(*args, **options))
+            return _resolve_synchronously(path, self.__wrapped__(*args, **kwargs))
         coroutine: Any = _call_service(
-            loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(options)
+            loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(kwargs)
         )
 
         # Python shows this name in its warning if the coroutine is never awaited.
@@ -113,7 +113,7 @@ async def _call_service(
     path: str,
     method: Callable[..., Any],
     args: tuple[Any, ...],
-    options: dict[str, Any],
+    kwargs: dict[str, Any],
 ) -> Any:
     """Call ``method`` on the service's loop, with simulated delays and lost requests or responses."""
     run = get_program_run(service_loop)
@@ -122,7 +122,7 @@ async def _call_service(
     assert isinstance(caller_loop, ProgramLoop)
     # Allow a fault to hit the caller here, and again after the response.
     await run.faults.on_process_step(caller_loop)
-    call_text = format_call(path, args, options)
+    call_text = format_call(path, args, kwargs)
     response = caller_loop.create_future()
     fault_kind, extra_delay_ms = run.faults.draw_request_fault(caller_loop)
     no_response_error = ServiceError(
@@ -140,7 +140,7 @@ async def _call_service(
         result = None
         error = None
         try:
-            result = method(*args, **options)
+            result = method(*args, **kwargs)
             if inspect.isawaitable(result):
                 result = await result
         except Exception as raised:

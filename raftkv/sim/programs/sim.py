@@ -66,6 +66,7 @@ class Sim:
             ValueError: The name is in use.
         """
         _require_function(function, f"sim.process({name!r}, worker), not worker(...)")
+        # Reserve the name, and give it a lane in the run's timeline (its *story*).
         self._run.add_story_lane(name)
         self._run.add_process(SimProcess(self._run, name, lambda client: function(client, *args, **options)))
 

@@ -52,8 +52,20 @@ from raftkv.state_machine.engine.sharding.owners import ShardOwnerTable
 from raftkv.state_machine.store.ring import SHARDS
 
 _FAULT_KINDS = (
-    *("power_cut", "kill", "mass_power_cut", "leader_churn", "fail_on_progress", "stop", "transfer"),
-    *("pause", "pause_all", "isolate", "split", "one_way", "slow_disk", "snapshot"),
+    "power_cut",
+    "kill",
+    "mass_power_cut",
+    "leader_churn",
+    "fail_on_progress",
+    "stop",
+    "transfer",
+    "pause",
+    "pause_all",
+    "isolate",
+    "split",
+    "one_way",
+    "slow_disk",
+    "snapshot",
 )
 _REQUEST_TIMEOUT_S = 2.0
 
@@ -227,7 +239,7 @@ class SimGroup(Simulation):
     @property
     def cluster_id(self) -> str:
         """The cluster's id, or "" until the cluster is bootstrapped."""
-        # Servers that don't know the id yet have "", which sorts first.
+        # Servers that don't know the id yet have "", so ``max`` finds the id if any server knows it.
         return max(server.durable.cluster_id for server in self.servers.values())
 
     @property
@@ -247,7 +259,8 @@ class SimGroup(Simulation):
 
     def client_host(self, name: NodeId) -> str:
         """Return a node's host name, such as ``s4-2`` for the second node at site 4."""
-        return f"s{self.site}-{name[-1]}"
+        node_number = name[-1]  # See ``GroupPlan.server_names``.
+        return f"s{self.site}-{node_number}"
 
     def prepare_state_machine(self, machine: KvMachine) -> None:
         """Load the backup into ``machine``, if this group was restored from one."""
@@ -265,7 +278,9 @@ class SimGroup(Simulation):
         return RestFrontEnd(server, self._sockets, config, database)
 
     def make_group_transport(self, server: SimServer) -> GroupTransport:
-        return HttpGroupTransport(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
+        return HttpGroupTransport(
+            get_tls_context=None, get_root_tokens=lambda: self.root_tokens, max_connections=_MAX_CONNECTIONS
+        )
 
     def take_backup(self) -> GroupBackup:
         return GroupBackup(list(self.machine.export()), (self.cluster_id, *self.plan.former_cluster_ids))
@@ -370,6 +385,7 @@ class ClusterRegistry:
         return SimGroup(self, name, backup)
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
+        """Draw the plan for the cluster with this ``number``. Subclasses can override this."""
         return _draw_group_plan(random, number, backup)
 
     def assign_addresses(self, group: SimGroup, site: int = NEW_SITE) -> None:

@@ -1,7 +1,8 @@
 """Simulated operators who restore groups, clone the sharded store, and relocate groups to new addresses.
 
-A *group* is a cluster that serves some of the shards. A restored group is a new cluster. It becomes part of a
-store only when an operator *confirms* the restore at the first group, the *home cluster*.
+A group is a cluster that serves some of the shards. A restored group is a new cluster. It becomes part of a
+store only when an operator confirms the restore at the first group, the home cluster. The live store is the
+one that the clients use, as opposed to its clone.
 
 The operators are as careless as the commands allow: each group's backup is from a different point in time,
 replaced clusters keep running, and an attempt to confirm a restore may omit some of the groups.
@@ -15,6 +16,13 @@ from functools import partial
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.sim.sharding.group_clusters import NEW_SITE, ClusterRegistry, GroupBackup, SimGroup
 from raftkv.state_machine.store.ring import SHARDS
+
+# The number of operator actions in a run is drawn from these.
+_ACTION_COUNT_CHOICES = (0, 0, 0, 1, 2, 3)
+# Actions start only after this fraction of the run.
+_WARM_UP_FRACTION = 0.4
+
+_NO_SHARDS = bytes(SHARDS)
 
 _CONFIRM_RETRY_INTERVAL_MS = 500.0
 
@@ -54,37 +62,39 @@ class RestoreWorkload:
         random = self._world.random
         actions = [
             self._maybe_restore_groups,
-            self._maybe_restore_groups,
+            self._maybe_restore_groups,  # Listed twice, so that a run can have two restores.
             self._maybe_clone_store,
             self._maybe_relocate_group,
         ]
-        for action in random.sample(actions, random.choice((0, 0, 0, 1, 2, 3))):
-            self._world.call_at(
-                random.uniform(0.4, 1) * duration_ms, partial(self._call_unless_stopped, action)
-            )
+        action_count = random.choice(_ACTION_COUNT_CHOICES)
+        for action in random.sample(actions, action_count):
+            start_ms = random.uniform(_WARM_UP_FRACTION, 1) * duration_ms
+            self._world.call_at(start_ms, partial(self._call_unless_stopped, action))
         self._on_backup_timer()
 
     def on_state_change(self) -> None:
         """Detect restored groups that have started serving. Called after every state machine change."""
         for group in [group for group in self.unconfirmed_groups if group.is_in_sharded_store]:
             self.unconfirmed_groups.remove(group)
+            # Probes count the rare situations that a run has covered.
             self._world.probes["group replaced"] += 1
             self._on_writes_lost(group.served_shard_flags)
+
+    def _record_event(self, description: str) -> None:
+        """Add an event that concerns no particular node to the run's trace."""
+        self._world.record_story_event("", description)
 
     def _call_unless_stopped(self, action: Callable[[], None]) -> None:
         if not self.is_stopped:
             action()
 
     def _on_backup_timer(self) -> None:
-        """Back up a random group, and schedule the next backup.
-
-        The home cluster may be backed up even before it is sharded.
-        """
+        """Back up a random group, and schedule the next backup."""
         random = self._world.random
         group = random.choice(list(self._clusters.live_groups.values()))
-        if group.is_in_sharded_store or (
-            group.name == HOME_GROUP_NAME and group.cluster_id and not self.unconfirmed_groups
-        ):
+        # The home cluster may be backed up even before it is sharded, but not during a restore.
+        is_initialized_home = group.name == HOME_GROUP_NAME and bool(group.cluster_id)
+        if group.is_in_sharded_store or (is_initialized_home and not self.unconfirmed_groups):
             self._backups[group.name] = group.take_backup()
         self._world.call_later(
             random.expovariate(1 / _MEAN_BACKUP_INTERVAL_MS),
@@ -115,12 +125,13 @@ class RestoreWorkload:
         for name in random.sample(restorable_names, random.randint(1, len(restorable_names))):
             old_group = clusters.live_groups[name]
             placement = random.choice(("in place", "elsewhere", "beside the old one"))
-            self._world.record_story_event("", f"{name} is restored {placement}")
+            self._record_event(f"{name} is restored {placement}")
             self._on_writes_lost(
-                old_group.served_shard_flags if old_group.is_in_sharded_store else bytes(SHARDS)
+                old_group.served_shard_flags if old_group.is_in_sharded_store else _NO_SHARDS
             )
             if placement != "beside the old one":
                 clusters.destroy_group(old_group)
+            # The site determines the nodes' host names.
             site = old_group.site if placement == "in place" else NEW_SITE
             new_group = clusters.add_group(name, self._backups[name], site)
             clusters.live_groups[name] = new_group
@@ -133,10 +144,12 @@ class RestoreWorkload:
         if self.unconfirmed_groups:
             live_groups = self._clusters.live_groups
             random = self._world.random
-            sharded_groups = [group for group in live_groups.values() if group.machine.shards is not None]
+            groups_with_shard_state = [
+                group for group in live_groups.values() if group.machine.shards is not None
+            ]
             listed_groups = [
                 group
-                for group in sharded_groups
+                for group in groups_with_shard_state
                 if group in self.unconfirmed_groups or random.random() < _LIST_GROUP_PROBABILITY
             ]
             _send_restore_confirmation(
@@ -148,7 +161,7 @@ class RestoreWorkload:
         """Restore all groups as a separate clone of the store, as in a disaster recovery drill."""
         live_groups = self._clusters.live_groups
         if live_groups[HOME_GROUP_NAME].is_in_sharded_store:
-            self._world.record_story_event("", "a copy is restored")
+            self._record_event("a copy is restored")
             for name, group in live_groups.items():
                 if group.is_in_sharded_store:
                     self.cloned_groups[name] = self._clusters.add_group(name, group.take_backup())
@@ -176,7 +189,7 @@ class RestoreWorkload:
         if self.unconfirmed_groups or not store_groups:
             return
         group = self._world.random.choice(store_groups)
-        self._world.record_story_event("", f"{group.name} gets new addresses")
+        self._record_event(f"{group.name} gets new addresses")
         self._world.probes["group at new addresses"] += 1
         for server in group.servers.values():
             server.kill()

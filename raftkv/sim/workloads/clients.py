@@ -45,6 +45,9 @@ _ANY_SERVER_PROBABILITY = 0.02
 # The fraction of plain writes that are deletes.
 _DELETE_PROBABILITY = 0.2
 
+# Probability that the watcher stays with its last server, instead of choosing one at random.
+_SAME_SERVER_PROBABILITY = 0.5
+
 
 class _AcknowledgedRevision(NamedTuple):
     """A response that reported a higher revision than all earlier responses."""
@@ -62,7 +65,7 @@ class ClientRequest:
     key: bytes
     is_read: bool
 
-    # The highest acknowledged revision when the request started.
+    # The lowest revision that the response may have: the highest one acknowledged when the request started.
     min_revision: int
 
     commit_index_at_start: int
@@ -193,15 +196,15 @@ class KeyValueWorkload:
         return request
 
     def _check_bounded_staleness(self, server: SimServer) -> None:
-        """Check that the server has every revision acknowledged before its last confirmed read.
+        """Check that the server has every revision acknowledged before it last proved to be up to date.
 
-        For example, if revision 7 was acknowledged at 100 ms and revision 9 at 130 ms, a server with a read
-        confirmed as of 120 ms must have revision 7.
+        For example, if revision 7 was acknowledged at 100 ms and revision 9 at 130 ms, a server that was up
+        to date at 120 ms must have revision 7.
         """
         assert server.replica is not None
-        read_confirmed_at_ms = server.to_world_ms(server.replica.proven_up_to_date_at_ms)
+        up_to_date_at_ms = server.to_world_ms(server.replica.proven_up_to_date_at_ms)
         earlier_count = bisect_right(
-            self._acknowledgments, read_confirmed_at_ms, key=lambda ack: ack.acknowledged_at_ms
+            self._acknowledgments, up_to_date_at_ms, key=lambda ack: ack.acknowledged_at_ms
         )
         required_revision = self._acknowledgments[earlier_count - 1].revision
         if server.machine.store.revision < required_revision:
@@ -217,15 +220,15 @@ class KeyValueWorkload:
         key = request.key
         # Some writes use features beyond plain puts and deletes, such as transactions.
         if random.random() < self._plan.features.write_fraction:
-            command = request.command = self._command_generator.draw_command(
-                request.min_revision, self._mod_revisions
-            )
-            request.value = command.unique_value
-            return command.data
+            generated = self._command_generator.draw_command(request.min_revision, self._mod_revisions)
+            request.command = generated
+            request.value = generated.unique_value
+            return generated.data
         condition = None
         if random.random() < self._plan.conditional_write_fraction:
             kind = random.choice(list(ConditionKind))
-            revisions = (self._mod_revisions.get(key, 0),) if "REVISION" in kind.name else ()
+            needs_revisions = kind in (ConditionKind.REVISION_IN, ConditionKind.REVISION_NOT_IN)
+            revisions = (self._mod_revisions.get(key, 0),) if needs_revisions else ()
             condition = Condition(kind, revisions)
         if random.random() < _DELETE_PROBABILITY:
             return Delete(key, condition)
@@ -233,7 +236,7 @@ class KeyValueWorkload:
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
         # The request number makes each value unique, which ``check_not_applied_writes_absent`` relies on.
         request.value = b"%d:" % request.number + padding
-        return Put(key, request.value, None, condition)
+        return Put(key, request.value, condition=condition)
 
     def _on_response(self, request: ClientRequest, response: asyncio.Future[object]) -> None:
         error = response.exception()
@@ -347,16 +350,20 @@ class KeyValueWorkload:
             raise InvariantViolation(f"reads {actual!r}, expected {expected!r}")
         self._mod_revisions[request.key] = expected.mod_revision
         self._response_checker.check_historical_read(server.machine)
+        self._record_read_coverage(request)
+        return store.revision
 
+    def _record_read_coverage(self, request: ClientRequest) -> None:
+        """Count the read in the run's coverage counters, according to how it was served."""
         elapsed_ms = self._world.now_ms - request.started_at_ms
-        if request.by_lease and server.is_leader and self._plan.size > 1:
+        has_peers = self._plan.size > 1
+        if request.by_lease and request.server.is_leader and has_peers:
             used_lease = elapsed_ms < MAX_LEASE_READ_MS
             self._world.probes["read under the lease"] += int(used_lease)
         elif request.by_lease:
             self._world.probes["lease read requested"] += 1
         is_late = elapsed_ms > self._plan.replica_limits.resend_ms
         self._world.probes["read confirmed late"] += int(is_late)
-        return store.revision
 
     def check_not_applied_writes_absent(self) -> None:
         """Check, at the end of a run, that no write reported as not applied took effect."""
@@ -392,11 +399,8 @@ class WatchWorkload:
         random = self._world.random
         servers = [server for server in self._servers.values() if server.accepts_requests]
         if servers:
-            server = (
-                self._last_server
-                if self._last_server in servers and random.random() < 0.5
-                else random.choice(servers)
-            )
+            keeps_server = self._last_server in servers and random.random() < _SAME_SERVER_PROBABILITY
+            server = self._last_server if keeps_server else random.choice(servers)
             assert server is not None
             self.poll_changes(server, max_revisions=random.choice((1, 3, 1000)))
 

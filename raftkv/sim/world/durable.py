@@ -16,7 +16,7 @@ Entries can disappear from a disk in four ways:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 
@@ -33,6 +33,11 @@ from raftkv.consensus.types import (
 )
 from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
+
+# A node keeps its newest snapshot, and the previous one as a fallback.
+_RETAINED_SNAPSHOT_COUNT = 2
+# Term 0 and index 0.
+_EMPTY_LOG_END = NOTHING_LOST
 
 
 @dataclass(slots=True)
@@ -55,37 +60,35 @@ class ExpectedDiskState:
     # These may or may not survive a crash.
     in_flight_writes: list[StorageWrite] = field(default_factory=list)
 
-    snapshot_names: set[str] = field(default_factory=set)
+    # -- snapshots and compaction --------------------------------------------------------------------------
 
+    # Sorting these file names puts the oldest snapshot first.
+    snapshot_names: set[str] = field(default_factory=set)
     # The newest snapshot covers the log up to this index.
     snapshot_index: Index = Index(0)
-
+    # Whether the node has installed a snapshot from another node.
+    has_installed_snapshot: bool = False
     # The log last restarted after this index, because of an installed snapshot or a discard. Recovery can't
     # use a snapshot with a lower index.
     log_restart_index: Index = Index(0)
-
     # Log segments up to this index may be gone, because they were compacted or discarded.
     removed_through_index: Index = Index(0)
 
-    # The log and snapshots up to this index were discarded for lack of disk space.
-    discarded_through_index: Index = Index(0)
+    # -- running out of disk space -------------------------------------------------------------------------
 
-    # True from such a discard until a new snapshot covers the discarded entries, or a startup repairs the
-    # gap.
+    # The log and snapshots up to this index were discarded to free space.
+    discarded_through_index: Index = Index(0)
+    # True from then until a new snapshot covers the discarded entries, or a startup repairs the gap.
     has_discard_gap: bool = False
 
-    # Whether the node has installed a snapshot from another node.
-    has_installed_snapshot: bool = False
+    # -- disk replacement and corruption -------------------------------------------------------------------
 
     # Whether the disk was replaced, which some nodes may not know.
     is_replaced: bool = False
-
     # Entries that are gone but still count as durable (see ``record_disk_replacement``).
     lost_entries: list[Entry] = field(default_factory=list)
-
     # True from a startup that detects corruption until a startup succeeds.
     needs_startup_repair: bool = False
-
     # Where the log ended before the last repair, as far as the node knows.
     log_end_before_repair: LogEnd = NOTHING_LOST
 
@@ -199,7 +202,9 @@ class ExpectedDiskState:
         """Return whether a durable snapshot covers the write's boundary, or the write has no boundary."""
         return write.boundary is None or write.boundary.index <= self.snapshot_index
 
-    def record_remaining_snapshots(self, file_names: set[str], required_count: int = 2) -> None:
+    def record_remaining_snapshots(
+        self, file_names: set[str], required_count: int = _RETAINED_SNAPSHOT_COUNT
+    ) -> None:
         """Record that only ``file_names`` remain, which must include the newest ``required_count`` snapshots.
 
         A corrupt snapshot that was quarantined (renamed) still counts as retained.
@@ -214,7 +219,7 @@ class ExpectedDiskState:
             raise InvariantViolation(
                 f"durability: {sorted(missing)} removed, of the newest {required_count} snapshots"
             )
-        self.snapshot_names = {name for name in file_names if name.endswith(".snap")}
+        self.snapshot_names = set(_select_snapshot_files(file_names))
 
     def record_log_compaction(self, index: Index, *, queued_writes: Sequence[StorageWrite] = ()) -> None:
         """Record that the entries up to and including ``index`` are removed. Recovery must not need them.
@@ -227,10 +232,10 @@ class ExpectedDiskState:
         )
         if is_log_restarting:
             self.log_restart_index = max(self.log_restart_index, index)
-        needed_from = self._oldest_usable_snapshot_index
-        if index > max(needed_from, self.discarded_through_index):
+        recovery_start_index = self._oldest_usable_snapshot_index
+        if index > max(recovery_start_index, self.discarded_through_index):
             raise InvariantViolation(
-                f"durability: the log is removed up to {index}, but needed from {needed_from}"
+                f"durability: the log is removed up to {index}, but needed from {recovery_start_index}"
             )
         self.removed_through_index = max(self.removed_through_index, index)
 
@@ -240,7 +245,8 @@ class ExpectedDiskState:
 
         Recovery may use either of the two newest snapshots, unless a gap separates it from the log.
         """
-        newest_indexes = [parse_snapshot_index(name) for name in sorted(self.snapshot_names)[-2:]]
+        newest_names = sorted(self.snapshot_names)[-_RETAINED_SNAPSHOT_COUNT:]
+        newest_indexes = [parse_snapshot_index(name) for name in newest_names]
         return min((index for index in newest_indexes if index >= self.log_restart_index), default=Index(0))
 
     def record_log_discard(self, index: Index) -> None:
@@ -262,8 +268,8 @@ class ExpectedDiskState:
         min_snapshot_index = max([self.log_restart_index, *pending_boundaries])
         intact_snapshot_indexes = [
             parse_snapshot_index(name)
-            for name in file_names
-            if name.endswith(".snap") and name not in corrupt_files
+            for name in _select_snapshot_files(file_names)
+            if name not in corrupt_files
         ]
         log_is_intact = not any(name.endswith(".log") for name in corrupt_files)
         log_starts_at_first_entry = min_snapshot_index == 0 and self.removed_through_index == 0
@@ -276,7 +282,7 @@ class ExpectedDiskState:
         It may have quarantined corrupt snapshots, and restarted the log after the newest snapshot.
         """
         self.snapshot_names.difference_update(corrupt_files)
-        snapshot_indexes = [parse_snapshot_index(name) for name in file_names if name.endswith(".snap")]
+        snapshot_indexes = [parse_snapshot_index(name) for name in _select_snapshot_files(file_names)]
         self.log_restart_index = max([self.log_restart_index, *snapshot_indexes])
 
     def record_successful_startup(
@@ -287,11 +293,13 @@ class ExpectedDiskState:
             (parse_snapshot_index(name) for name in self.snapshot_names if name not in corrupt_files),
             default=0,
         )
-        if newest_index > max(used_snapshot.index if used_snapshot else 0, self.discarded_through_index):
+        used_index = used_snapshot.index if used_snapshot else 0
+        was_newest_discarded = newest_index <= self.discarded_through_index
+        if used_index < newest_index and not was_newest_discarded:
             raise InvariantViolation(
                 f"durability: startup uses snapshot {used_snapshot}, but one at {newest_index} was durable"
             )
-        self.snapshot_names = {name for name in file_names if name.endswith(".snap")}
+        self.snapshot_names = set(_select_snapshot_files(file_names))
         self.needs_startup_repair = False
         self.has_discard_gap = False
 
@@ -305,9 +313,13 @@ class DiskCopy:
 
 
 def get_log_end(entries: Sequence[Entry]) -> LogEnd:
-    return LogEnd.from_entry(entries[-1]) if entries else NOTHING_LOST
+    return LogEnd.from_entry(entries[-1]) if entries else _EMPTY_LOG_END
+
+
+def _select_snapshot_files(file_names: Iterable[str]) -> list[str]:
+    return [name for name in file_names if name.endswith(".snap")]
 
 
 def parse_snapshot_index(filename: str) -> Index:
-    """Return the log index in a snapshot's filename."""
+    """Return the log index in a file name of the form ``snapshot-INDEX-TERM.snap``."""
     return Index(int(filename.split("-")[1]))

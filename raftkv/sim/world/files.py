@@ -36,6 +36,9 @@ MAX_PREALLOCATED_BYTES = 3 * SECTOR_BYTES + 100
 # The value of ``calls_until_power_cut`` while no power cut is scheduled.
 _NO_POWER_CUT = -1
 
+# Bit flips prefer the newest snapshot, because the others are rarely read.
+_NEWEST_SNAPSHOT_PROBABILITY = 0.8
+
 
 class PowerCut(BaseException):
     """A simulated power loss, raised before the current call has any effect.
@@ -62,7 +65,15 @@ class TornWriteMode(Enum):
 
 @dataclass(eq=False, slots=True)
 class Inode:
-    """The contents of one file, both in the page cache and on disk."""
+    """The contents of one file, both in the page cache and on disk.
+
+    A file can be larger than its data in three ways. Each is stored as a number, instead of as actual zeros:
+
+    - ``preallocated_bytes``: zeros written ahead of the data by ``create``. Only recovery needs to see them,
+      so they are appended to the contents when the process dies.
+    - ``padded_size``: the size set by ``resize``, as with ftruncate. The padding uses no disk space.
+    - ``placeholder_bytes``: the disk space of a file that ``allocate`` creates without any content.
+    """
 
     # The page cache's contents, which reads return.
     cached: bytearray = field(default_factory=bytearray)
@@ -73,20 +84,13 @@ class Inode:
     # The size of ``durable`` after the last successful sync.
     synced_bytes: int = 0
 
-    # The number of zeros written ahead of the data (``create(preallocate_bytes=...)``). Only recovery needs
-    # to see them, so they are appended to the contents when the process dies.
     preallocated_bytes: int = 0
-
-    # The file size in bytes set by ``resize``, as with ftruncate. Shorter contents are padded to this size
-    # with zeros that use no disk space.
     padded_size: int = 0
     durable_padded_size: int = 0
+    placeholder_bytes: int = 0
 
     # Whether a fault has corrupted synced data.
     is_corrupt: bool = False
-
-    # The disk space of a placeholder file, which ``allocate`` creates without any content.
-    placeholder_bytes: int = 0
 
     # The ``process_number`` of the process that has the file open for writing, or None if none has.
     writer_process_number: int | None = None
@@ -138,7 +142,7 @@ class Inode:
 
     def _grow_durable_to(self, size_bytes: int) -> None:
         """Append zeros to the data on disk if it is shorter than ``size_bytes``."""
-        self.durable.extend(bytes(max(0, size_bytes - len(self.durable))))
+        self.durable.extend(_zeros(max(0, size_bytes - len(self.durable))))
 
     def _truncate_randomly(self, random: Random, min_size: int) -> None:
         new_size = random.randint(min_size, max(min_size, len(self.durable)))
@@ -155,6 +159,10 @@ def split_into_sectors(start: int, end: int) -> list[tuple[int, int]]:
     return list(zip(starts, [*starts[1:], end], strict=True))
 
 
+def _zeros(count: int) -> bytes:
+    return bytes(count)
+
+
 def _raise_if_errno(error_number: int) -> None:
     """Raise ``OSError`` for ``error_number``, unless it is 0, which means success."""
     if error_number:
@@ -167,13 +175,15 @@ class SimAppendFile:
     def __init__(self, files: SimFileSystem, inode: Inode) -> None:
         self._files = files
         self._inode = inode
-        self._process_number = inode.writer_process_number = files.process_number
+        self._process_number = files.process_number
+        inode.writer_process_number = files.process_number
         self._closed = False
 
     def append(self, data: bytes) -> None:
         self._begin_operation()
         files = self._files
         inode = self._inode
+        # EIO if a failure was injected, ENOSPC if the disk is full, and otherwise 0.
         error_number = files.consume_write_errno() or files.get_space_errno(len(data))
         if error_number:
             # A failed write may still write a prefix of the data.
@@ -323,7 +333,7 @@ class SimFileSystem:
         self.has_lost_open_file = False
         inodes = {inode for directory in self._possible_directory_states() for inode in directory.values()}
         for inode in inodes:
-            inode.cached.extend(bytes(inode.preallocated_bytes))
+            inode.cached.extend(_zeros(inode.preallocated_bytes))
             inode.preallocated_bytes = 0
 
     def lose_power(self, mode: TornWriteMode) -> None:
@@ -369,8 +379,7 @@ class SimFileSystem:
         suffix = suffix or self.random.choice((".log", ".snap"))
         synced_paths = [path for path, inode in self._durable_directory.items() if inode.synced_bytes]
         paths = sorted(path for path in synced_paths if path.suffix == suffix)
-        if suffix == ".snap" and self.random.random() < 0.8:
-            # The newest snapshot is preferred, because the others are rarely read.
+        if suffix == ".snap" and self.random.random() < _NEWEST_SNAPSHOT_PROBABILITY:
             paths = paths[-1:]
         path = self.random.choice(paths or [path for path in synced_paths if path.suffix == ".log"])
         offset = self.random.randrange(self._durable_directory[path].synced_bytes)

@@ -177,6 +177,7 @@ class SimNetwork:
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
         arrival_at_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
         if state.bytes_per_ms:
+            # With limited bandwidth, the time to send the backlog replaces the random delay.
             transmit_ms = sum(map(estimate_wire_bytes, frame)) / state.bytes_per_ms
             sent_at_ms = max(world.now_ms, state.busy_until_ms.get(is_bulk, 0.0)) + transmit_ms
             state.busy_until_ms[is_bulk] = sent_at_ms
@@ -221,7 +222,8 @@ class SimNetwork:
     def _trace_message(self, envelope: Envelope) -> None:
         self.world.trace(format_envelope(envelope))
 
-        # Fast path: most messages are periodic, and are neither added to the story nor counted.
+        # Fast path: most messages are periodic. They are omitted from the probes, and from the run's
+        # human-readable account (``story_events``).
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.is_story_detailed:

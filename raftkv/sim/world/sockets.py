@@ -2,6 +2,7 @@
 
 A connection consists of two ``_SimSocket`` ends, and a ``_OneWayPipe`` in each direction. Written data moves
 from the sender's buffer through the pipe, which delays it, to the receiver's buffer and then to its protocol.
+Each simulated process has its own event loop, whose ``name`` serves as its host name.
 
 - Data arrives in order. While a host is partitioned, its data is held back, as if TCP were retransmitting it.
 - When a process dies, its peers see their connections close.
@@ -292,6 +293,7 @@ class _SimSocket(asyncio.Transport):
 
         # The times of the last write and the last received data.
         self._written_at_ms = self._received_at_ms = network.world.now_ms
+        # Add this socket to the network's ordered set.
         self._open_sockets[self] = None
 
     def attach_protocol(self, protocol: asyncio.Protocol) -> None:
@@ -372,6 +374,7 @@ class _SimSocket(asyncio.Transport):
         world = self._world
         if peer is None:
             if data != _EOF and self._resets_on_next_send:
+                # This coverage counter only counts WebSocket connections.
                 world.probes["WebSocket reset by a proxy"] += int(self._is_upgraded)
                 self.feed_eof()
             return
@@ -431,7 +434,7 @@ class _SimSocket(asyncio.Transport):
         if proxy.idle_action == "resets":
             self._resets_on_next_send = True
             peer.feed_eof()
-        elif proxy.idle_action != "drops":
+        elif proxy.idle_action in ("closes", "answers"):
             if proxy.idle_action == "answers" and self.is_awaiting_response:
                 self._receive(_build_error_response("504 Gateway Time-out"))
             self.feed_eof()
