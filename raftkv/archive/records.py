@@ -42,26 +42,26 @@ class ChangeRecord(NamedTuple):
 
 
 class KeyGap(NamedTuple):
-    """A marker that the changes of ``key`` up to ``revision`` were evicted or purged."""
+    """A marker that the changes of ``key`` up to ``until_revision`` were evicted or purged."""
 
     key: bytes
-    revision: int
+    until_revision: int
     # True if all of them were purged on request, so they don't count as lost history. In files written by
     # release 0.1.0, the flag stays set even if later changes were evicted.
     is_purged: bool
 
 
 class RangeGap(NamedTuple):
-    """A marker that changes of the keys in ``[start, end)`` were evicted, up to ``revision``."""
+    """A marker that changes of the keys in ``[start, end)`` were evicted, up to ``until_revision``."""
 
     start: bytes
     end: bytes
-    revision: int
-    # The time of ``revision``.
+    until_revision: int
+    # The time of ``until_revision``.
     wall_ms: int
     # Whether only changes of leased keys were evicted. If so, all past values without a lease are still
     # known, but it is unknown whether a key was leased or absent at other times.
-    is_leased: bool
+    is_leased_only: bool
 
     def contains_key(self, key: bytes) -> bool:
         return self.start <= key < self.end
@@ -83,14 +83,14 @@ class RevisionSpan(NamedTuple):
     after_wall_ms: int
     until_revision: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
-    is_final: bool
+    is_backfill_finished: bool
     # Set if the backfill stopped partway through the changes of ``after_revision``. For example, 3 means that
     # the changes at positions 0 to 2 have yet to be fetched.
     resume_position: int = NO_PARTIAL_REVISION
 
     def with_end(self, revision: int) -> RevisionSpan:
         return RevisionSpan(
-            self.after_revision, self.after_wall_ms, revision, self.is_final, self.resume_position
+            self.after_revision, self.after_wall_ms, revision, self.is_backfill_finished, self.resume_position
         )
 
 

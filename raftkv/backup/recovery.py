@@ -12,7 +12,7 @@ from raftkv.backup.data_directory import build_bootstrap_config, choose_first_re
 from raftkv.backup.errors import BackupError, translate_node_errors
 from raftkv.config import Config
 from raftkv.server.bootstrap.force_new_cluster import SurvivingNodeState, read_surviving_node
-from raftkv.server.bootstrap.rules import build_local_description, build_new_cluster
+from raftkv.server.bootstrap.rules import build_initial_cluster_state, build_local_description
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.storage.bootstrap import check_directory_empty, initialize_log, write_seed_data
 from raftkv.storage.disk import OsFileSystem
@@ -76,7 +76,7 @@ def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revis
             cluster_ids=previous_cluster_ids,
             chunks=chunks,
         )
-        new_cluster = build_new_cluster(
+        new_cluster = build_initial_cluster_state(
             [build_local_description(config, identity)], cluster_id, previous_cluster_ids
         )
         initialize_log(file_system, directory, identity, new_cluster)

@@ -66,7 +66,9 @@ def parse_duration_or_infinity(ctx: click.Context, parameter: click.Parameter, v
     return inf if value is None else parse_duration(value)
 
 
-def parse_time_limit(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
+def parse_positive_duration_or_infinity(
+    ctx: click.Context, parameter: click.Parameter, value: str | None
+) -> float:
     """Parse a positive duration, and return seconds, or infinity if the option is omitted."""
     limit_s = parse_duration_or_infinity(ctx, parameter, value)
     if not limit_s:

@@ -13,7 +13,7 @@ handled in these steps:
 
 A C program such as uWSGI can fork without running Python's fork hooks, so every use of a client or view also
 starts with ``reset_if_forked``. That check can't detect a process cloned from a VM's memory snapshot, which
-keeps its process id. Modules such as ``http/idempotency.py`` use ``SNAPSHOT_PAUSE_S`` for that case.
+keeps its process id. Modules such as ``http/idempotency.py`` use ``CLONE_SUSPECTED_AFTER_S`` for that case.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from weakref import WeakSet
 from raftkv.client.fork_gate import ForkGate
 from raftkv.client.native import create_native_lock
 
-SNAPSHOT_PAUSE_S = 1.0
+CLONE_SUSPECTED_AFTER_S = 1.0
 """A process that was inactive for this long may have been cloned from a memory snapshot in the meantime.
 
 Measure the pause with the wall clock, because the monotonic clock may not advance while the process is saved.

@@ -51,7 +51,7 @@ class RetryState:
     Attributes:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
-        retries_at_startup: Whether transient errors are also retried during startup. Set by the operation.
+        should_retry_at_startup: Whether transient errors are also retried during startup. Set by the operation.
         deadline: The ``clock()`` time after which ``backoff_or_raise`` always raises. Set by the operation,
             if it has one.
     """
@@ -62,7 +62,7 @@ class RetryState:
         """``background_errors`` is shared within a client, and maps each operation to its latest error."""
         self.description = description
         self.has_started = False
-        self.retries_at_startup = False
+        self.should_retry_at_startup = False
         self.deadline = inf
         self._clock = clock
         self._background_errors = background_errors
@@ -87,7 +87,7 @@ class RetryState:
         if self.has_started:
             is_retryable = not is_permanent(error)
         else:
-            is_retryable = self.retries_at_startup and is_transient(error)
+            is_retryable = self.should_retry_at_startup and is_transient(error)
         remaining_s = self.deadline - self._clock()
         if not is_retryable or remaining_s <= 0:
             raise error

@@ -38,8 +38,8 @@ class ChangeReplyWithTerm:
     reply: ChangeMembersReply
 
 
-# The placeholder for ``Ready.write_mark`` if there is no write.
-_NO_MARK = StorageWriteId(Term(0), Index(0), 0)
+# The placeholder for ``Ready.write_id`` if there is no write.
+_NO_WRITE_ID = StorageWriteId(Term(0), Index(0), 0)
 
 
 # A ``Struct`` is several times as fast to create as a dataclass.
@@ -52,7 +52,7 @@ class Ready(Struct):
     2. Make ``write`` durable. Writes must complete in order.
     3. Send ``promises`` only once this Ready's write *and every earlier write* are durable. If no write is
        outstanding, send them immediately.
-    4. If there was a write, then call ``ConsensusNode.on_persisted(write_mark)``, which returns whether
+    4. If there was a write, then call ``ConsensusNode.on_persisted(write_id)``, which returns whether
        another turn is needed.
     5. If ``installed_snapshot`` is set, replace the state machine with that snapshot, which covers all
        earlier entries.
@@ -73,7 +73,7 @@ class Ready(Struct):
     promises: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, including how far the log is durable once it completes.
-    write_mark: StorageWriteId = _NO_MARK
+    write_id: StorageWriteId = _NO_WRITE_ID
 
     committed: tuple[Entry, ...] = ()
     read_grants: tuple[ReadGrant, ...] = ()

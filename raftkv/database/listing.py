@@ -144,12 +144,12 @@ class RangeView:
         """Return up to ``limit`` (key, row) pairs and the next bound, like ``RangeReader.read_rows``."""
         if await self._try_catch_up_memory_reader():
             return self._memory_reader.read_rows(limit, bound, reverse=reverse)
-        start, end = self._remaining_range(bound, reverse=reverse)
+        start, end = self._range_after_bound(bound, reverse=reverse)
         reader, remainder_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
         rows, next_bound = reader.read_rows(limit, bound=None, reverse=reverse)
         return rows, next_bound or remainder_bound
 
-    def _remaining_range(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
+    def _range_after_bound(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
         """Return the part of the view's range that remains to be listed once ``bound`` is reached."""
         if bound is None:
             return self._start, self._end
@@ -174,7 +174,7 @@ class RangeView:
         """Perform one step of ``read_page``, from memory if possible, and otherwise from the archive."""
         if await self._try_catch_up_memory_reader():
             return self._memory_reader.read_page(limit, bound=bound, reverse=reverse, **options)
-        start, end = self._remaining_range(bound, reverse=reverse)
+        start, end = self._range_after_bound(bound, reverse=reverse)
         # Cover one extra key, to learn whether the range has more.
         reader, remainder_bound = await self._open_archive_reader(
             start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
@@ -212,7 +212,7 @@ class RangeView:
             # a tiny ``limit`` is raised, to avoid a separate archive read for each of them.
             max_keys = max(limit, _FOLDERS_PER_STEP)
             next_bound = _find_bound_after_first_keys(store, start, end, max_keys, reverse=reverse)
-            step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
+            step_start, step_end = _range_before_bound(start, end, next_bound, reverse=reverse)
             archived = await archive.read_range_at(
                 step_start, step_end, self.revision, max_keys, reverse=reverse
             )
@@ -221,7 +221,7 @@ class RangeView:
 
             # Shorten the step further if the archive's page ends earlier.
             next_bound = archived.next_key or next_bound
-            step_start, step_end = _truncate_range(start, end, next_bound, reverse=reverse)
+            step_start, step_end = _range_before_bound(start, end, next_bound, reverse=reverse)
             _raise_if_archive_gap_affects_range(archived, step_start, step_end, single_key_row)
             reader = RangeReader(store, current_revision, step_start, step_end, self._hidden_key_filter)
             reader.override_rows(
@@ -255,7 +255,7 @@ def _find_bound_after_first_keys(
     return next_key + _NEXT_KEY_SUFFIX if reverse else next_key
 
 
-def _truncate_range(
+def _range_before_bound(
     start: bytes, end: bytes | None, bound: bytes | None, *, reverse: bool
 ) -> tuple[bytes, bytes | None]:
     """Return the part of ``[start, end)`` that is listed before ``bound`` is reached."""
@@ -286,7 +286,7 @@ def _raise_if_archive_gap_affects_range(
     for gap in archived.range_gaps:
         overlap_start = max(start, gap.start)
         overlaps_range = gap.contains_key(overlap_start) and (end is None or overlap_start < end)
-        is_harmless = gap.is_leased and is_unleased_key
+        is_harmless = gap.is_leased_only and is_unleased_key
         if overlaps_range and not is_harmless:
             raise make_versions_removed_error(overlap_start)
 

@@ -77,13 +77,13 @@ class QuotaExemptionKind(IntEnum):
 class QuotaExemptWrite(NamedTuple):
     """A write that needs an exemption.
 
-    ``growth_bytes`` is its estimated net addition to the store, and is never negative. ``credited_keys`` are
+    ``growth_bytes`` is its estimated net addition to the store, and is never negative. ``freed_keys`` are
     the keys that it deletes or replaces.
     """
 
     kind: QuotaExemptionKind
     growth_bytes: int
-    credited_keys: frozenset[bytes] = frozenset()
+    freed_keys: frozenset[bytes] = frozenset()
 
 
 class QuotaExemptionPolicy:
@@ -97,7 +97,7 @@ class QuotaExemptionPolicy:
         # The total growth of the in-flight exempt writes.
         self._pending_growth_bytes = 0
         # The keys that these writes free. No other write may count them as freed too.
-        self._pending_credited_keys: set[bytes] = set()
+        self._pending_freed_keys: set[bytes] = set()
 
     @property
     def _used_bytes(self) -> int:
@@ -153,12 +153,12 @@ class QuotaExemptionPolicy:
     def track_pending(self, write: QuotaExemptWrite) -> Iterator[None]:
         """Count the growth and the freed keys of ``write`` as in flight during the ``with`` block."""
         self._pending_growth_bytes += write.growth_bytes
-        self._pending_credited_keys |= write.credited_keys
+        self._pending_freed_keys |= write.freed_keys
         try:
             yield
         finally:
             self._pending_growth_bytes -= write.growth_bytes
-            self._pending_credited_keys -= write.credited_keys
+            self._pending_freed_keys -= write.freed_keys
 
     def _allowed_excess_bytes(self, write: QuotaExemptWrite) -> int:
         quota_bytes = int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES))
@@ -175,7 +175,7 @@ class QuotaExemptionPolicy:
             return None
         freed_bytes_by_key: dict[bytes, int] = {}
         for operation in txn.then:
-            if isinstance(operation, Put | Delete) and operation.key not in self._pending_credited_keys:
+            if isinstance(operation, Put | Delete) and operation.key not in self._pending_freed_keys:
                 existing_bytes = self._existing_row_bytes(operation.key)
                 if existing_bytes:
                     freed_bytes_by_key[operation.key] = existing_bytes

@@ -63,7 +63,7 @@ class PendingReplicationConfirmations:
         # Each peer's open query, which asks us to report our progress from index ``first`` to ``last``.
         self._peer_queries: dict[NodeId, AppliedIndexRequest] = {}
 
-        self._processed_applied_index = Index(0)
+        self._applied_index_at_turn_start = Index(0)
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -101,7 +101,7 @@ class PendingReplicationConfirmations:
 
     def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Reply to peers, complete confirmed or expired requests, and query lagging members."""
-        self._processed_applied_index = last_applied
+        self._applied_index_at_turn_start = last_applied
         locally_confirmed_index = min(last_applied, self._node.durable_index)
         self._reply_to_peers(locally_confirmed_index)
         if not self._requests:
@@ -124,7 +124,7 @@ class PendingReplicationConfirmations:
 
     def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
         """Return whether another turn is needed, to process the entries applied since ``before_ready``."""
-        return last_applied != self._processed_applied_index and self.is_active
+        return last_applied != self._applied_index_at_turn_start and self.is_active
 
     def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         """Complete all requests at shutdown.

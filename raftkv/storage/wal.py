@@ -260,7 +260,7 @@ class Wal:
             needed_bytes = batch_size_upper_bound(writes)
             if self._needs_new_segment(needed_bytes):
                 self._rotate_segment(needed_bytes)
-            batch = self._build_batch_from_writes(self._validate_and_track_writes(writes))
+            batch = self._update_hard_state_and_build_batch(self._validate_and_track_writes(writes))
             if self._hard_state.current_term > self._manifest_max_term:
                 # Raise the manifest's ``max_term`` before the new term reaches the log.
                 self._write_manifest()
@@ -400,7 +400,7 @@ class Wal:
             EXIT_INVARIANT,
         )
 
-    def _build_batch_from_writes(self, writes: Sequence[StorageWrite]) -> bytes:
+    def _update_hard_state_and_build_batch(self, writes: Sequence[StorageWrite]) -> bytes:
         """Encode ``writes`` as one batch, and update the cached hard state. The result may be empty."""
         salt = self._salt
         records: list[bytes | tuple[bytes, ...]] = []

@@ -208,7 +208,7 @@ class _SimulatedTestRunner:
         # new run, which would otherwise be promoted to an older generation, and never be freed here.
         gc.collect(0)
         run = ProgramRun(seed, self._duration_ms, fault_numbers, shows_variables=show_variables)
-        run.play(lambda: self._test(Sim(run)))
+        run.run_test(lambda: self._test(Sim(run)))
         return run
 
     def _run_seeds_until_failure(self, seed_count: int) -> ProgramRun:

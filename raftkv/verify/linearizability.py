@@ -250,7 +250,7 @@ class _LinearizationSearch:
         # i if even that call is too late.
         self._earliest_calls_s = list(accumulate((op.call for op in reversed(self.completed)), min))
         self._earliest_calls_s.reverse()
-        chain_indexes = self._sort_indexes_by_revision() if model.by_revision else []
+        chain_indexes = self._sort_indexes_by_revision() if model.orders_by_revision else []
         self._revision_chain = [self.completed[index] for index in chain_indexes]
         # Each completed operation's position in the chain, or None if it isn't in the chain.
         self._chain_positions: list[int | None] = [None] * len(self.completed)
@@ -463,7 +463,7 @@ class _LinearizationSearch:
             if next_state is None:
                 continue
             # An applied write uses up a revision, which must not rule out the chain's next operation.
-            if next_in_chain is None or self._model.leaves_room(next_state, next_in_chain):
+            if next_in_chain is None or self._model.can_be_followed_by(next_state, next_in_chain):
                 yield len(self.completed) + write_index, next_state
 
     def _get_earliest_remaining_return_s(self) -> float:

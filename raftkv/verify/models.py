@@ -36,11 +36,11 @@ from raftkv.verify.history import (
 class Model(Protocol):
     """A sequential specification of one key.
 
-    If ``by_revision`` is true, completed operations must be linearized in revision order, with a write before
+    If ``orders_by_revision`` is true, completed operations must be linearized in revision order, with a write before
     the reads of the same revision.
     """
 
-    by_revision: bool
+    orders_by_revision: bool
 
     @property
     def initial(self) -> Hashable:
@@ -51,7 +51,7 @@ class Model(Protocol):
         """Return the state after ``operation``, or None if its result is impossible in ``state``."""
         ...
 
-    def leaves_room(self, state: Any, following: Operation) -> bool:
+    def can_be_followed_by(self, state: Any, following: Operation) -> bool:
         """Return whether ``following``, the next operation by revision, can still come after ``state``."""
         ...
 
@@ -63,7 +63,7 @@ class Register:
     raise ValueError.
     """
 
-    by_revision = False
+    orders_by_revision = False
     initial: tuple[bytes, ...] = ()
 
     def step(self, state: tuple[bytes, ...], operation: Operation) -> tuple[bytes, ...] | None:
@@ -85,7 +85,7 @@ class Register:
                 return state if state and item.value in (None, state[0]) else None
         raise ValueError(f"not an operation of a register: {operation.action}")
 
-    def leaves_room(self, state: tuple[bytes, ...], following: Operation) -> bool:
+    def can_be_followed_by(self, state: tuple[bytes, ...], following: Operation) -> bool:
         return True
 
 
@@ -141,7 +141,7 @@ class KeyValue:
     any key, which no other write can have. Compare-and-set (``Cas``) isn't supported, and raises ValueError.
     """
 
-    by_revision = True
+    orders_by_revision = True
     initial = _INITIAL_STATE
 
     def __init__(self, used_revisions: Collection[int] = ()) -> None:
@@ -181,7 +181,7 @@ class KeyValue:
                 return _apply_delete(refined, delete_result, self._next_free_revision)
         raise ValueError(f"not an operation of a key-value store: {action}")
 
-    def leaves_room(self, state: KeyState, following: Operation) -> bool:
+    def can_be_followed_by(self, state: KeyState, following: Operation) -> bool:
         if following.revision is None:
             return True
         if following.has_changed_store:

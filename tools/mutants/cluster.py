@@ -61,7 +61,7 @@ class _UncheckedNode(CheckedNode):
     _on_envelopes = NodeRuntime._on_envelopes
     _on_fatal = NodeRuntime._on_fatal
 
-    def attach_checks(self, server: CheckedNodeHost) -> None:
+    def attach_to_server(self, server: CheckedNodeHost) -> None:
         self.replica = self._replica
 
 

@@ -82,9 +82,11 @@ def expect_all_data(cluster: ScriptedCluster, servers: Sequence[SimServer], last
 
 
 def expect_no_leader(cluster: ScriptedCluster) -> None:
-    elections = cluster.checks.election_count
+    elections = cluster.safety_checker.election_count
     cluster.wait(ELECTIONS_MS)
-    assert cluster.checks.election_count == elections, "a node without all committed entries was elected"
+    assert cluster.safety_checker.election_count == elections, (
+        "a node without all committed entries was elected"
+    )
 
 
 @checked_scenario(repairs_corruption=True)
@@ -181,7 +183,7 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
         )
         cluster.wait(1_000)
     members = [leader, damaged, new]
-    assert set(cluster.checks.membership.voters) == {each.name for each in members}
+    assert set(cluster.safety_checker.membership.voters) == {each.name for each in members}
     write(cluster, range(4, 6))
     cluster.nodes.append(new)
     stop(cluster, *members)
@@ -280,8 +282,10 @@ def directory_replaced_while_running(cluster: ScriptedCluster) -> None:
     server = cluster.world.random.choice(cluster.nodes)
     server.files.replace_directory_with_copy()
     expect_stop(cluster, server)
-    assert server.disk is not None
-    assert not server.disk.was_closed_cleanly, "the node has written its manifest into another directory"
+    assert server.log_writer is not None
+    assert not server.log_writer.was_closed_cleanly, (
+        "the node has written its manifest into another directory"
+    )
     expect_all_data(cluster, cluster.nodes, 2)
 
 
@@ -428,7 +432,7 @@ ALL = (
     Mutant("segments grow with their batches", ((wal.Wal, "_resize_to_full_capacity", _not_extended),)),
     Mutant(
         "a damaged node votes by what is left of its log",
-        ((RaftElection, "_is_candidate_behind_lost_log", lambda self, request: False),),
+        ((RaftElection, "_is_candidate_behind_pre_corruption_log", lambda self, request: False),),
         scenario=lost_membership_change,
     ),
     Mutant(

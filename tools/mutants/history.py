@@ -62,7 +62,7 @@ def _unpinned_after_a_return(
     self: reading.HistoryReader, moment: PointInTime, wall_ms: int, now_ms: int
 ) -> HistoryPosition:
     has_returned = not (
-        self._machine.timeline.covers_all_times or self._shard_locator.identity.incarnation in moment.pins
+        self._machine.timeline.covers_entire_past or self._shard_locator.identity.incarnation in moment.pins
     )
     return _PIN_OF_TIME(self, replace(moment, pins={}) if has_returned else moment, wall_ms, now_ms)
 

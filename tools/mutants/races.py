@@ -31,14 +31,14 @@ def _transfer_to(cluster: ScriptedCluster, target: SimServer) -> None:
 def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
     """Two nodes without a link are told to stand in one term. Only one may get the third node's vote."""
     leader, one, other = _leader_first(cluster)
-    network, elections = cluster.network, cluster.checks.election_count
+    network, elections = cluster.network, cluster.safety_checker.election_count
     network.cut_links([(one.name, other.name), (other.name, one.name)])
     network.clog_links(network.outgoing_links(leader.name), cluster.world.now_ms + 50)
     for target in (one, other):
         leader.transfer_leadership(target.name, 1_000)
         cluster.wait(10)
     cluster.wait(200)
-    assert cluster.checks.election_count > elections, "no target has taken over"
+    assert cluster.safety_checker.election_count > elections, "no target has taken over"
     network.heal_all()
     cluster.start()
 
@@ -72,12 +72,12 @@ def target_takes_over_late(cluster: ScriptedCluster) -> None:
 def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
     """A failed transfer brings a voter to a term that the leader doesn't hear of. Its grant stays valid."""
     leader, target, voter = _leader_first(cluster)
-    network, term = cluster.network, voter.durable.hard_state.current_term
+    network, term = cluster.network, voter.expected_disk.hard_state.current_term
     cluster.wait(SETTLE_MS)
     network.cut_links([*network.incoming_links(leader.name), (voter.name, target.name)])
     leader.transfer_leadership(target.name, 1_000)
     cluster.wait(2 * cluster.plan.timing.heartbeat_ms)
-    assert voter.durable.hard_state.current_term > term, f"{voter.name} is still in the leader's term"
+    assert voter.expected_disk.hard_state.current_term > term, f"{voter.name} is still in the leader's term"
     assert leader.is_leader, f"{leader.name} has heard of the later term"
     network.heal_all()
     cluster.start()
@@ -203,8 +203,10 @@ def membership_change_is_cut(cluster: ScriptedCluster) -> None:
     cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
     cluster.network.heal_all()
     cluster.start()
-    assert spare not in cluster.checks.membership.members, "the change was committed"
-    assert node.membership == cluster.checks.membership, f"{leader.name} keeps a membership that was cut"
+    assert spare not in cluster.safety_checker.membership.members, "the change was committed"
+    assert node.membership == cluster.safety_checker.membership, (
+        f"{leader.name} keeps a membership that was cut"
+    )
 
 
 @checked_scenario(spare_count=1)
@@ -219,7 +221,9 @@ def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
     leader.change_members(
         AddLearner(spare.name, f"{spare.name}:1", promote=True), force=False, timeout_ms=5_000
     )
-    cluster.wait_until(lambda: spare.name in cluster.checks.membership.voters, f"{spare.name} doesn't vote")
+    cluster.wait_until(
+        lambda: spare.name in cluster.safety_checker.membership.voters, f"{spare.name} doesn't vote"
+    )
     write(cluster, range(1))
     stop(cluster, leader, spare)
     lagging.start()
@@ -292,7 +296,7 @@ def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
     with patch.object(cluster.faults.disk_replacements, "on_log_created", delay_first_entries):
         cluster.heal_servers(cluster.nodes)
         cluster.wait_until(lambda: link.clogged_until_ms > 0, "the cluster isn't created")
-    assert emptied.durable.is_blank, f"{emptied.name} has already joined"
+    assert emptied.expected_disk.is_blank, f"{emptied.name} has already joined"
     emptied.kill()
     emptied.replace_disk(None, is_detectable=True)
     emptied.start()

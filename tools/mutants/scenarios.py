@@ -35,7 +35,7 @@ def slow_follower(cluster: ScriptedCluster) -> None:
     for _ in range(50):
         cluster.put(leader, bytes(200))
     cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), f"{follower.name} doesn't catch up")
-    assert not follower.durable.has_installed_snapshot, (
+    assert not follower.expected_disk.has_installed_snapshot, (
         f"{follower.name} made progress, but needed a snapshot"
     )
 
@@ -53,7 +53,7 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
         revision = cluster.put(leader, b"more")
         cluster.wait(50)
         if follower.machine.store.revision == revision:
-            assert follower.durable.has_installed_snapshot, "the follower needed no snapshot"
+            assert follower.expected_disk.has_installed_snapshot, "the follower needed no snapshot"
             return
     raise AssertionError(f"{follower.name} never catches up")
 
@@ -134,7 +134,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
     """A copy is started at the address of a paused member. It must exit, and the member must continue."""
     member, name = cluster.follower, cluster.follower.name
     member.kill()
-    copy = SimServer(name, member.context, member.setup, member.servers, ExpectedDiskState([]))
+    copy = SimServer(name, member.context, member.setup_hooks, member.servers, ExpectedDiskState([]))
     copy.files.replace_all_files(member.files.copy_durable_files())
     cluster.start()
     cluster.wait(1_000)  # the start is registered
@@ -170,7 +170,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
         write(disk, DATA_DIRECTORY, server.name, chunks=chunks)
         server.kill()
         server.files.replace_all_files(disk.copy_durable_files())
-        server.durable.record_disk_replacement(ExpectedDiskState([]))
+        server.expected_disk.record_disk_replacement(ExpectedDiskState([]))
 
     return restore
 

@@ -34,8 +34,8 @@ class _RestCluster(ScriptedCluster):
         super().__init__(seed, plan, script, consensus)
         self._sockets = SocketNetwork(self.world)
 
-    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
-        return NetworkLoop(self._sockets, name, rate, waited_s)  # type: ignore[abstract]
+    def make_loop(self, name: str, clock_rate: float, get_disk_wait_s: Callable[[], float]) -> VirtualLoop:
+        return NetworkLoop(self._sockets, name, clock_rate, get_disk_wait_s)  # type: ignore[abstract]
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         return RestFrontEnd(server, self._sockets, config, database)
@@ -77,14 +77,14 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     other.kill()
     lost.kill()
     lost.replace_disk(None, is_detectable=False)
-    cluster.checks.discard_votes(lost.name)
+    cluster.safety_checker.discard_votes(lost.name)
     _start_at_a_new_address(lost)
     cluster.wait(_ENOUGH_MS)
     assert survivor.consensus is not None
     assert len(survivor.consensus.membership.voters) == 3, "a member is removed without a quorum"
     other.start()
     _until_voter(cluster, lost)
-    assert cluster.checks.membership.get_address(lost.name) == f"{lost.name}:3"
+    assert cluster.safety_checker.membership.get_address(lost.name) == f"{lost.name}:3"
     assert lost.machine.store.revision == revision
 
 

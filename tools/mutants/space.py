@@ -81,7 +81,7 @@ def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
     small, other = overfill_while_needed(cluster)
     _delete(cluster, _MANY_KEYS)
     cluster.run_until(
-        _PATIENCE_MS, lambda: small.durable.has_discard_gap, cluster.nodes, "no log is discarded"
+        _PATIENCE_MS, lambda: small.expected_disk.has_discard_gap, cluster.nodes, "no log is discarded"
     )
     return small, other
 
@@ -96,7 +96,7 @@ def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
         cluster.wait(1_000)
     _delete(cluster, kept_keys=10)
     _recover(cluster)
-    assert not small.durable.discarded_through_index, f"{small.name} has discarded its log needlessly"
+    assert not small.expected_disk.discarded_through_index, f"{small.name} has discarded its log needlessly"
 
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
@@ -126,7 +126,7 @@ def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
     for number in range(_PATIENCE_MS // 200):
         cluster.leader.put(b"-", b"%d" % number, 1_000)
         cluster.wait(200)
-    assert small.durable.discarded_through_index, f"{small.name} still has its log"
+    assert small.expected_disk.discarded_through_index, f"{small.name} still has its log"
     _recover(cluster)
 
 
@@ -155,7 +155,7 @@ def _restart_behind_the_leaders_log(cluster: ScriptedCluster, small: SimServer) 
         cluster.run_until_converged(others)
     leader = cluster.leader.consensus
     assert leader is not None
-    assert leader.log.boundary.index > len(small.durable.entries), "the leader still has the entries"
+    assert leader.log.boundary.index > len(small.expected_disk.entries), "the leader still has the entries"
     small.start()
 
 
@@ -210,7 +210,7 @@ def too_many_keys_remain(cluster: ScriptedCluster) -> None:
     small, _ = overfill_while_needed(cluster)
     _delete(cluster, kept_keys=2 * _MANY_KEYS)
     cluster.wait(_PATIENCE_MS)
-    assert not small.durable.discarded_through_index, f"{small.name} has discarded its log in vain"
+    assert not small.expected_disk.discarded_through_index, f"{small.name} has discarded its log in vain"
     assert cluster.leader.machine.store.history.size_bytes > DISK_BYTES, "the history was trimmed in vain"
 
 

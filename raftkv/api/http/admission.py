@@ -112,7 +112,7 @@ class AdmissionController:
             )
         else:
             # Just after startup, an entry that isn't applied yet may enable authentication.
-            must_catch_up = not accounts.poll_initial_catch_up()
+            must_catch_up = not accounts.check_caught_up_since_startup()
         if must_catch_up:
             try:
                 await self._catch_up_accounts(deadline)

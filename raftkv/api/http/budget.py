@@ -74,7 +74,7 @@ class ByteBudget:
 
         Raises ``Overloaded`` if the budget is exhausted, and ``UserLimitExceeded`` if the user's share is.
         """
-        self.check_capacity()
+        self.raise_if_exhausted()
         check_fair_share(
             self._bytes_by_user, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)"
         )
@@ -90,7 +90,7 @@ class ByteBudget:
         """Return whether the budget would be exhausted even if ``excluded_bytes`` were freed."""
         return self.used_bytes - excluded_bytes >= self._limit_bytes
 
-    def check_capacity(self) -> None:
+    def raise_if_exhausted(self) -> None:
         """Raise ``Overloaded`` if the budget is exhausted."""
         if self.is_exhausted:
             raise Overloaded(

@@ -20,7 +20,7 @@ class PageCursor(NamedTuple):
     """The position at which a listing continues. All pages use the same revision or ``points_in_time``."""
 
     # The start key of the next page, or its end key if ``reverse`` is set.
-    bound: bytes
+    boundary_key: bytes
     reverse: bool = False
 
     # 0 means that each page reads the current revision. This is used if the range spans several clusters of a
@@ -42,7 +42,7 @@ class PageCursor(NamedTuple):
         position and the lookahead key are in URL-safe base64, without padding.
         """
         direction = b"R" if self.reverse else b"F"
-        position = direction + self.revision.to_bytes(_REVISION_BYTES, "big") + self.bound
+        position = direction + self.revision.to_bytes(_REVISION_BYTES, "big") + self.boundary_key
         encoded = _encode_base64(position)
         if self.lookahead_key is not None:
             encoded += "~" + _encode_base64(self.lookahead_key)
@@ -64,7 +64,7 @@ class PageCursor(NamedTuple):
         if direction not in (b"F", b"R") or len(position) < _HEADER_BYTES:
             raise BadRequest("the cursor is invalid; start again without it")
         return PageCursor(
-            bound=position[_HEADER_BYTES:],
+            boundary_key=position[_HEADER_BYTES:],
             reverse=direction == b"R",
             revision=int.from_bytes(position[1:_HEADER_BYTES], "big"),
             points_in_time=points,
@@ -77,8 +77,8 @@ class PageCursor(NamedTuple):
         The bound can't be trusted, because a client may have forged the cursor or changed the range.
         """
         if self.reverse:
-            return self.bound if end is None else min(end, self.bound)
-        return max(start, self.bound)
+            return self.boundary_key if end is None else min(end, self.boundary_key)
+        return max(start, self.boundary_key)
 
 
 def _encode_base64(data: bytes) -> str:

@@ -41,7 +41,7 @@ PAGE_BYTES = 4 << 20
 ITEM_OVERHEAD_BYTES = 400
 
 # A request stops waiting for memory when this fraction of its time is left, so that it can still execute.
-_WORK_TIME_SHARE = 0.25
+_EXECUTION_TIME_FRACTION = 0.25
 
 
 class MemoryUnavailableError(Exception):
@@ -135,7 +135,7 @@ class RequestMemoryTracker:
     async def wait_and_reserve(self, size_bytes: int, deadline: float = inf) -> None:
         """Wait until at least ``size_bytes`` are reserved.
 
-        Raises ``Overloaded`` when only ``_WORK_TIME_SHARE`` of the time until ``deadline`` (in event loop
+        Raises ``Overloaded`` when only ``_EXECUTION_TIME_FRACTION`` of the time until ``deadline`` (in event loop
         time) is left.
         """
         if self.try_reserve(size_bytes):
@@ -146,7 +146,7 @@ class RequestMemoryTracker:
         granted = loop.create_future()
         pool.waiters[self] = size_bytes, granted
         try:
-            timeout_s = None if deadline == inf else (deadline - loop.time()) * (1 - _WORK_TIME_SHARE)
+            timeout_s = None if deadline == inf else (deadline - loop.time()) * (1 - _EXECUTION_TIME_FRACTION)
             async with asyncio.timeout(timeout_s):
                 await granted
         except TimeoutError:

@@ -68,7 +68,7 @@ class OriginChecker:
         allowed_origins: tuple[str, ...] = (),
     ) -> None:
         self._database = database
-        self._service = database.node_interface
+        self._node_interface = database.node_interface
         self._sharding = database.sharding
         self._allowed_hosts = {host for host in allowed_hosts if not host.startswith("*.")}
         self._allowed_host_suffixes = tuple(
@@ -100,7 +100,7 @@ class OriginChecker:
             self._check_sender_and_receiver(headers, request.path)
 
         requested_id = headers.get(CLUSTER_HEADER)
-        if requested_id is not None and requested_id != self._service.cluster_id:
+        if requested_id is not None and requested_id != self._node_interface.cluster_id:
             self._require_group_of_this_store(requested_id)
 
     def _require_group_of_this_store(self, requested_id: str) -> None:
@@ -109,7 +109,7 @@ class OriginChecker:
             return
         # An id is certainly wrong if this cluster was restored from that cluster, or has replaced it on these
         # nodes. Any other id may belong to a group that this node doesn't know about yet.
-        node = self._service
+        node = self._node_interface
         obsolete_ids = [*node.previous_cluster_ids, *node.replaced_cluster_ids]
         if requested_id not in obsolete_ids:
             self._require_initial_catch_up()
@@ -154,7 +154,7 @@ class OriginChecker:
         Call this before rejecting an unknown cluster: the shard table, which lists the groups, may still be
         in log entries that aren't applied yet.
         """
-        has_caught_up = self._service.staleness_ms() is not None
+        has_caught_up = self._node_interface.staleness_ms() is not None
         if not has_caught_up:
             detail = "this node has just started, and doesn't know yet which groups its store has"
             raise NoQuorum(detail, retry_after_ms=100) from None
@@ -171,7 +171,7 @@ class OriginChecker:
             or hostname.endswith(self._allowed_host_suffixes)
         ):
             return
-        node = self._service
+        node = self._node_interface
         addresses = [node.client_url(node.node_id)]
         for peer in node.peers():
             addresses += [peer.client_url, peer.address]

@@ -67,7 +67,9 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
     confirmations = (
         wait_for_replication(request, revision)
         if name == local_group.group_name
-        else request.context.forwarder.call_group(request, name, {"ops": []}, route=_CONFIRMATION_ROUTE)
+        else request.context.forwarder.call_group(
+            request, name, {"ops": []}, method_and_path=_CONFIRMATION_ROUTE
+        )
         for name in group_names
     )
     results = await asyncio.gather(*confirmations, return_exceptions=True)

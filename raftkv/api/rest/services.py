@@ -239,7 +239,9 @@ def _decode_instance(service: LockId, entry: LockEntry, response_format: Respons
     meta = stored.meta if response_format is JSON_FORMAT else msgspec.json.decode(stored.meta)
     instance_id = entry.key[len(service.prefix) :].decode()
     # An entry's fencing token is the revision that created it.
-    return ServiceInstance(instance_id, stored.address, meta, entry.lease, create_revision=entry.token)
+    return ServiceInstance(
+        instance_id, stored.address, meta, entry.lease, create_revision=entry.fencing_token
+    )
 
 
 def _is_json_and_msgpack_encodable(value: object, depth: int = 0) -> bool:

@@ -77,7 +77,7 @@ class ClusterCopier:
         self._warn = warn
         self._clock = clock
         # Used only to build object names. ``chain`` itself isn't kept, because its listing may be large.
-        self._naming_chain = BackupChain(chain.home_cluster_id, chain.cluster_id)
+        self._chain_for_object_names = BackupChain(chain.home_cluster_id, chain.cluster_id)
 
         # The index, term and time of the last copied entry, or None if the copy must begin with a snapshot.
         self._last_copied_position: SnapshotMeta | None = None
@@ -229,7 +229,7 @@ class ClusterCopier:
             raise BackupError(f"the node's response can't be decoded: {error}") from error
         if excerpt.previous != last_copied:
             raise BackupDivergedError(
-                f"entry {last_copied.index} of cluster {self._naming_chain.cluster_id} differs from the one "
+                f"entry {last_copied.index} of cluster {self._chain_for_object_names.cluster_id} differs from the one "
                 f"in {self._bucket.url}. Were its disks rolled back? Keep this backup, and start a new one "
                 "at another path"
             )
@@ -237,7 +237,7 @@ class ClusterCopier:
         if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:
             # ``since_ms`` must be a time by which all earlier entries were committed. They were by the
             # excerpt's end time, so a new segment starts and ends at the same time.
-            write_segment(self._bucket, self._naming_chain, excerpt, since_ms=excerpt.until_ms)
+            write_segment(self._bucket, self._chain_for_object_names, excerpt, since_ms=excerpt.until_ms)
             self._last_copied_position = excerpt.last_position
             self._segment_written_at_s = requested_at_s
             self._is_segment_forced = False
@@ -269,7 +269,11 @@ class ClusterCopier:
                     for _ in reader:
                         pass
                 write_snapshot(
-                    self._bucket, self._naming_chain, file, reader.meta.index, int(time.time() * 1000)
+                    self._bucket,
+                    self._chain_for_object_names,
+                    file,
+                    reader.meta.index,
+                    int(time.time() * 1000),
                 )
                 self._last_snapshot_index = reader.meta.index
                 return reader.offset

@@ -72,7 +72,7 @@ class BackupMaintenance:
         # Object sizes by name, from the last listing.
         self._listed_sizes: dict[str, int] = {}
         self._listed_at_s = -inf
-        self._is_listing_pruned = True
+        self._has_pruned_since_listing = True
         self._corrupt_objects = frozenset[str]()
         # When each object is next due for scrubbing, by name.
         self._scrub_due_at_s: dict[str, float] = {}
@@ -100,7 +100,7 @@ class BackupMaintenance:
             )
         self._listed_sizes = sizes
         self._listed_at_s = self._clock()
-        self._is_listing_pruned = False
+        self._has_pruned_since_listing = False
         self._corrupt_objects &= frozenset(sizes)
         # New objects are due for scrubbing immediately.
         self._scrub_due_at_s = {name: self._scrub_due_at_s.get(name, self._listed_at_s) for name in sizes}
@@ -147,11 +147,11 @@ class BackupMaintenance:
         A full bucket is pruned *aggressively*. That also deletes old segments that can't be restored, and the
         spare snapshot that is normally retained in case another is corrupt.
         """
-        if self._is_listing_pruned:
+        if self._has_pruned_since_listing:
             return
         is_bucket_full = self.is_bucket_full
         self.is_bucket_full = False
-        self._is_listing_pruned = True
+        self._has_pruned_since_listing = True
         for cluster_id in group_into_chains(self._listed_sizes):
             # Don't prune aggressively during a snapshot upload, because objects that the snapshot needs look
             # unused until it is complete.
@@ -160,7 +160,7 @@ class BackupMaintenance:
             self._delete_expired_objects(cluster_id, aggressive=is_bucket_full and not is_taking_snapshot)
         self._retention.save()
         for chain in self._build_intact_chains(self._listed_sizes).values():
-            now_ms = self._now_ms_capped_at_chain_end(chain)
+            now_ms = self._get_age_reference_time_ms(chain)
             for read_error in compaction.merge_segments(self._bucket, chain, now_ms):
                 self._handle_corrupt_object(read_error.name)
 
@@ -289,14 +289,14 @@ class BackupMaintenance:
             return {}
         # Ages are normally measured from the newest segment. A full bucket accepts no new segments, so use
         # the real time, or nothing more would expire.
-        now_ms = int(time.time() * 1000) if aggressive else self._now_ms_capped_at_chain_end(chain)
+        now_ms = int(time.time() * 1000) if aggressive else self._get_age_reference_time_ms(chain)
         is_active = chain.cluster_id in self._get_copiers()
         expired_names = compaction.find_expired_objects(
             chain, now_ms - retain_ms, now_ms, is_cluster_active=is_active, is_bucket_full=aggressive
         )
         return dict.fromkeys(expired_names)
 
-    def _now_ms_capped_at_chain_end(self, chain: BackupChain) -> int:
+    def _get_age_reference_time_ms(self, chain: BackupChain) -> int:
         """Return the current Unix time for calculating the age of a chain's objects.
 
         For a cluster that is still backed up, the time is capped at the end of its newest segment, so that

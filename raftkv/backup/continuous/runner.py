@@ -190,9 +190,9 @@ class ContinuousBackup:
 
         # When the first stop signal was noticed. Infinite until then, so that no group counts as finished.
         self._stop_requested_at_s = inf
-        self._stop_event = threading.Event()
+        self._stop_requested = threading.Event()
         # Set once the final writes have been copied and checked.
-        self._completion_event = threading.Event()
+        self._final_writes_verified = threading.Event()
 
     def run(self, get_signal_count: Callable[[], int], stop_timeout_s: float) -> None:
         """Run the backup until the first stop signal, and return once all earlier writes can be restored.
@@ -208,8 +208,8 @@ class ContinuousBackup:
         while not get_signal_count():
             self._wait_and_raise_thread_errors()
         self._stop_requested_at_s = time.monotonic()
-        self._stop_event.set()
-        while not self._completion_event.is_set():
+        self._stop_requested.set()
+        while not self._final_writes_verified.is_set():
             if get_signal_count() > 1:
                 raise self._make_incomplete_backup_error("before the second signal")
             if time.monotonic() > self._stop_requested_at_s + stop_timeout_s:
@@ -231,7 +231,7 @@ class ContinuousBackup:
 
     def _wait_and_raise_thread_errors(self) -> None:
         """Wait briefly, then re-raise the error of any thread that has failed."""
-        self._completion_event.wait(_STOP_POLL_INTERVAL_S)
+        self._final_writes_verified.wait(_STOP_POLL_INTERVAL_S)
         for finished in [future for future in self._thread_futures if future.done()]:
             self._thread_futures.remove(finished)
             finished.result()
@@ -270,7 +270,7 @@ class ContinuousBackup:
             self._reconcile_groups(table, chains)
             self._thread_futures.append(run_in_daemon_thread(self._run_maintenance_loop))
             self._poll_shard_table(home_source, table, chains)
-        self._completion_event.set()
+        self._final_writes_verified.set()
 
     def _poll_shard_table(
         self, home_source: _RemoteClusterSource, table: ShardTable, chains: dict[str, BackupChain]
@@ -331,7 +331,7 @@ class ContinuousBackup:
 
     def _sleep_between_polls(self, duration_s: float) -> None:
         """Sleep for ``duration_s``, or only for ``_STOP_POLL_INTERVAL_S`` once a stop signal arrives."""
-        if self._stop_event.wait(duration_s):
+        if self._stop_requested.wait(duration_s):
             time.sleep(_STOP_POLL_INTERVAL_S)
 
     def _claim_bucket(self) -> dict[str, BackupChain]:
@@ -379,7 +379,7 @@ class ContinuousBackup:
         has_reported_up_to_date = False
         is_last_pass = False
         with closing(group.remote):
-            while not is_last_pass and not self._completion_event.is_set():
+            while not is_last_pass and not self._final_writes_verified.is_set():
                 is_last_pass = group.is_removed
                 pass_started_at_s = time.monotonic()
                 has_more_work = False
@@ -393,7 +393,7 @@ class ContinuousBackup:
                     if not has_final_writes:
                         # During shutdown, store a log segment even if it is empty, so that an idle group's
                         # restore point advances past the stop signal.
-                        has_more_work = copier.copy_new_entries(force_segment=self._stop_event.is_set())
+                        has_more_work = copier.copy_new_entries(force_segment=self._stop_requested.is_set())
 
                     is_up_to_date = (
                         group.is_restorable_to(pass_started_at_s) and not copier.has_last_snapshot_failed
@@ -421,7 +421,7 @@ class ContinuousBackup:
         )
 
     def _run_maintenance_loop(self) -> None:
-        while not self._stop_event.wait(MAINTENANCE_INTERVAL_S):
+        while not self._stop_requested.wait(MAINTENANCE_INTERVAL_S):
             with self._warn_on_failure("the backup can't be checked"):
                 # The owner marker is the object in which ``_claim_bucket`` stores the home cluster's id. If
                 # it is missing or changed, other objects may be gone too.

@@ -313,7 +313,7 @@ class SupervisedCommand:
         self.start_error: str | None = None
 
         # Whether this process has received SIGINT or SIGTERM.
-        self.stop_requested = False
+        self.has_received_stop_signal = False
 
         # Whether that stop request interrupted the command before it finished.
         self.was_interrupted = False
@@ -419,8 +419,8 @@ class SupervisedCommand:
             self._on_stop()
 
     def _handle_stop_signal(self, signum: int) -> None:
-        is_first_request = not self.stop_requested
-        self.stop_requested = True
+        is_first_request = not self.has_received_stop_signal
+        self.has_received_stop_signal = True
         if is_first_request and self._on_stop is not None:
             self._on_stop()
             if signum == signal.SIGTERM:

@@ -101,7 +101,7 @@ def exec_command(
                         print_to_stderr("The keys have changed: restarting the command")
                         should_restart = True
                         child.stop()
-            if child.stop_requested or not should_restart:
+            if child.has_received_stop_signal or not should_restart:
                 sys.exit(exit_code)
 
 

@@ -143,7 +143,7 @@ def run_under_lock(
 
             # ``client.stop`` shortens the client's timeout, so that the release can't delay the exit for
             # long.
-            if child.stop_requested:
+            if child.has_received_stop_signal:
                 client.stop()
             # The command has exited, so ``or 0`` is only for the type checker.
             return child.exit_code or 0
@@ -215,7 +215,7 @@ class _RetryingLockAcquirer:
     def acquire(self, lease: KeptLease) -> Holder:
         """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""
         # The cluster has granted a lease, so retry transient errors from now on.
-        self._retry_state.retries_at_startup = True
+        self._retry_state.should_retry_at_startup = True
         if self._max_wait_s and sys.stderr.isatty():
             # Try without waiting first, so that the notice appears only if the lock is held.
             with suppress(LockHeld):

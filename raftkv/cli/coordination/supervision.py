@@ -19,7 +19,7 @@ import click
 from raftkv.base.gc_threshold import restore_gc_threshold
 from raftkv.base.platforms import require_unix
 from raftkv.cli.coordination.orphans import start_orphan_reaper
-from raftkv.cli.options import combine_options, parse_time_limit
+from raftkv.cli.options import combine_options, parse_positive_duration_or_infinity
 from raftkv.cli.signals import RecordingSigtermHandler, exit_on_sigterm, has_seen_sigterm
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def supervision_options(click_command: Callable[..., None]) -> Callable[..., Non
         click.option(
             "--grace",
             "grace_s",
-            callback=parse_time_limit,
+            callback=parse_positive_duration_or_infinity,
             default="10s",
             metavar="DURATION",
             help="How long COMMAND may take to stop, before it is killed.",
@@ -56,7 +56,7 @@ def supervision_options(click_command: Callable[..., None]) -> Callable[..., Non
         click.option(
             "--time-limit",
             "time_limit_s",
-            callback=parse_time_limit,
+            callback=parse_positive_duration_or_infinity,
             metavar="DURATION",
             help="Stop COMMAND when it has run for so long. Default: no limit.",
         ),
@@ -188,7 +188,7 @@ def run_job_command(
 
     # By default, systemd also sends SIGTERM directly to the command, which counts as an interruption too.
     died_of_sigterm = child.exit_code == 128 + signal.SIGTERM  # the shell's convention
-    if child.was_interrupted or (child.stop_requested and died_of_sigterm):
+    if child.was_interrupted or (child.has_received_stop_signal and died_of_sigterm):
         raise CommandAborted("the command was stopped")
     if child.exit_code:
         raise CommandFailed(f"exit code {child.exit_code}")

@@ -41,7 +41,7 @@ _RENEWALS_PER_TTL = 3
 # A renewal is retried after this delay if its error was transient.
 _MIN_RETRY_DELAY_S = 0.05
 # After any other error, a renewal is retried less often, because a person has to fix the cause.
-_REJECTION_RETRIES_PER_TTL = 10
+_NON_TRANSIENT_RETRIES_PER_TTL = 10
 _CLUSTER_SWITCH_REASON = "the cluster was restored from a backup or recovered"
 
 
@@ -112,7 +112,7 @@ class AsyncKeptLease(BackgroundService):
         # Empty until the lease is marked as lost.
         self._loss_reason = ""
         # The previous renewal's error, unless transient. It explains a loss better than the final timeout.
-        self._last_rejection: RaftkvError | None = None
+        self._last_non_transient_error: RaftkvError | None = None
         # The fencing tokens passed to ``track_lock``.
         self._tracked_fencing_tokens: frozenset[int] = frozenset()
         # A hook that service registrations set. It is called with each renewal response, except for a renewal
@@ -306,7 +306,7 @@ class AsyncKeptLease(BackgroundService):
         """Start the periodic renewal task, and listen for cluster switches while it runs."""
         retry_state = self._client._new_retry_state(f"the renewal of lease {lease_id}")
         renew = partial(self._attempt_renewal, lease_id, retry_state)
-        self._last_rejection = None
+        self._last_non_transient_error = None
         task = self._runtime.spawn_periodic(renew, self._next_renewal_delay())
         self._task = task
         listeners = self._client._cluster_tracker.switch_listeners
@@ -365,7 +365,7 @@ class AsyncKeptLease(BackgroundService):
         except RaftkvError as error:
             if not self.lost:
                 return self._handle_renewal_error(error, retry_state)
-            cause = self._last_rejection or error
+            cause = self._last_non_transient_error or error
             loss_reason = f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}"
         except RuntimeError as error:
             # The client was closed.
@@ -378,7 +378,7 @@ class AsyncKeptLease(BackgroundService):
 
         retry_state.record_success()
         self._confirmed_renewal_sent_at = sent_at
-        self._last_rejection = None
+        self._last_non_transient_error = None
         if on_renewal is not None:
             await on_renewal(renewal)
         return self._next_renewal_delay()
@@ -397,12 +397,12 @@ class AsyncKeptLease(BackgroundService):
     def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepDelay:
         """Record the error unless it is transient, and return the delay before the retry."""
         if is_transient(error):
-            self._last_rejection = None
+            self._last_non_transient_error = None
             return self._next_renewal_delay(_MIN_RETRY_DELAY_S)
 
-        self._last_rejection = error
+        self._last_non_transient_error = error
         retry_state.record_failure(error)
-        return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / _REJECTION_RETRIES_PER_TTL))
+        return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / _NON_TRANSIENT_RETRIES_PER_TTL))
 
     async def _send_keepalive(self, lease_id: int) -> LeaseInfo:
         """Send a keepalive. It times out at ``renewed_until``, or after a TTL with ``survives_outages``."""

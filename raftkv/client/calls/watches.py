@@ -6,10 +6,10 @@ is a tuple of all events of one revision. An empty batch is a progress report fr
 ``AsyncWatch`` passes them through a chain of generators:
 
 1. ``stream_events`` yields raw server-sent events, grouped by revision.
-2. ``_decoded_batches`` parses them into batches. ``start`` may prefetch the first one.
+2. ``_batches_from_stream`` parses them into batches. ``start`` may prefetch the first one.
 3. ``_batches`` yields the prefetched batch, followed by the rest.
 4. ``_events`` splits the batches into single events, for ``async for`` and ``poll``. Alternatively,
-   ``_delivered_batches`` passes them on whole, for ``together``.
+   ``_batches_marking_delivery`` passes them on whole, for ``together``.
 
 The watch's ``revision`` counts only fully delivered batches. Suppose that a transaction at revision 7 writes
 the keys a and b. After the event for a, ``revision`` is 6, so a watch that resumes from ``revision + 1``
@@ -76,7 +76,7 @@ class AsyncWatch:
         self._open_stream = partial(
             stream_events, executor, description, "/v1/watch", query, start=start_query, **options
         )
-        self._decoded_batches = self._decode_batches(self._open_stream())
+        self._batches_from_stream = self._decode_batches(self._open_stream())
 
         # Holds at most one batch: the first, if ``start`` has already received it.
         self._prefetched_batches: list[tuple[Event, ...]] = []
@@ -91,7 +91,7 @@ class AsyncWatch:
         self._events = self._iter_events()
 
         # Like ``_batches``, but calls ``_mark_delivered`` itself.
-        self._delivered_batches = self._iter_and_mark_delivered(self._batches)
+        self._batches_marking_delivery = self._iter_and_mark_delivered(self._batches)
 
         # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost. Its
         # result is None if the stream has ended.
@@ -113,8 +113,8 @@ class AsyncWatch:
         """Open the stream, and wait for the first batch, which shows that a node has accepted the watch."""
         if timeout is not None:
             # Generators are lazy, so the stream that this replaces hasn't connected yet.
-            self._decoded_batches = self._decode_batches(self._open_stream(timeout=timeout))
-        self._prefetched_batches.append(await anext(self._decoded_batches))
+            self._batches_from_stream = self._decode_batches(self._open_stream(timeout=timeout))
+        self._prefetched_batches.append(await anext(self._batches_from_stream))
 
     async def _decode_batches(
         self, raw_batches: AsyncGenerator[EventGroup]
@@ -158,8 +158,8 @@ class AsyncWatch:
     async def _iter_batches(self) -> AsyncGenerator[tuple[Event, ...]]:
         if self._prefetched_batches:
             yield self._prefetched_batches.pop()
-        async with aclosing(self._decoded_batches):
-            async for batch in self._decoded_batches:
+        async with aclosing(self._batches_from_stream):
+            async for batch in self._batches_from_stream:
                 yield batch
 
     async def _iter_events(self) -> AsyncGenerator[Event]:
@@ -226,7 +226,7 @@ class AsyncWatch:
             An endless iterator that yields a tuple of changes for each revision. An empty tuple reports that
             the watch has reached its ``revision``. The first one arrives immediately.
         """
-        return self._iterate_until_stopped(self._delivered_batches.__anext__)
+        return self._iterate_until_stopped(self._batches_marking_delivery.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
@@ -243,7 +243,12 @@ class AsyncWatch:
         await self._close_stream()
 
     async def _close_stream(self) -> None:
-        for generator in (self._delivered_batches, self._events, self._batches, self._decoded_batches):
+        for generator in (
+            self._batches_marking_delivery,
+            self._events,
+            self._batches,
+            self._batches_from_stream,
+        ):
             await generator.aclose()
 
     async def __aenter__(self) -> Self:

@@ -14,7 +14,7 @@ number is 13:
 2. Clone B skips to 400. The nodes reject its write, because A has declared all numbers below 900 finished.
 3. B continues with a new client id. In general, the clone with the highest numbers keeps the old id.
 
-Cloning pauses a process, so it is suspected after every idle period of at least ``SNAPSHOT_PAUSE_S``.
+Cloning pauses a process, so it is suspected after every idle period of at least ``CLONE_SUSPECTED_AFTER_S``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from math import inf
 
-from raftkv.client.forks import SNAPSHOT_PAUSE_S, register_fork_listener
+from raftkv.client.forks import CLONE_SUSPECTED_AFTER_S, register_fork_listener
 from raftkv.client.native import create_native_lock
 from raftkv.errors import IdempotencyKeyReleased
 from raftkv.state_machine.commands.commands import MAX_SEQ_WINDOW
@@ -35,7 +35,7 @@ MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after its first attempt a write with a numbered key may be retried."""
 
 # After an idle period, a write skips up to 2**36 numbers. A client id lasts for about 29,000 such writes.
-_GAP_BITS = 36
+_LONG_GAP_BITS = 36
 
 # Other writes use a smaller gap, so that a busy client keeps its id for about 30 million writes. This matters
 # because nodes evict an unused id after ten minutes, and then no longer reject delayed duplicates of its
@@ -51,7 +51,7 @@ _INFINITELY_LONG_AGO = -inf
 
 
 def _random_sequence_gap() -> int:
-    return secrets.randbits(_GAP_BITS)
+    return secrets.randbits(_LONG_GAP_BITS)
 
 
 def _wall_clock_s() -> float:
@@ -82,7 +82,7 @@ class IdempotencyKeyGenerator:
         # The sequence numbers of writes that may still be retried, as an ordered set in ascending order.
         self._pending_numbers: dict[int, None] = {}
         # When suspected cloning last caused a switch to a new client id.
-        self._clone_suspected_at_s = -inf
+        self._last_id_reset_at_s = -inf
         # The lock is reentrant, because a signal handler may write, too.
         self._lock = create_native_lock()
         # When the client id was last used for a new write. The first write generates an id.
@@ -101,7 +101,7 @@ class IdempotencyKeyGenerator:
             # The wall clock may jump backwards.
             idle_s = abs(now_s - self._last_used_at_s)
             self._last_used_at_s = now_s
-            may_be_cloned = idle_s >= SNAPSHOT_PAUSE_S
+            may_be_cloned = idle_s >= CLONE_SUSPECTED_AFTER_S
 
             if not self._pending_numbers:
                 gap = self._draw_gap()
@@ -109,9 +109,9 @@ class IdempotencyKeyGenerator:
                     gap %= _MAX_SHORT_GAP
                 self._next_number += gap
                 needs_new_id = False
-            elif may_be_cloned and abs(now_s - self._clone_suspected_at_s) >= _MIN_ID_RESET_INTERVAL_S:
+            elif may_be_cloned and abs(now_s - self._last_id_reset_at_s) >= _MIN_ID_RESET_INTERVAL_S:
                 # Numbers can't be skipped while a write is pending, so only a new id keeps clones apart.
-                self._clone_suspected_at_s = now_s
+                self._last_id_reset_at_s = now_s
                 needs_new_id = True
             else:
                 # Nodes limit the distance from the oldest pending number to the newest. The limit can be

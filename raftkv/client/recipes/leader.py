@@ -53,7 +53,7 @@ async def campaign_until_stopped(
     """
     with leadership._executor.new_retry_state(str(leadership)) as retry_state:
         # Retry even before the first success, because this process may start before its cluster.
-        retry_state.retries_at_startup = True
+        retry_state.should_retry_at_startup = True
         leadership._campaign_retry_state = retry_state
         try:
             await _run_campaign_loop(runtime, activity, leadership, work, retry_state)

@@ -259,7 +259,7 @@ class StoppableActivity:
         self._release_timeout_policy = release_timeout_policy
         # The end of the grace period; ``inf`` until a stop, or if the period is unlimited.
         self._grace_deadline = inf
-        self._schedule_grace_period = runtime.make_threadsafe(self._start_grace_period)
+        self._start_grace_period_threadsafe = runtime.make_threadsafe(self._start_grace_period)
         self._is_finished = False
 
         # A single task monitors all ``monitor_deadline`` blocks, and isn't woken when one finishes. For
@@ -273,7 +273,7 @@ class StoppableActivity:
         """Stop accepting work, and start the grace period. This is non-blocking and idempotent."""
         if not self.is_stopping:
             self.is_stopping = True
-            self._schedule_grace_period()
+            self._start_grace_period_threadsafe()
 
     def mark_finished(self) -> None:
         """Mark the activity as finished, so that its monitor task, if any, exits."""
@@ -299,7 +299,7 @@ class StoppableActivity:
             # An unlimited grace period must not make the timeout unlimited too.
             return self._grace_deadline if self._grace_deadline < inf else -inf
 
-        return self._release_timeout_policy.timeout_on_shutdown(not_before=get_earliest_deadline)
+        return self._release_timeout_policy.timeout_on_shutdown(get_min_deadline=get_earliest_deadline)
 
     async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""

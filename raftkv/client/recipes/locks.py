@@ -241,7 +241,7 @@ class BaseLock:
             await lease.start(timeout=timeout)
             # The cluster has granted a lease, so it is reachable. From now on, retry transient errors, even
             # though the acquisition hasn't succeeded yet.
-            retry_state.retries_at_startup = True
+            retry_state.should_retry_at_startup = True
             value = describe_process() if self._entry_value is None else self._entry_value
             if spare is not None:
                 # Processes cloned from a memory snapshot, for example of a VM, share their spare leases. The

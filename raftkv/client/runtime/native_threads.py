@@ -114,19 +114,19 @@ class NativeThreadPool:
 
     def __init__(self) -> None:
         # Each thread is represented by its work queue.
-        self._idle_queues: list[Any] = []
-        self._all_queues: set[Any] = set()
+        self._idle_thread_queues: list[Any] = []
+        self._all_thread_queues: set[Any] = set()
         # None until ``shutdown`` is called.
         self._are_sockets_closed: Callable[[], bool] | None = None
 
     def submit(self, function: Callable[[], object]) -> None:
         """Call ``function`` in an idle thread, or in a new thread if none is idle."""
         try:
-            work_queue = self._idle_queues.pop()
+            work_queue = self._idle_thread_queues.pop()
         except IndexError:
             work_queue = get_unpatched("queue", "SimpleQueue")()
             start_thread(partial(self._run_worker, work_queue))
-            self._all_queues.add(work_queue)
+            self._all_thread_queues.add(work_queue)
         work_queue.put(function)
 
     def shutdown(self, are_sockets_closed: Callable[[], bool]) -> None:
@@ -137,15 +137,15 @@ class NativeThreadPool:
     @property
     def is_terminated(self) -> bool:
         """Whether all of this pool's threads have exited, and no thread of any pool is still exiting."""
-        return not self._all_queues and not _exiting_thread_queues
+        return not self._all_thread_queues and not _exiting_thread_queues
 
     def _stop_idle_threads(self) -> None:
         # Pop until the list is empty. Checking its length first would race with other threads.
         with suppress(IndexError):
             while True:
-                work_queue = self._idle_queues.pop()
+                work_queue = self._idle_thread_queues.pop()
                 _exiting_thread_queues.add(work_queue)
-                self._all_queues.discard(work_queue)
+                self._all_thread_queues.discard(work_queue)
                 work_queue.put(None)
 
     def _run_worker(self, work_queue: Any) -> object:
@@ -156,7 +156,7 @@ class NativeThreadPool:
             function()
             # The function refers to its client, which an idle thread must not keep alive.
             del function
-            self._idle_queues.append(work_queue)
+            self._idle_thread_queues.append(work_queue)
             is_shutting_down = self._are_sockets_closed is not None
             if is_shutting_down:
                 self._stop_idle_threads()

@@ -69,7 +69,7 @@ class PeriodicScheduler:
         # registered before it starts.
         self._pool_by_worker: dict[object, Hashable] = {}
         # Normally at most one. A race may start a second timer thread, which is harmless.
-        self._timer_thread_tokens: set[object] = set()
+        self._timer_thread_ids: set[object] = set()
         # When the timer thread will next scan the tasks, and whether a step was added that is due earlier.
         self._next_scan_at_s = inf
         self._is_early_scan_needed = False
@@ -78,7 +78,7 @@ class PeriodicScheduler:
     @property
     def has_idle_timer_thread(self) -> bool:
         """Whether the timer thread is still running although all tasks have finished."""
-        return bool(self._timer_thread_tokens) and not self._next_steps and not self._pool_by_worker
+        return bool(self._timer_thread_ids) and not self._next_steps and not self._pool_by_worker
 
     def add(self, task: PeriodicTask, delay: StepDelay) -> None:
         """Schedule the task's next step after ``delay``. Raises ``RuntimeError`` if no thread can start."""
@@ -88,13 +88,13 @@ class PeriodicScheduler:
         if step.due_at_s < self._next_scan_at_s:
             self._is_early_scan_needed = True
             self._scan_notifier.notify()
-        if not self._timer_thread_tokens:
+        if not self._timer_thread_ids:
             thread_id = object()
             try:
-                self._timer_thread_tokens.add(thread_id)
+                self._timer_thread_ids.add(thread_id)
                 self._runtime.spawn(self._run_timer_loop(thread_id))
             except BaseException:
-                self._timer_thread_tokens.discard(thread_id)
+                self._timer_thread_ids.discard(thread_id)
                 self.remove(task)
                 raise
 
@@ -109,13 +109,13 @@ class PeriodicScheduler:
                     self._dispatch_due_tasks()
                     await self._wait_for_next_scan()
             finally:
-                self._timer_thread_tokens.discard(thread_id)
+                self._timer_thread_ids.discard(thread_id)
 
             # NB: Check again after deregistering. If a task is added concurrently, either this check sees the
             # task, or ``add`` sees that no timer thread runs, and starts one.
             if not self._next_steps:
                 return
-            self._timer_thread_tokens.add(thread_id)
+            self._timer_thread_ids.add(thread_id)
 
     async def _wait_for_next_scan(self) -> None:
         """Wait until a step may be due."""

@@ -18,7 +18,7 @@ from raftkv.errors import Outcome, RaftkvError
 RELEASE_TIMEOUT_S = 3.0
 
 # A request that follows a failed one within this time shares that request's timeout.
-_CLEANUP_WINDOW_S = 0.5
+_RECENT_FAILURE_WINDOW_S = 0.5
 _NO_RESPONSE_DETAIL = "the cluster didn't respond in time, and this process is shutting down"
 
 
@@ -41,8 +41,8 @@ class ReleaseTimeoutPolicy:
             callback()
 
     @property
-    def _is_cleanup_failing(self) -> bool:
-        return self._runtime.time() < self._last_failure_at_s + _CLEANUP_WINDOW_S
+    def _has_recent_failure(self) -> bool:
+        return self._runtime.time() < self._last_failure_at_s + _RECENT_FAILURE_WINDOW_S
 
     def _record_failure(self, timeout_started_at_s: float) -> None:
         """Make the next request continue the failed request's timeout."""
@@ -54,12 +54,12 @@ class ReleaseTimeoutPolicy:
 
     @asynccontextmanager
     async def timeout_on_shutdown(
-        self, not_before: Callable[[], float] = lambda: -inf
+        self, get_min_deadline: Callable[[], float] = lambda: -inf
     ) -> AsyncIterator[None]:
         """Apply a timeout to the block's requests once the client is shutting down.
 
         The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``. Consecutive failing blocks share
-        one timeout. ``not_before`` can extend the timeout: it returns the earliest allowed deadline, such as
+        one timeout. ``get_min_deadline`` can extend the timeout: it returns the earliest allowed deadline, such as
         the end of a grace period.
         """
         # None until the client starts to shut down.
@@ -69,21 +69,21 @@ class ReleaseTimeoutPolicy:
         timeout: Timeout
 
         def compute_deadline(started_at_s: float) -> float:
-            return max(started_at_s + RELEASE_TIMEOUT_S, not_before())
+            return max(started_at_s + RELEASE_TIMEOUT_S, get_min_deadline())
 
         def start_timeout() -> None:
             """Set the deadline once. A call from ``begin_shutdown`` may arrive after the block has exited."""
             nonlocal timeout_started_at_s
             if has_block_exited or timeout_started_at_s is not None:
                 return
-            if self._is_cleanup_failing:
+            if self._has_recent_failure:
                 timeout_started_at_s = self._shared_timeout_started_at_s
             else:
                 timeout_started_at_s = self._runtime.time()
             timeout.reschedule(compute_deadline(timeout_started_at_s))
 
         # Don't send a request if earlier ones have used up the shared timeout.
-        if self._is_cleanup_failing:
+        if self._has_recent_failure:
             shared_deadline = compute_deadline(self._shared_timeout_started_at_s)
             if shared_deadline <= self._runtime.time():
                 raise Unreachable(_NO_RESPONSE_DETAIL)

@@ -37,7 +37,7 @@ class BlockingWrapper(Generic[A_co]):
     @property
     def _inner(self) -> A_co:
         """The wrapped object, after a fork check. Use ``_inner_unchecked`` only for fork-safe operations."""
-        self._check_not_forked()
+        self._raise_if_forked()
         return self._inner_unchecked
 
     @property
@@ -46,10 +46,10 @@ class BlockingWrapper(Generic[A_co]):
         return self._owner_pid is not None and self._owner_pid != os.getpid()
 
     def _bind_to_process(self) -> None:
-        self._check_not_forked()
+        self._raise_if_forked()
         self._owner_pid = os.getpid()
 
-    def _check_not_forked(self) -> None:
+    def _raise_if_forked(self) -> None:
         if self._is_forked_copy:
             raise self._fork_error_type(
                 f"this {type(self).__name__} belongs to process {self._owner_pid}, the parent of this "
@@ -78,7 +78,7 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
         if self._is_forked_copy:
             # Leave the cleanup to the parent process, and never hide the block's own error.
             if self._raises_on_forked_exit and error is None:
-                self._check_not_forked()
+                self._raise_if_forked()
             return
         inner: Any = self._inner
         self._runner.run(inner.__aexit__(exc_type, error, traceback))

@@ -8,7 +8,7 @@ For example, since noon, group A changed a key from "x" to "y" at revision 20. T
 which changed it to "z" at revision 35. Revision 20 is the first change after noon, so the value was "x".
 
 A *gap* marks changes that were removed from a group's history, for one key (``KeyGap``) or a key range
-(``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased``, only the changes of
+(``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased_only``, only the changes of
 leased keys. A state that depends on removed changes is *unavailable*.
 
 A query asks for the keys' states at some points in time (``HistoryPage.moments``). If it names none, it asks
@@ -107,7 +107,9 @@ def merge_key_states(
         keys.update(past_range.changes, past_range.unavailable_keys)
 
     # Skip the evicted prefixes, both in this page and when choosing where the next page starts.
-    prefix_gaps = sorted(gap for past_range in past_ranges for gap in past_range.gaps if not gap.is_leased)
+    prefix_gaps = sorted(
+        gap for past_range in past_ranges for gap in past_range.gaps if not gap.is_leased_only
+    )
     for gap in prefix_gaps:
         keys = {key for key in keys if not gap.contains_key(key)}
         if not reverse and next_page_key is not None and gap.start < next_page_key < gap.end:
@@ -195,7 +197,7 @@ class _MergedHistoricalRange(NamedTuple):
     def compute_key_state(self, key: bytes, current: Item | None) -> PastKeyState:
         """Return the key's state at this point in time, given its ``current`` item."""
         gaps = [gap for gap in self.gaps if gap.contains_key(key)]
-        is_prefix_evicted = any(not gap.is_leased for gap in gaps)
+        is_prefix_evicted = any(not gap.is_leased_only for gap in gaps)
         if key in self.unavailable_keys or is_prefix_evicted:
             return PastKeyState(None, is_unavailable=True)
         change = self.changes.get(key)
@@ -255,7 +257,9 @@ def merge_versions(
             return [], None
         row = records.pop(0).old
     versions: list[KeyVersion] = []
-    latest_gap_revision = max((changes.gap.revision for changes in group_changes if changes.gap), default=0)
+    latest_gap_revision = max(
+        (changes.gap.until_revision for changes in group_changes if changes.gap), default=0
+    )
     is_change_missing = False
     for record in records:
         if len(versions) == limit:

@@ -364,7 +364,7 @@ class HistoryReader:
             shard = _find_shard(start, end)
         except CrossShardError:
             return 0
-        return 0 if shards.serves_shard[shard] else shards.local_shards[shard].frozen_revision
+        return 0 if shards.served_shard_flags[shard] else shards.local_shards[shard].frozen_revision
 
     def _choose_read_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
         """Translate a requested revision to the revision at which this group must read the range.
@@ -383,22 +383,22 @@ class HistoryReader:
                 "these keys are in different shards, whose revisions differ: give a time or an age"
             ) from None
         local_shard = shards.local_shards[shard]
-        if shards.serves_shard[shard]:
+        if shards.served_shard_flags[shard]:
             return self._choose_revision_as_owner(revision, local_shard)
         return self._choose_revision_as_non_owner(revision, local_shard)
 
     def _choose_revision_as_owner(self, revision: int, local_shard: LocalShardState) -> int:
-        was_with_previous_owner = revision < local_shard.departure_revision
+        was_with_previous_owner = revision < local_shard.left_previous_owner_revision
         if self._group_removed_at_ms and was_with_previous_owner:
             # That owner may be the removed group, whose history is lost.
             error = self._make_history_lost_error()
-            error.extra["oldest"] = local_shard.departure_revision
+            error.extra["oldest"] = local_shard.left_previous_owner_revision
             raise error
 
         # The archive rejects a revision from before its history. If this group has lost no changes, reading
         # at the start of its history is equivalent.
         timeline = self._machine.timeline
-        return max(revision, timeline.start_after_revision) if timeline.covers_all_times else revision
+        return max(revision, timeline.start_after_revision) if timeline.covers_entire_past else revision
 
     def _choose_revision_as_non_owner(self, revision: int, local_shard: LocalShardState) -> int:
         was_never_here = local_shard == LocalShardState()
@@ -412,7 +412,7 @@ class HistoryReader:
         # Like the owner, skip ahead to the start of a complete history. That is also safe after a group was
         # removed, because the owner then rejects the revisions that may be lost.
         timeline = self._machine.timeline
-        if timeline.covers_all_times or self._group_removed_at_ms:
+        if timeline.covers_entire_past or self._group_removed_at_ms:
             return max(revision, timeline.start_after_revision)
         return revision
 

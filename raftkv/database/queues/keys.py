@@ -48,7 +48,7 @@ QUEUES_PREFIX = b"queues/{"
 
 # Jobs without a delay are backdated by this much, so that they are also due on a node whose clock lags
 # slightly.
-BACKDATE_US = 1_000_000
+CLOCK_SKEW_ALLOWANCE_US = 1_000_000
 
 # The number of positions in a band, which is enough for about 250 years of milliseconds.
 _BAND_WIDTH = 8 * 10**12

@@ -31,7 +31,7 @@ from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 logger = get_logger(__name__)
 
 # How often a group announces its addresses to the home cluster.
-REPORT_INTERVAL_S = 1.0
+ANNOUNCE_INTERVAL_S = 1.0
 _RPC_TIMEOUT_S = 5.0
 
 K = TypeVar("K")
@@ -42,8 +42,8 @@ GroupClients = Mapping[str, GroupClient]
 class GroupStateReport(NamedTuple):
     """A group's response to ``GroupClient.get_state``, and the shard state decoded from that response."""
 
-    state: GroupStateResponse
-    shards: GroupShardState
+    response: GroupStateResponse
+    shard_state: GroupShardState
 
 
 def background_rpc_deadline() -> float:
@@ -133,7 +133,7 @@ async def publish_table_and_accounts(
     """Send the table and accounts to the groups in ``reports`` that lag. Return the errors by group."""
     home = groups[table.home]
     accounts_version = await home.get_accounts_version(deadline=deadline)
-    other_states = {name: report.state for name, report in reports.items() if name != table.home}
+    other_states = {name: report.response for name, report in reports.items() if name != table.home}
     groups_needing_accounts = {
         name for name, state in other_states.items() if state.accounts_version < accounts_version
     }
@@ -169,12 +169,12 @@ async def confirm_waiting_groups(
     reports = {
         name: report
         for name, report in reports.items()
-        if table.find_group_name(report.state.cluster_id) == name
+        if table.find_group_name(report.response.cluster_id) == name
     }
     waiting_groups = {
-        name: report.shards
+        name: report.shard_state
         for name, report in reports.items()
-        if needs_confirmation(table, name, report.shards)
+        if needs_confirmation(table, name, report.shard_state)
     }
     if move_aborts := _plan_move_aborts(table, waiting_groups):
         table = await save_shard_owners(update_table, table, move_aborts, deadline)
@@ -258,7 +258,7 @@ def _plan_move_aborts(
 # -- tasks of every group ----------------------------------------------------------------------------------
 
 
-async def report_and_check_membership(
+async def announce_and_check_membership(
     table: ShardOwnerTable, local_name: str, groups: GroupClients, groups_at_any_incarnation: GroupClients
 ) -> None:
     """Announce the local group's addresses, and stop it serving if it is no longer a member.
@@ -269,17 +269,17 @@ async def report_and_check_membership(
     """
     reports = await fetch_state_reports({local_name: groups[local_name]}, background_rpc_deadline())
     local_report = reports.get(local_name)
-    if local_report is None or not local_report.shards.is_member:
+    if local_report is None or not local_report.shard_state.is_member:
         return
-    membership = local_report.shards.membership
+    membership = local_report.shard_state.membership
     # This group's status according to the others. It stays None if they can't tell.
     status = None
 
     def announce_to(group: GroupClient) -> Awaitable[GroupStatus]:
         return group.report_incarnation(
-            local_report.state.cluster_id,
+            local_report.response.cluster_id,
             membership.home_incarnation,
-            local_report.state.urls,
+            local_report.response.urls,
             deadline=background_rpc_deadline(),
         )
 
@@ -296,7 +296,7 @@ async def report_and_check_membership(
             status = GroupStatus.REPLACED
     deadline = background_rpc_deadline()
     if status is GroupStatus.REPLACED:
-        await groups[local_name].fence_incarnation(local_report.state.cluster_id, deadline=deadline)
+        await groups[local_name].fence_incarnation(local_report.response.cluster_id, deadline=deadline)
     elif status is GroupStatus.REMOVED:
         await apply_sharding_step_or_raise(
             groups[local_name],

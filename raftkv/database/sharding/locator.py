@@ -192,7 +192,7 @@ class ShardLocator:
     @property
     def visibility(self) -> ShardVisibility:
         return ShardVisibility(
-            serving=b"" if self.shards is None else self.shards.serves_shard,
+            serving=b"" if self.shards is None else self.shards.served_shard_flags,
             has_hidden_keys=self.make_hidden_key_filter() is not None,
         )
 
@@ -249,7 +249,7 @@ class ShardLocator:
     def require_local_shard(self, shard: int | None) -> None:
         """Check that this group serves ``shard``. None, for data that is in no shard, always passes."""
         shards = self.shards
-        if shards is not None and shard is not None and not shards.serves_shard[shard]:
+        if shards is not None and shard is not None and not shards.served_shard_flags[shard]:
             raise self.make_moved_error(shard)
 
     def admit_key_request(self, key: bytes) -> None:
@@ -259,7 +259,7 @@ class ShardLocator:
         shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_stored_key(key)
         if shards is None or shard is None:
             return
-        if not shards.serves_shard[shard]:
+        if not shards.served_shard_flags[shard]:
             raise self.make_moved_error(shard)
         self.load_tracker.request_counts[shard] += 1
 
@@ -395,7 +395,7 @@ class ShardLocator:
         if self.shards is None:
             return None
         shard = _require_single_shard(start, end)
-        if shard is None or self.shards.serves_shard[shard]:
+        if shard is None or self.shards.served_shard_flags[shard]:
             return None
         return self.shards.local_shards[shard].frozen_revision
 
@@ -407,7 +407,7 @@ class ShardLocator:
         shards = self.shards
         if shards is None or not _stores_unserved_keys(shards):
             return None
-        serving = shards.serves_shard
+        serving = shards.served_shard_flags
 
         def is_hidden(key: bytes) -> bool:
             shard = shard_of_stored_key(key)
@@ -418,9 +418,9 @@ class ShardLocator:
 
 def _stores_unserved_keys(shards: GroupShardState) -> bool:
     """Return whether a shard that the group doesn't serve may have keys in its store."""
-    for local_shard, is_serving in zip(shards.local_shards, shards.serves_shard, strict=True):
+    for local_shard, is_serving in zip(shards.local_shards, shards.served_shard_flags, strict=True):
         # The keys are left over from an earlier move, or are the first chunks of an incoming copy.
-        if not is_serving and (local_shard.may_have_rows or local_shard.last_chunk_number):
+        if not is_serving and (local_shard.may_have_keys or local_shard.last_chunk_number):
             return True
     return False
 

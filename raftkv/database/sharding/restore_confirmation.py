@@ -170,7 +170,7 @@ class RestoreConfirmer:
             # An earlier run has already stored the decision.
             return RestoreConfirmationResult(old_table, incomplete_shards=[])
         try:
-            reports = await self._adopt_clusters(old_table, clusters, deadline)
+            reports = await self._make_clusters_follow_home(old_table, clusters, deadline)
             if self._replaces_old_groups:
                 await self._fence_old_incarnations(old_table, restored_groups, deadline)
             table = await self._change_table(
@@ -337,7 +337,7 @@ class RestoreConfirmer:
         """Return the old store's id if it is replaced. A separate store takes its home cluster's id."""
         return old_table.store_id if self._replaces_old_groups else clusters[old_table.home].state.cluster_id
 
-    async def _adopt_clusters(
+    async def _make_clusters_follow_home(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
     ) -> dict[str, GroupStateReport]:
         """Make all clusters follow this home cluster, and return their states.
@@ -393,7 +393,9 @@ class RestoreConfirmer:
         """
         home_incarnation = clusters[old_table.home].state.cluster_id
         groups = {
-            name: GroupEntry(reports[name].shards.membership.group_id, cluster.state.cluster_id, cluster.urls)
+            name: GroupEntry(
+                reports[name].shard_state.membership.group_id, cluster.state.cluster_id, cluster.urls
+            )
             for name, cluster in clusters.items()
         }
         current_ids = _collect_cluster_ids(current_table.groups)
@@ -465,7 +467,7 @@ def _find_incomplete_shards(
 ) -> list[int]:
     """Return the shards whose owner was restored from a backup that lacks their data."""
     shards_by_group = {
-        name: report.shards.local_shards for name, report in reports.items() if name in restored_groups
+        name: report.shard_state.local_shards for name, report in reports.items() if name in restored_groups
     }
     return [
         shard
@@ -493,10 +495,10 @@ def _list_fenced_cluster_ids(
 def _recover_shard_owners(
     old_table: ShardOwnerTable, reports: Mapping[str, GroupStateReport]
 ) -> list[ShardOwner]:
-    running_groups = [name for name, report in reports.items() if report.shards.is_member]
+    running_groups = [name for name, report in reports.items() if report.shard_state.is_member]
     owners = []
     for shard, old_owner in enumerate(old_table.owners):
-        state_by_group = {name: report.shards.local_shards[shard] for name, report in reports.items()}
+        state_by_group = {name: report.shard_state.local_shards[shard] for name, report in reports.items()}
         owners.append(recover_owner(old_owner, old_table.home, state_by_group, running_groups))
     return owners
 

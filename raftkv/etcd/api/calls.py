@@ -46,7 +46,15 @@ from raftkv.database.etcd.row_memory import RowMemoryTracker
 from raftkv.database.large_requests import TimeSlicer, wait_for_time_slice
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimitExceeded
 from raftkv.etcd.api.status import GrpcError, StatusCode, invalid_argument_error
-from raftkv.etcd.formats.messages import POOL, Chunk, DeferredChunk, Descriptor, Fields, Message, MessageCodec
+from raftkv.etcd.formats.messages import (
+    DESCRIPTOR_POOL,
+    Chunk,
+    DeferredChunk,
+    Descriptor,
+    Fields,
+    Message,
+    MessageCodec,
+)
 from raftkv.state_machine.commands.commands import EtcdEnvelope, RequestCommand
 from raftkv.state_machine.commands.etcd import EtcdOperation
 
@@ -130,7 +138,7 @@ def rpc_method(name: str, *json_paths: str, **flags: bool) -> Callable[[Handler]
     ``name`` is the method's full name in ``etcd/formats/proto``. ``json_paths`` are its paths in the JSON
     gateway, relative to ``/v3/``. ``flags`` are passed to ``RpcMethod``.
     """
-    descriptor = POOL.FindMethodByName(name)
+    descriptor = DESCRIPTOR_POOL.FindMethodByName(name)
 
     def register(handler: Handler) -> Handler:
         method = RpcMethod(
@@ -156,14 +164,14 @@ class EtcdServerContext:
 
     def __init__(self, port_context: ClientPortContext) -> None:
         self.database = port_context.database
-        self.service = port_context.database.node_interface
+        self.node_interface = port_context.database.node_interface
         self.limits = port_context.limits
         self.authenticator = port_context.authenticator
         self.request_metrics = port_context.request_metrics
         self.audit_log = port_context.audit_log
         self.budget = port_context.connections.budget
-        self.cluster_id = derive_etcd_id(self.service.cluster_id)
-        self.member_id = derive_etcd_id(self.service.cluster_id, self.service.node_id)
+        self.cluster_id = derive_etcd_id(self.node_interface.cluster_id)
+        self.member_id = derive_etcd_id(self.node_interface.cluster_id, self.node_interface.node_id)
         self.max_message_bytes = self.limits.max_request_bytes + _REQUEST_SIZE_MARGIN_BYTES
         # A lower limit for streams, because an incomplete message stays in memory while its stream is open.
         self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _MAX_STREAM_FIELDS_BYTES
@@ -177,12 +185,12 @@ class EtcdServerContext:
         self._created_at_s = self.time()
 
     @property
-    def is_leader_overdue(self) -> bool:
+    def is_leaderless_too_long(self) -> bool:
         """Whether this node has had no leader for longer than an election takes.
 
         If it has never had a leader, the time is measured from the creation of this context.
         """
-        if (staleness_ms := self.service.staleness_ms()) is None:
+        if (staleness_ms := self.node_interface.staleness_ms()) is None:
             staleness_ms = (self.time() - self._created_at_s) * 1000
         return staleness_ms > _LEADERLESS_AFTER_MS
 
@@ -242,7 +250,7 @@ class EtcdCall:
     # -- The state of the response --
 
     # Whether a response message is partly sent. If so, only the rest of that message may follow.
-    is_mid_message = False
+    has_partly_sent_message = False
     # When the write in progress started, by the event loop's clock; ``inf`` if there is none.
     writing_since_s = inf
     # The size of the changes or values that the handler holds until they are sent.
@@ -280,11 +288,11 @@ class EtcdCall:
             "cluster_id": context.cluster_id,
             "member_id": context.member_id,
             "revision": revision or context.database.revision or 1,
-            "raft_term": context.service.term,
+            "raft_term": context.node_interface.term,
         }
 
     @property
-    def is_no_longer_allowed(self) -> bool:
+    def have_access_rules_changed(self) -> bool:
         """Whether the cluster has started to require credentials, or become sharded, during the call.
 
         The checks that admitted the call then no longer hold. etcd's API doesn't support sharded stores.
@@ -530,7 +538,7 @@ class EtcdCall:
                     "have been replaced: read in pages (limit), or raise --max-buffer-bytes"
                 )
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
-            self.context.budget.check_capacity()
+            self.context.budget.raise_if_exhausted()
 
     def get_row_memory_tracker(self) -> RowMemoryTracker:
         """Return the memory tracker for the keys and values that this call reads. It is created lazily."""
@@ -679,7 +687,7 @@ class EtcdCall:
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain.
 
-        An implementation sets ``is_mid_message``, and returns when the client has read nearly everything.
+        An implementation sets ``has_partly_sent_message``, and returns when the client has read nearly everything.
         """
         raise NotImplementedError
 

@@ -95,8 +95,8 @@ class JsonGateway:
         context = self.server.context
         try:
             if http_request.query.get("serializable") != "true":
-                await context.service.read_barrier(context.time() + _HEALTH_TIMEOUT_S)
-                unhealthy_reason = "RAFT LOG STUCK" if context.service.is_log_stuck else ""
+                await context.node_interface.read_barrier(context.time() + _HEALTH_TIMEOUT_S)
+                unhealthy_reason = "RAFT LOG STUCK" if context.node_interface.is_log_stuck else ""
         except TimedOut:
             unhealthy_reason = "RAFT MEMBER BEHIND"
         except RaftkvError:
@@ -147,7 +147,7 @@ class _HttpCall(EtcdCall):
                 # The request body wasn't read to its end, so the connection can't be reused.
                 response.force_close()
             return response
-        if self.is_mid_message:
+        if self.has_partly_sent_message:
             self._abort_connection()
         elif self._error is not None and self.method.server_streaming:
             self._streamed_response.force_close()
@@ -252,8 +252,8 @@ class _HttpCall(EtcdCall):
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain."""
-        is_continuation = self.is_mid_message
-        self.is_mid_message = remaining_bytes > 0
+        is_continuation = self.has_partly_sent_message
+        self.has_partly_sent_message = remaining_bytes > 0
         if self._streamed_response is None:
             self.connection.is_watcher = self.method.is_long_running
             self._streamed_response = web.StreamResponse(headers=_JSON_HEADERS | {"X-Accel-Buffering": "no"})
@@ -287,7 +287,7 @@ class _WebSocketCall(_HttpCall):
         self.connection.is_websocket = True
         await self._run_call()
         with suppress(ConnectionError):
-            if self.is_mid_message:
+            if self.has_partly_sent_message:
                 self._abort_connection()
             elif self._error is not None:
                 await self._socket.send_frame(_encode_stream_error(self._error), WSMsgType.TEXT)
@@ -303,8 +303,8 @@ class _WebSocketCall(_HttpCall):
         raise GrpcError(StatusCode.CANCELED, "context canceled")
 
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
-        is_continuation = self.is_mid_message
-        self.is_mid_message = remaining_bytes > 0
+        is_continuation = self.has_partly_sent_message
+        self.has_partly_sent_message = remaining_bytes > 0
         size_bytes = sum(map(len, chunks))
         is_whole_message = not is_continuation and remaining_bytes == 0
         if (is_whole_message and size_bytes <= LARGE_PAYLOAD_BYTES) or self._socket.closed:

@@ -51,10 +51,10 @@ _FLOW_CONTROL_WINDOW_BYTES = 4 << 20
 _MAX_REPORTED_PATH_BYTES = 200
 
 # Bytes of input to process between two checks of whether to yield to the event loop.
-_READ_BYTES = 4 << 10
+_INPUT_CHUNK_BYTES = 4 << 10
 
 # Maximum number of bytes to write per event loop iteration.
-_WRITE_BYTES = 1 << 20
+_MAX_FLUSH_BYTES = 1 << 20
 
 # The memory that a call is assumed to use. Messages up to this size aren't charged individually.
 _BASE_CALL_BYTES = 4 << 10
@@ -145,8 +145,8 @@ class GrpcConnection(asyncio.Protocol):
         """
         slicer = TimeSlicer()
         self._last_active_at_s = self._loop.time()
-        while data := bytes(self._receive_buffer[:_READ_BYTES]):
-            del self._receive_buffer[:_READ_BYTES]
+        while data := bytes(self._receive_buffer[:_INPUT_CHUNK_BYTES]):
+            del self._receive_buffer[:_INPUT_CHUNK_BYTES]
             try:
                 self.http2.receive_data(
                     self._authority_rewriter.feed(data) if self._authority_rewriter.is_needed else data
@@ -232,7 +232,7 @@ class GrpcConnection(asyncio.Protocol):
         if self.transport is None or self.transport.is_closing():
             return
         try:
-            data = b"" if self._is_writing_paused else self.http2.data_to_send(_WRITE_BYTES)
+            data = b"" if self._is_writing_paused else self.http2.data_to_send(_MAX_FLUSH_BYTES)
         except ngh2.NGH2Error:
             self.transport.abort()
             return
@@ -242,7 +242,7 @@ class GrpcConnection(asyncio.Protocol):
         self.update_unread_bytes()
         for call in self.blocked_calls:
             call.wake()
-        if len(data) == _WRITE_BYTES:
+        if len(data) == _MAX_FLUSH_BYTES:
             self.flush_soon()
         elif not (self._is_writing_paused or self.http2.want_read or self.http2.want_write):
             # The HTTP/2 session has ended.
@@ -366,7 +366,7 @@ class _GrpcCall(EtcdCall):
         """Increase the request's share of the byte budget to ``size_bytes``. May raise ``Overloaded``."""
         charged_bytes = self.memory.received_bytes
         if size_bytes > max(charged_bytes, _BASE_CALL_BYTES) and not self.method.has_small_requests:
-            self.context.budget.check_capacity()
+            self.context.budget.raise_if_exhausted()
             self.memory.adjust_received_bytes(size_bytes - charged_bytes)
 
     def decompress(self, request: bytes) -> bytes:
@@ -408,8 +408,10 @@ class _GrpcCall(EtcdCall):
         if not self._headers_sent:
             self._headers_sent = True
             http2.send_response(self.stream_id, _RESPONSE_HEADERS)
-        prefix = b"" if self.is_mid_message else _MESSAGE_PREFIX.pack(False, size_bytes + remaining_bytes)
-        self.is_mid_message = remaining_bytes > 0
+        prefix = (
+            b"" if self.has_partly_sent_message else _MESSAGE_PREFIX.pack(False, size_bytes + remaining_bytes)
+        )
+        self.has_partly_sent_message = remaining_bytes > 0
         for chunk in chunks:
             http2.send_data(self.stream_id, prefix + chunk)
             prefix = b""
@@ -471,7 +473,7 @@ class _GrpcCall(EtcdCall):
         try:
             if response:
                 self._queue_response_data(response)
-            if self.is_mid_message:
+            if self.has_partly_sent_message:
                 # A reset tells the client that the last message is truncated.
                 http2.reset_stream(self.stream_id, ngh2.ErrorCode.INTERNAL_ERROR)
             elif self._headers_sent:

@@ -49,7 +49,7 @@ from raftkv.state_machine.commands.etcd import (
 )
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Put
 from raftkv.state_machine.commands.results import CompactResult, KeyItemPairs, TxnResult
-from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, KeyItem, RangeCollector, RowPage
+from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, KeyAndItem, RangeCollector, RowPage
 from raftkv.state_machine.store.row import to_stored_key
 
 KeyRange = tuple[bytes, bytes | None]
@@ -110,7 +110,7 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
 async def stream_range(call: EtcdCall, request: Message) -> None:
     """Send a ``Range`` result in several messages. As in etcd, only the last has fields besides ``kvs``."""
 
-    async def send_page(page: Iterable[KeyItem], **extra_fields: Any) -> None:
+    async def send_page(page: Iterable[KeyAndItem], **extra_fields: Any) -> None:
         response = {"range_response": {"kvs": _to_key_value_messages(page), **extra_fields}}
         await call.write_message([call.codec.encode(call.method.response_type, response)])
 
@@ -166,7 +166,7 @@ async def execute_txn(call: EtcdCall, request: Message) -> Fields:
             work_budget = call.context.limits.work_budget
             if min_cost > work_budget:
                 raise WorkBudgetExceeded(cost.format_over_budget_message(work_budget, min_cost))
-            await _collect_and_check_write_set([operation], TimeSlicer())
+            await _check_write_conflicts([operation], TimeSlicer())
         if call.request_bytes > LARGE_PAYLOAD_BYTES:
             await pause_if_large_request(call.request_bytes)
         result = await apply_write(call, operation, parser.adds_bytes)
@@ -250,7 +250,7 @@ def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable
     if call.shared_read_barrier is not None:
         # ``ReadBatcher`` has already started one barrier for several calls.
         return call.shared_read_barrier
-    return call.context.service.read_barrier(call.deadline_from_now)
+    return call.context.node_interface.read_barrier(call.deadline_from_now)
 
 
 # -- requests ----------------------------------------------------------------------------------------------
@@ -400,7 +400,7 @@ class _TxnParser:
                 raise invalid_argument_error("key not found")
 
 
-async def _collect_and_check_write_set(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
+async def _check_write_conflicts(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
     """Raise if one operation puts a key that another puts or deletes. Return the branch's write set.
 
     For example, ``[put b, delete a..c]`` conflicts. ``[txn(then: put b, else: delete a..c)]`` doesn't,
@@ -417,8 +417,8 @@ async def _collect_and_check_write_set(branch: Sequence[EtcdOperation], slicer: 
                 pass
             case EtcdTxn():
                 # Only one of the two branches runs, so they can't conflict with each other.
-                then_puts, then_deletes = await _collect_and_check_write_set(operation.then, slicer)
-                else_puts, else_deletes = await _collect_and_check_write_set(operation.otherwise, slicer)
+                then_puts, then_deletes = await _check_write_conflicts(operation.then, slicer)
+                else_puts, else_deletes = await _check_write_conflicts(operation.otherwise, slicer)
                 await slicer.maybe_yield()
                 write_sets.append((then_puts | else_puts, then_deletes + else_deletes))
             case _:
@@ -490,7 +490,7 @@ async def _build_kvs_field(call: EtcdCall, items: KeyItemPairs) -> list[Fields] 
     return _to_key_value_messages(items)
 
 
-def _iter_pages(items: KeyItemPairs) -> Iterator[Iterable[KeyItem]]:
+def _iter_pages(items: KeyItemPairs) -> Iterator[Iterable[KeyAndItem]]:
     return (
         items.iter_pages()
         if isinstance(items, RangeCollector)
@@ -498,12 +498,12 @@ def _iter_pages(items: KeyItemPairs) -> Iterator[Iterable[KeyItem]]:
     )
 
 
-def _key_value_size_bytes(pair: KeyItem) -> int:
+def _key_value_size_bytes(pair: KeyAndItem) -> int:
     key, item = pair
     return len(key) + len(item.value)
 
 
-def _to_key_value_messages(pairs: Iterable[KeyItem]) -> list[Fields]:
+def _to_key_value_messages(pairs: Iterable[KeyAndItem]) -> list[Fields]:
     if isinstance(pairs, RowPage):
         return rows_to_key_values(pairs.keys, pairs.rows, keys_only=pairs.keys_only)
     return list(starmap(make_key_value, pairs))

@@ -48,7 +48,7 @@ from raftkv.state_machine.commands.etcd import (
     SortTarget,
 )
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
-from raftkv.state_machine.engine.etcd.ranges import KeyItem
+from raftkv.state_machine.engine.etcd.ranges import KeyAndItem
 from raftkv.state_machine.store.row import Item, to_client_key, without_value
 
 # TTL of the lease that is granted to a candidate without one. That lease is never renewed.
@@ -113,7 +113,7 @@ async def resign(call: EtcdCall, request: Message) -> Fields:
 async def get_leader(call: EtcdCall, request: Message) -> Fields:
     await call.database.node_interface.read_barrier(call.deadline_from_now)
     revision = call.database.revision
-    head_query = _make_oldest_candidate_query(call, request.name)
+    head_query = _make_queue_head_query(call, request.name)
     leader = await _read_first_key_and_item(call, head_query)
     if leader is None:
         raise GrpcError(StatusCode.UNKNOWN, "election: no leader")
@@ -130,13 +130,13 @@ async def observe(call: EtcdCall, request: Message) -> None:
     the cluster starts to require credentials, or becomes sharded.
     """
     await call.database.node_interface.read_barrier(call.deadline_from_now)
-    head_query = _make_oldest_candidate_query(call, request.name)
+    head_query = _make_queue_head_query(call, request.name)
     # None while there is no leader.
     last_sent: _LeaderVersion | None = None
 
     async def send_leader_changes(watch: Watch) -> None:
         nonlocal last_sent
-        while not call.is_no_longer_allowed:
+        while not call.have_access_rules_changed:
             changes, has_more = watch.pull_changes()
             last_read_revision = 0
             slicer = TimeSlicer()
@@ -153,7 +153,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
             else:
                 await watch.wait()
 
-    while not call.is_no_longer_allowed:
+    while not call.have_access_rules_changed:
         with (
             _open_watch(call, head_query.start, head_query.end) as watch,
             suppress(CompactedError, RevisionCompacted),
@@ -165,7 +165,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     raise GrpcError(StatusCode.UNAVAILABLE, "raftkv: this stream can't continue: call again")
 
 
-async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: bytes | None) -> KeyItem:
+async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: bytes | None) -> KeyAndItem:
     """Join the wait queue, and return the caller's key and its item once that key is first.
 
     If ``lease_id`` is 0, a new lease is granted. Otherwise, a retried call keeps its position. ``value`` is
@@ -174,7 +174,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
     A failed call leaves the queue before it reports the error, because many clients don't retry. If a
     shutdown interrupts the call when its key already holds the lock, the call may still succeed.
     """
-    head_query = _make_oldest_candidate_query(call, name)
+    head_query = _make_queue_head_query(call, name)
 
     # A user who isn't allowed to watch the queue must not join it.
     _require_read_access(call, head_query)
@@ -283,7 +283,7 @@ async def _leave_queue_unless_first(call: EtcdCall, head_query: EtcdRange, key: 
     return None
 
 
-async def _wait_until_first(call: EtcdCall, head_query: EtcdRange, key: bytes) -> KeyItem:
+async def _wait_until_first(call: EtcdCall, head_query: EtcdRange, key: bytes) -> KeyAndItem:
     """Wait until ``key`` is first in the queue, by watching its predecessor.
 
     Values are dropped, because they may be large and the wait may take hours.
@@ -357,13 +357,13 @@ async def _send_leader_if_changed(
         call.memory.release_reservation()
 
 
-def _make_oldest_candidate_query(call: EtcdCall, name: bytes) -> EtcdRange:
+def _make_queue_head_query(call: EtcdCall, name: bytes) -> EtcdRange:
     """Build a query for the oldest candidate key of the lock or election ``name``."""
     prefix = parse_writable_key(call, name + b"/")
     return EtcdRange(prefix, prefix_end(prefix), limit=1, order=SortOrder.ASCEND, sort_by=SortTarget.CREATE)
 
 
-async def _read_first_key_and_item(call: EtcdCall, query: EtcdRange) -> KeyItem | None:
+async def _read_first_key_and_item(call: EtcdCall, query: EtcdRange) -> KeyAndItem | None:
     result = await call.database.etcd.read_range(query)
     return next(iter(result.items), None)
 

@@ -79,7 +79,7 @@ class ReadBatcher:
             return
         try:
             barrier = asyncio.ensure_future(
-                self._context.service.read_barrier(next(iter(batch)).deadline_from_now)
+                self._context.node_interface.read_barrier(next(iter(batch)).deadline_from_now)
             )
         except Exception:
             # Run the calls individually, so that each gets this error from its own barrier.
@@ -110,7 +110,7 @@ class ReadBatcher:
         required, the store is sharded, or etcd's API isn't ready.
         """
         database = self._context.database
-        staleness_ms = self._context.service.staleness_ms()
+        staleness_ms = self._context.node_interface.staleness_ms()
         if staleness_ms is None or staleness_ms > _MAX_STALENESS_MS or not database.accounts.allows_anonymous:
             return 0
         if database.sharding.shards is not None or not database.etcd.is_ready():

@@ -96,7 +96,7 @@ async def reject_watches(call: EtcdCall, error: GrpcError) -> None:
         async with asyncio.timeout_at(call.deadline_from_now):
             while (request := await call.receive()) is not None:
                 if request.HasField("create_request"):
-                    await call.send(_make_rejection_response(call, error.go_error_text))
+                    await call.send(_make_rejection_response(call, error.grpc_go_message))
                 await asyncio.sleep(0)
 
 
@@ -179,7 +179,7 @@ class _WatchStream:
         terminate the stream's other watches.
         """
         context = self._call.context
-        is_outage = context.is_leader_overdue and context.service.leader is None
+        is_outage = context.is_leaderless_too_long and context.node_interface.leader is None
         if not is_outage:
             with suppress(RaftkvError):
                 await self._call.database.node_interface.read_barrier(self._call.deadline_from_now)
@@ -260,7 +260,7 @@ class _WatchStream:
             database_watch = database.watch(*key_range, after_revision)
         except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimitExceeded) as error:
             call.record_audit_and_stats(to_grpc_error(error))
-            await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_text))
+            await call.send(_make_rejection_response(call, to_grpc_error(error).grpc_go_message))
             return
         call.record_audit_and_stats()
         watch_id = request.watch_id or self._allocate_watch_id()
@@ -327,7 +327,7 @@ class _WatchStream:
         database_watch = subscription.database_watch
         await self._time_slicer.maybe_yield()
         # Send nothing if the cluster has started to require credentials, or become sharded, during the call.
-        while call.is_no_longer_allowed:  # noqa: ASYNC110 - the server is about to abort the call
+        while call.have_access_rules_changed:  # noqa: ASYNC110 - the server is about to abort the call
             await asyncio.sleep(_POLL_INTERVAL_S)
 
         # If the next changes aren't in memory, load them from the archive. This node may first have to fetch
@@ -360,7 +360,7 @@ class _WatchStream:
             await self._cancel_compacted_watch(subscription, error.oldest_revision)
             return
         except (PermissionDenied, Unauthenticated) as error:
-            reason = to_grpc_error(error).go_error_text
+            reason = to_grpc_error(error).grpc_go_message
             await self._cancel_watch(subscription, call.make_header(), cancel_reason=reason)
             return
         if has_more:

@@ -23,7 +23,7 @@ from raftkv.state_machine.store.row import (
     to_client_key,
     unpack_header,
     unpack_lease_id,
-    value_offset_from_length_field,
+    value_offset_from_length_and_flags,
 )
 
 Message = Any
@@ -40,17 +40,17 @@ _WIRE_TYPE_LENGTH_DELIMITED = 2
 
 # NB: not the default pool, because a program that embeds a node may also use an etcd client library, which
 # registers the same message names.
-POOL = descriptor_pool.DescriptorPool()
+DESCRIPTOR_POOL = descriptor_pool.DescriptorPool()
 DESCRIPTORS_PATH = Path(__file__).with_name("proto") / "descriptors.binpb"
 for _file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS_PATH.read_bytes()).file:
-    POOL.Add(_file)
+    DESCRIPTOR_POOL.Add(_file)
 
 get_message_class = cache(message_factory.GetMessageClass)
 
 
 def find_message_class(name: str) -> Any:
     """Return the class for a full message name, such as ``mvccpb.KeyValue``."""
-    return get_message_class(POOL.FindMessageTypeByName(name))
+    return get_message_class(DESCRIPTOR_POOL.FindMessageTypeByName(name))
 
 
 def make_key_value(key: bytes, item: Item) -> Fields:
@@ -80,7 +80,7 @@ def rows_to_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_onl
             "mod_revision": modified,
             "version": version,
             # The value follows the optional metadata, whose size is encoded in the header's last field.
-            "value": None if keys_only else row[value_offset_from_length_field(length_and_flags) :],
+            "value": None if keys_only else row[value_offset_from_length_and_flags(length_and_flags) :],
             "lease": unpack_lease_id(row) or None,
         }
         for key, row, (created, modified, version, length_and_flags) in zip(keys, rows, headers, strict=True)

@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Any
 
 from raftkv.client.http.tls import TlsContextLoader, TlsSettings
-from raftkv.etcd.formats.messages import POOL, Fields, Message, ProtobufCodec
+from raftkv.etcd.formats.messages import DESCRIPTOR_POOL, Fields, Message, ProtobufCodec
 from raftkv.etcd.formats.snapshot_file import KeyVersion, key_value_to_row
 from raftkv.etcd.importing.errors import EtcdSourceError, ImportFailed
 from raftkv.etcd.importing.grpc_call import call_grpc
@@ -140,7 +140,7 @@ class EtcdSourceClient:
 
     def _call_current_member(self, method_name: str, request: Fields) -> Iterator[Message]:
         """Call a method such as ``KV.Range`` once on the current member, and yield its responses."""
-        method = POOL.FindMethodByName(f"etcdserverpb.{method_name}")
+        method = DESCRIPTOR_POOL.FindMethodByName(f"etcdserverpb.{method_name}")
         url = self._urls[0]
         path = f"/etcdserverpb.{method_name.replace('.', '/')}"
         encoded_request = _CODEC.encode(method.input_type, request)

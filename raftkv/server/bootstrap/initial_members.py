@@ -31,8 +31,8 @@ from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
     RestorePoint,
+    build_initial_cluster_state,
     build_local_description,
-    build_new_cluster,
     choose_common_restore_time,
     cluster_creator_id,
     decode_bootstrap_message,
@@ -126,7 +126,7 @@ class ClusterBootstrap:
             replaced_cluster_ids: The clusters that the node belonged to before that restore, newest first.
                 Only the creator's list is used, because 0.3.0 nodes reject new fields in bootstrap messages.
         """
-        self._local_member = build_local_description(config, identity, restore_point)
+        self._local_description = build_local_description(config, identity, restore_point)
         self._peer_addresses = {
             node: str(address) for node, address in config.cluster.items() if node != config.node_id
         }
@@ -137,7 +137,7 @@ class ClusterBootstrap:
         # The following fields matter only if the node starts from a restored backup.
         restored_data = identity.starting_data
         self._restore_point = restore_point
-        self._restores_latest = config.restores_latest
+        self._restores_to_end_of_backup = config.restores_latest
         # The ids of the clusters that the restored data comes from.
         self._ancestor_cluster_ids = restored_data.cluster_ids if restored_data else ()
         # The ids of the clusters that ran on this node before the restore.
@@ -179,7 +179,10 @@ class ClusterBootstrap:
                 identity = await self._create_log(new_cluster)
                 logger.info("Joined the new cluster", cluster_id=new_cluster.cluster_id)
                 return identity
-            if not self.waiting_for and cluster_creator_id(self._local_member) == self._local_member.node:
+            if (
+                not self.waiting_for
+                and cluster_creator_id(self._local_description) == self._local_description.node
+            ):
                 return await self._create_cluster()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s):
@@ -209,7 +212,7 @@ class ClusterBootstrap:
                 # The sender has started or changed, so poll again without waiting for the backoff.
                 self._received_descriptions[message.node] = message
                 self._wakeup.set()
-        return encode_bootstrap_message(self._local_member)
+        return encode_bootstrap_message(self._local_description)
 
     def _can_accept_cluster(self, new_cluster: InitialClusterState) -> bool:
         """Return whether ``new_cluster`` lists both this node's and the creator's current data directory.
@@ -218,8 +221,8 @@ class ClusterBootstrap:
         loses its disk, and polls from directory B. This node responds that it is empty, so the creator may
         create another cluster. If the announcement from A arrives only now, it must not be accepted.
         """
-        creator = self._received_descriptions.get(cluster_creator_id(self._local_member))
-        if not is_listed_in_cluster(new_cluster, self._local_member):
+        creator = self._received_descriptions.get(cluster_creator_id(self._local_description))
+        if not is_listed_in_cluster(new_cluster, self._local_description):
             return False
         return creator is None or is_listed_in_cluster(new_cluster, creator)
 
@@ -244,7 +247,7 @@ class ClusterBootstrap:
 
         Raises ``ClusterExistsError`` or ``RestorePointMismatchError``.
         """
-        request = encode_bootstrap_message(self._local_member)
+        request = encode_bootstrap_message(self._local_description)
         responses = await asyncio.gather(
             *(self._query_member(node, request) for node in self._peer_addresses)
         )
@@ -252,13 +255,13 @@ class ClusterBootstrap:
         for node, response in zip(self._peer_addresses, responses, strict=True):
             if isinstance(response, BootstrapRejected):
                 if not self._is_cluster_being_replaced(response.cluster_id):
-                    raise ClusterExistsError(response, self._local_member, self._ancestor_cluster_ids)
+                    raise ClusterExistsError(response, self._local_description, self._ancestor_cluster_ids)
                 poll_results[node] = (
                     f"it is still in cluster {response.cluster_id}: restart it with the same options"
                 )
             elif isinstance(response, InitialClusterState):
                 # The creator's response may be a delayed one from before it lost its disk, so check it.
-                is_from_creator = node == cluster_creator_id(self._local_member)
+                is_from_creator = node == cluster_creator_id(self._local_description)
                 if not is_from_creator or self._can_accept_cluster(response):
                     self._announced_cluster = response
                     return response
@@ -274,12 +277,12 @@ class ClusterBootstrap:
 
     def _is_cluster_being_replaced(self, cluster_id: str) -> bool:
         """Return whether this node has restored a backup, and ``cluster_id`` predates that restore."""
-        fingerprint = self._local_member.restore_fingerprint
+        fingerprint = self._local_description.restore_fingerprint
         return fingerprint != "" and not cluster_id.startswith(fingerprint)
 
     def _check_peer_restores(self, restore_point: RestorePoint) -> None:
         """Update ``is_ready`` and, once all peers have restored the backup, compare the restore points."""
-        fingerprint = self._local_member.restore_fingerprint
+        fingerprint = self._local_description.restore_fingerprint
         restored_peers = [
             peer for peer in self._responding_members if peer.restore_fingerprint == fingerprint
         ]
@@ -294,7 +297,7 @@ class ClusterBootstrap:
         self._responding_members = [
             result for result in poll_results.values() if isinstance(result, InitialMember)
         ]
-        waiting_for = find_blocking_members(self._local_member, poll_results)
+        waiting_for = find_blocking_members(self._local_description, poll_results)
         if waiting_for != self.waiting_for and waiting_for:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
@@ -304,7 +307,9 @@ class ClusterBootstrap:
     ) -> None:
         """Raise ``RestorePointMismatchError`` if this node must restore again to match its peers' data."""
         restore_time = choose_common_restore_time(
-            [self._local_member, *restored_peers], restore_point, restores_latest=self._restores_latest
+            [self._local_description, *restored_peers],
+            restore_point,
+            restores_latest=self._restores_to_end_of_backup,
         )
         if restore_time:
             raise RestorePointMismatchError(restore_time)
@@ -326,11 +331,11 @@ class ClusterBootstrap:
         # so derive a higher one from the clock.
         if min_revision:
             min_revision = max(min_revision, choose_unused_revision(known_revision=0, now_s=time.time()))
-        initial_members = [self._local_member, *self._responding_members]
+        initial_members = [self._local_description, *self._responding_members]
         # After a restore at startup, the restore's fingerprint replaces the start of the random id.
-        fingerprint = self._local_member.restore_fingerprint
+        fingerprint = self._local_description.restore_fingerprint
         cluster_id = fingerprint + self._generate_id()[len(fingerprint) :]
-        new_cluster = build_new_cluster(
+        new_cluster = build_initial_cluster_state(
             initial_members, cluster_id, self._ancestor_cluster_ids, min_revision, self._replaced_cluster_ids
         )
         identity = await self._create_log(new_cluster)
@@ -339,7 +344,7 @@ class ClusterBootstrap:
         logger.info(
             "Cluster created",
             cluster_id=new_cluster.cluster_id,
-            members=list(self._local_member.initial_members),
+            members=list(self._local_description.initial_members),
         )
         if self._restore_point is not None and not self._replaced_cluster_ids:
             logger.warning(

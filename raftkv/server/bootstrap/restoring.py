@@ -71,7 +71,7 @@ _RECEIPT_TIMEOUT_S = 20.0
 _END_OF_BACKUP = ""
 
 
-class _RestoreMarker(msgspec.Struct, frozen=True):
+class _CompletionMarker(msgspec.Struct, frozen=True):
     """The content of the marker file, which is written last and shows that the staged data is complete."""
 
     # The field names are part of the file format.
@@ -111,7 +111,7 @@ async def restore_or_join(
     # Finish an installation of staged data that a crash has interrupted.
     maybe_install_staged_data(files, config.data_dir)
     identity = read_identity(files, config.data_dir)
-    if not config.restore_from or (identity and _is_restored_cluster(config, identity.cluster_id)):
+    if not config.restore_from or (identity and _is_created_by_this_restore(config, identity.cluster_id)):
         discard_staged_data(config.data_dir)
         return await joining.join_or_bootstrap(config, files, discovery_context, on_waiting)
     async with discovery_context as discovery:
@@ -120,7 +120,7 @@ async def restore_or_join(
     return identity
 
 
-def _is_restored_cluster(config: Config, cluster_id: str) -> bool:
+def _is_created_by_this_restore(config: Config, cluster_id: str) -> bool:
     """Return whether the cluster was created by the restore that ``config`` requests."""
     return cluster_id.startswith(config.restore_mark)
 
@@ -280,7 +280,7 @@ class _StartupRestorer:
         """Return the restore point of data that an earlier startup staged for this restore, or None."""
         with suppress(OSError, ValueError):
             marker = msgspec.json.decode(
-                self._files.read(self._staging_dir / _MARKER_NAME), type=_RestoreMarker
+                self._files.read(self._staging_dir / _MARKER_NAME), type=_CompletionMarker
             )
             is_same_restore = marker.mark == self._config.restore_mark
             if is_same_restore and read_identity(self._files, self._staging_dir):
@@ -308,7 +308,9 @@ class _StartupRestorer:
         peer_times = []
         addresses = [str(address) for node, address in config.cluster.items() if node != local_member.node]
         for response in await asyncio.gather(*map(query_member, addresses)):
-            if isinstance(response, BootstrapRejected) and _is_restored_cluster(config, response.cluster_id):
+            if isinstance(response, BootstrapRejected) and _is_created_by_this_restore(
+                config, response.cluster_id
+            ):
                 raise ClusterExistsError(response, local_member)
             if isinstance(response, InitialMember):
                 peer_fingerprint = response.restore
@@ -323,7 +325,7 @@ class _StartupRestorer:
         phase = RestoringPhase()
         # The clusters whose data earlier restores have moved aside.
         moved_aside_ids = read_replaced_cluster_ids(self._files, config.data_dir)
-        if any(_is_restored_cluster(config, cluster_id) for cluster_id in moved_aside_ids):
+        if any(_is_created_by_this_restore(config, cluster_id) for cluster_id in moved_aside_ids):
             raise _make_restore_failed_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
@@ -345,7 +347,7 @@ class _StartupRestorer:
         with translate_disk_errors(path, "writing the file"):
             file = self._files.create(path)
             try:
-                file.append(msgspec.json.encode(_RestoreMarker(self._config.restore_mark, restore_point)))
+                file.append(msgspec.json.encode(_CompletionMarker(self._config.restore_mark, restore_point)))
                 file.sync()
             finally:
                 file.close()

@@ -202,7 +202,7 @@ def choose_common_restore_time(
     return None
 
 
-def build_new_cluster(
+def build_initial_cluster_state(
     initial_members: Sequence[InitialMember],
     cluster_id: str,
     ancestor_cluster_ids: Sequence[str],
@@ -270,7 +270,7 @@ def decide_admission(
     cluster_id: str,
     *,
     client_url: str,
-    has_started: bool,
+    has_connected_before: bool,
     log: Log,
 ) -> InitialClusterState | BootstrapRejected | None:
     """Return a running member's response to a bootstrap request, or None if the requester must retry.
@@ -278,14 +278,17 @@ def decide_admission(
     ``memberships`` lists every membership that may be the committed one, oldest first. A rejected node stops,
     so the requester is rejected only if all of them reject it: the latest may still be rolled back.
 
-    ``has_started`` is whether the requester has already connected to this member, as a node of this cluster
+    ``has_connected_before`` is whether the requester has already connected to this member, as a node of this cluster
     and with the same data directory.
     """
     membership = memberships[-1]
-    cause = _find_rejection_cause(initial_member, membership, has_started=has_started)
+    cause = _find_rejection_cause(initial_member, membership, has_connected_before=has_connected_before)
     if cause is not None:
         may_still_be_admitted = any(
-            _find_rejection_cause(initial_member, possible_membership, has_started=has_started) is None
+            _find_rejection_cause(
+                initial_member, possible_membership, has_connected_before=has_connected_before
+            )
+            is None
             for possible_membership in memberships
         )
         if may_still_be_admitted:
@@ -306,7 +309,7 @@ def decide_admission(
 
 
 def _find_rejection_cause(
-    initial_member: InitialMember, membership: Membership, *, has_started: bool
+    initial_member: InitialMember, membership: Membership, *, has_connected_before: bool
 ) -> _RejectionCause | None:
     """Return why ``membership`` rejects the initial member, or None if it may join."""
     node = initial_member.node
@@ -321,7 +324,7 @@ def _find_rejection_cause(
     if incarnation.directory != initial_member.directory_id:
         return _RejectionCause(f"another data directory is registered for {node}", is_member=True)
     has_registered_startup = incarnation.number != 0
-    if has_registered_startup or has_started:
+    if has_registered_startup or has_connected_before:
         reason = f"{node} has started in it before, and its data directory is empty or an older copy now"
         return _RejectionCause(reason, is_member=True)
     return None
@@ -398,7 +401,7 @@ def decode_bootstrap_message(data: bytes) -> BootstrapMessage:
         if kind == "rejected":
             return _parse_rejection(**document)
         if kind == "beginning":
-            return _parse_new_cluster(**document)
+            return _parse_initial_cluster_state(**document)
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"the message is not from a raftkv node: {error!r}") from None
     raise ValueError("the message is not from a raftkv node")
@@ -442,7 +445,7 @@ def _parse_rejection(*, cluster_id: str, reason: str, client_url: str, is_member
     )
 
 
-def _parse_new_cluster(
+def _parse_initial_cluster_state(
     *, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]], min_revision: int = 0
 ) -> InitialClusterState:
     if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:

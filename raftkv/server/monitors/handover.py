@@ -24,10 +24,10 @@ from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.state_machine.store.row import MAX_REVISION
 
-# Status report fields. ``_BLOCKED_FIELD`` is present only while a hang or an error makes the archive
+# Status report fields. ``_ARCHIVE_UNUSABLE_FIELD`` is present only while a hang or an error makes the archive
 # unusable.
 _COVERAGE_FIELD = "history"
-_BLOCKED_FIELD = "history_blocked"
+_ARCHIVE_UNUSABLE_FIELD = "history_blocked"
 
 # A member that sends no report for this long counts as dead, and isn't waited for.
 _MAX_REPORT_AGE_MS = 5_000.0
@@ -114,7 +114,7 @@ class ArchiveHandoverGuard:
         """Return the status report fields that describe the local archive's coverage."""
         report: dict[str, Any] = {_COVERAGE_FIELD: list(self._local_coverage())}
         if self._archive is not None and self._archive.is_blocked:
-            report[_BLOCKED_FIELD] = True
+            report[_ARCHIVE_UNUSABLE_FIELD] = True
         return report
 
     def replacement_blocker_fields(self, node: NodeId) -> dict[str, str]:
@@ -201,4 +201,6 @@ def _parse_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
 def _parse_coverage_pessimistically(report: Mapping[str, Any]) -> ArchiveCoverage | None:
     """Parse the reported coverage, assuming the worst case if the archive is unusable."""
     coverage = _parse_coverage(report)
-    return coverage.as_worst_case() if coverage is not None and report.get(_BLOCKED_FIELD) else coverage
+    return (
+        coverage.as_worst_case() if coverage is not None and report.get(_ARCHIVE_UNUSABLE_FIELD) else coverage
+    )

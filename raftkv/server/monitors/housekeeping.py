@@ -66,14 +66,14 @@ class LeaderHousekeeper:
                 "Enabled the features that all members support", feature_level=self._logged_feature_level
             )
 
-    def on_disk_space_measured(self, *, is_cluster_low: bool) -> None:
+    def on_disk_space_measured(self, *, is_cluster_out_of_space: bool) -> None:
         """Decide whether to drop the history to save disk space.
 
         The history is dropped while no majority of the members has disk space for writes
-        (``is_cluster_low``). If a voter is disconnected, a grace period applies first, so that restarting one
+        (``is_cluster_out_of_space``). If a voter is disconnected, a grace period applies first, so that restarting one
         member while another member's disk is full doesn't lose the history.
         """
-        if not is_cluster_low:
+        if not is_cluster_out_of_space:
             self._low_space_since_s = None
             self._should_drop_history = False
             return

@@ -204,7 +204,7 @@ class HttpGroupTransport:
                 if response.error is not None and response.error.outcome is Outcome.APPLIED:
                     return response
                 if response.error is None or not _is_node_specific_error(response.error):
-                    if unknown_outcome_error is not None and not _settles_earlier_attempts(response):
+                    if unknown_outcome_error is not None and not _reveals_write_outcome(response):
                         raise unknown_outcome_error
                     return response
                 node.deprioritized_at_s = _now()
@@ -389,7 +389,7 @@ class _HttpGroupRpcChannel:
     credentials: Credentials
 
     urls: Sequence[str]
-    identity: GroupIdentity | None
+    expected_group: GroupIdentity | None
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         body = bytes(msgpack.packb((method, *arguments)))
@@ -400,7 +400,7 @@ class _HttpGroupRpcChannel:
             request = ForwardedRequest(
                 "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **auth_headers}, body, is_idempotent=True
             )
-            response = await self.transport.send(self.urls, self.identity, request, deadline)
+            response = await self.transport.send(self.urls, self.expected_group, request, deadline)
             if not isinstance(response.error, Unauthenticated):
                 break
         if response.error is not None:
@@ -444,7 +444,7 @@ async def _to_group_response(
     return GroupHttpResponse(status, headers, _single_chunk_stream(body), close=lambda: None, error=error)
 
 
-def _settles_earlier_attempts(response: GroupHttpResponse) -> bool:
+def _reveals_write_outcome(response: GroupHttpResponse) -> bool:
     """Return whether the response to a retried write also tells the outcome of the earlier attempts.
 
     It normally does, because all attempts share an idempotency key, under which the group stores the result.

@@ -64,7 +64,7 @@ class SnapshotCoordinator:
         self._is_stopped = False
 
         # The newest usable snapshot on disk. Its index is 0 if there is none.
-        self.newest = DurableSnapshot(startup_state.last_applied, startup_state.snapshot_bytes)
+        self.newest_snapshot = DurableSnapshot(startup_state.last_applied, startup_state.snapshot_bytes)
 
         # The approximate size of the older retained snapshot.
         self.older_snapshot_bytes = startup_state.snapshot_bytes
@@ -105,14 +105,14 @@ class SnapshotCoordinator:
             self.largest_entry_bytes = max(self.largest_entry_bytes, entry_bytes)
         self._compactor.applied_bytes += size_bytes
         self.policy.add_log_growth(size_bytes, len(ready.committed))
-        if self.policy.should_snapshot(self.newest.size_bytes):
+        if self.policy.should_snapshot(self.newest_snapshot.size_bytes):
             self._get_or_start_task()
 
     async def take_snapshot(self) -> DurableSnapshot:
         """Take a snapshot now, or wait for the snapshot in progress. Raises ``SnapshotFailed``."""
         has_data = self._replica.last_applied > 0
-        if self._task is None and has_data and self.newest.meta.index == self._replica.last_applied:
-            return self.newest
+        if self._task is None and has_data and self.newest_snapshot.meta.index == self._replica.last_applied:
+            return self.newest_snapshot
         task = self._get_or_start_task()
         if task is None:
             raise SnapshotFailed("this node is stopping, or has no data yet")
@@ -151,10 +151,10 @@ class SnapshotCoordinator:
 
     async def _export_and_prune(self) -> DurableSnapshot | SnapshotFailed:
         """Take a snapshot. Errors are returned instead of raised, because the task may never be awaited."""
-        log_bytes_at_start = self.policy.grown_bytes
-        log_entries_at_start = self.policy.grown_entries
+        log_bytes_at_start = self.policy.bytes_since_snapshot
+        log_entries_at_start = self.policy.entries_since_snapshot
         try:
-            if self.policy.is_space_tight:
+            if self.policy.is_disk_nearly_full:
                 # Free disk space first. An error means that the newest snapshot is corrupt, so a new one is
                 # needed anyway.
                 with suppress(FatalNodeError):
@@ -204,10 +204,10 @@ class SnapshotCoordinator:
     def record_snapshot(self, snapshot: DurableSnapshot) -> None:
         """Make ``snapshot`` the newest, unless it is outdated. Idempotent."""
         # After ``discard_log``, only a snapshot that covers the discarded entries is usable.
-        min_index = self.discarded_through_index or self.newest.meta.index
-        if snapshot is not self.newest and snapshot.meta.index >= min_index:
-            self.older_snapshot_bytes = self.newest.size_bytes
-            self.newest = snapshot
+        min_index = self.discarded_through_index or self.newest_snapshot.meta.index
+        if snapshot is not self.newest_snapshot and snapshot.meta.index >= min_index:
+            self.older_snapshot_bytes = self.newest_snapshot.size_bytes
+            self.newest_snapshot = snapshot
             self.discarded_through_index = None
             self.policy.schedule_next(snapshot.size_bytes)
 
@@ -230,7 +230,7 @@ class SnapshotCoordinator:
 
     async def _verify_newest_and_prune(self) -> None:
         """Retain only the newest snapshot. Verify it first, because no fallback will remain."""
-        newest_meta = self.newest.meta
+        newest_meta = self.newest_snapshot.meta
         if newest_meta.index <= self._verified_index:
             return
         await self._io_thread.run(lambda: self.snapshot_store.verify(newest_meta))
@@ -263,8 +263,8 @@ class SnapshotCoordinator:
 
     async def quarantine_snapshot(self, path: Path) -> None:
         """Rename a corrupt snapshot. If it is the newest, a new snapshot is taken when needed."""
-        if path.name == snapshot_name(self.newest.meta):
-            self.newest = NO_DURABLE_SNAPSHOT
+        if path.name == snapshot_name(self.newest_snapshot.meta):
+            self.newest_snapshot = NO_DURABLE_SNAPSHOT
         try:
             await self._io_thread.run(lambda: self.snapshot_store.quarantine(path))
         except FatalNodeError as error:
@@ -281,7 +281,7 @@ class SnapshotCoordinator:
         the log. If the node restarts before the next snapshot, it must recover its data from the leader.
         """
         self.discarded_through_index = index
-        self.newest = NO_DURABLE_SNAPSHOT
+        self.newest_snapshot = NO_DURABLE_SNAPSHOT
         self.older_snapshot_bytes = 0
         self._context.log_writer.discard_through(index)
 
@@ -297,7 +297,7 @@ class SnapshotCoordinator:
 
     def set_log_budget(self, max_bytes: float) -> None:
         """Set the log's memory budget."""
-        self.policy.set_log_budget(max_bytes, self.newest.size_bytes)
+        self.policy.set_log_budget(max_bytes, self.newest_snapshot.size_bytes)
 
     @property
     def is_log_at_limit(self) -> bool:
@@ -335,17 +335,17 @@ class SnapshotCoordinator:
 
         ``age_ms`` is the cluster time between the newest snapshot's last entry and the log's last entry.
         """
-        meta = self.newest.meta
+        meta = self.newest_snapshot.meta
         log = self._replica.node.log
         age_ms = max(0, log.last_time_ms - meta.time_ms)
         return {
             "index": meta.index or None,
             "term": meta.term if meta.index else None,
-            "bytes": self.newest.size_bytes,
+            "bytes": self.newest_snapshot.size_bytes,
             "age_ms": age_ms if meta.index else None,
             "taking": self._task is not None,
             "longest_step_ms": round(self.exporter.longest_step_ms, 1),
-            "log_grown_bytes": self.policy.grown_bytes,
+            "log_grown_bytes": self.policy.bytes_since_snapshot,
         }
 
     def in_memory_log_status(self) -> LogStatus:

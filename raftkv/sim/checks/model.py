@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, assert_never, cast
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.checks.model_state import (
     ABSENT,
-    ROW_COST,
+    ROW_VISIT_AND_FETCH_COST,
     IdempotencyModel,
     KeyspaceHistory,
     KeyVersion,
@@ -51,9 +51,9 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
-    GRANT_COST,
+    LEASE_GRANT_COST,
     OPERATION_COST,
-    PLAIN_COST,
+    PLAIN_OPERATION_COST,
     RANGE_COST,
     ROW_VISIT_COST,
     SHORT_COMMAND_STEPS,
@@ -124,7 +124,7 @@ _MAX_RECEIPT_BYTES = 2048
 _FIRST_CLAIMED_VERSION = 2
 
 _UNLIMITED_BUDGET = ModelWorkBudget(float("inf"))
-_RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
+_COMPARISON_FUNCTIONS: dict[int, Callable[[Any, Any], bool]] = {
     CompareOperator.EQUAL: operator.eq,
     CompareOperator.NOT_EQUAL: operator.ne,
     CompareOperator.LESS: operator.lt,
@@ -186,7 +186,7 @@ class StoreModel:
         self._written_values: set[bytes] = set()
         # The remaining fields describe the current entry and command.
         self._work_limit = 0  # per command
-        self._entry_work_used = 0
+        self._entry_steps_used = 0
         self._budget = _UNLIMITED_BUDGET
         self._user = ""  # empty unless the command runs on behalf of a user
         # The command's uncommitted changes (``ABSENT`` for a deletion), and the values that it has put.
@@ -218,7 +218,7 @@ class StoreModel:
         if time_ms < self._time_ms:
             raise InvariantViolation(f"cluster time goes back from {self._time_ms} to {time_ms}")
         self._work_limit = work_limit
-        self._entry_work_used = 0
+        self._entry_steps_used = 0
         self._time_ms = time_ms
         expired = [
             (lease.expires_at_ms, lease_id)
@@ -227,9 +227,9 @@ class StoreModel:
         ]
         expiry_threshold = min(work_limit, SHORT_COMMAND_STEPS) // _EXPIRY_WORK_DIVISOR
         for _, lease_id in sorted(expired):
-            if self._entry_work_used >= expiry_threshold:
+            if self._entry_steps_used >= expiry_threshold:
                 break
-            self._entry_work_used += OPERATION_COST
+            self._entry_steps_used += OPERATION_COST
             self._revoke_lease(lease_id)
             self.on_lease_expired(lease_id)
 
@@ -239,7 +239,7 @@ class StoreModel:
         keys = sorted(key for key, key_state in self.keys.current.items() if key_state.lease == lease_id)
         self._pending_changes = dict.fromkeys(keys, ABSENT)
         self._commit_pending_changes()
-        self._entry_work_used += ROW_COST * len(keys)
+        self._entry_steps_used += ROW_VISIT_AND_FETCH_COST * len(keys)
         return len(keys)
 
     def execute(self, command: Command) -> Result:
@@ -250,11 +250,11 @@ class StoreModel:
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
         postpone_threshold = min(self._work_limit, SHORT_COMMAND_STEPS) // _POSTPONE_WORK_DIVISOR
-        if self._entry_work_used > postpone_threshold and not isinstance(command, KeepAlive):
+        if self._entry_steps_used > postpone_threshold and not isinstance(command, KeepAlive):
             return PostponedResult(command)
         budget = ModelWorkBudget(self._work_limit)
         result = self._execute_with_budget(command, budget)
-        self._entry_work_used += int(self._work_limit - budget.remaining_steps)
+        self._entry_steps_used += int(self._work_limit - budget.remaining_steps)
         return result
 
     def _execute_with_budget(self, command: Command, budget: ModelWorkBudget) -> Result:
@@ -266,9 +266,9 @@ class StoreModel:
             case Tick():
                 return EmptyResult(revision)
             case BatchCommand(commands):
-                if budget.remaining_steps < PLAIN_COST * len(commands):
+                if budget.remaining_steps < PLAIN_OPERATION_COST * len(commands):
                     return self._make_rejection(RejectionCode.TOO_COSTLY)
-                budget.spend(PLAIN_COST * len(commands))
+                budget.spend(PLAIN_OPERATION_COST * len(commands))
                 results = tuple([self._execute_in_batch(subcommand, budget) for subcommand in commands])
                 return BatchResult(results, self.keys.revision)
             case IdempotentCommand() | SequencedCommand():
@@ -380,7 +380,7 @@ class StoreModel:
                     OPERATION_COST
                     + CHANGE_COST
                     + WRITE_KIB_COST * count_whole_kibibytes(value)
-                    + (GRANT_COST if ttl_ms else 0)
+                    + (LEASE_GRANT_COST if ttl_ms else 0)
                 )
                 return self._execute_put(key, value, condition, lease_id, ttl_ms)
             case Delete(key, condition):
@@ -407,7 +407,7 @@ class StoreModel:
             case Claim(start, end, lease_id, waiter_name):
                 return self._execute_claim(start, end, lease_id, waiter_name)
             case GrantLease(lease_id, ttl_ms):
-                self._budget.spend(GRANT_COST)
+                self._budget.spend(LEASE_GRANT_COST)
                 if lease_id in self._leases:
                     raise self._make_abort_error(RejectionCode.LEASE_EXISTS)
                 granted_id = self._grant_lease(lease_id, ttl_ms, is_implicit=False)
@@ -437,7 +437,7 @@ class StoreModel:
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool
     ) -> RangeResult:
         rows = [(key, _to_item(key_state)) for key, key_state in self._read_range(start, end)]
-        self._budget.spend_on_range_scan(ROW_COST * min(limit, len(rows)))
+        self._budget.spend_on_range_scan(ROW_VISIT_AND_FETCH_COST * min(limit, len(rows)))
         if reverse:
             rows.reverse()
         if keys_only:
@@ -520,7 +520,7 @@ class StoreModel:
         rows = dict(self._read_range(start, end))
         marker_prefixes = (start + _WAITER_PREFIX, start + _RECEIPT_PREFIX)
         for key in rows:
-            self._budget.spend(ROW_COST)
+            self._budget.spend(ROW_VISIT_AND_FETCH_COST)
             is_marker = key.endswith(_CLAIM_SUFFIX) or key.startswith(marker_prefixes)
             claim_key = key + _CLAIM_SUFFIX
             is_claim_key_in_range = not end or claim_key < end
@@ -648,7 +648,7 @@ def _is_comparison_true(key_state: KeyVersion, target: int, relation: int, opera
         CompareTarget.LEASE: key_state.lease,
         CompareTarget.EXISTS: int(key_state.value is not None),
     }[CompareTarget(target)]
-    return actual is not None and bool(_RELATIONS[relation](actual, operand))
+    return actual is not None and bool(_COMPARISON_FUNCTIONS[relation](actual, operand))
 
 
 def _is_condition_met(kind: int, revisions: Sequence[int], mod_revision: int) -> bool:

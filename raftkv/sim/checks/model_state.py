@@ -15,11 +15,16 @@ from typing import Any, NamedTuple, TypeGuard
 from zlib import crc32
 
 from raftkv.state_machine.commands.commands import Command, IdempotentCommand, SequencedCommand
-from raftkv.state_machine.commands.cost import GRANT_COST, ROW_DELETE_COST, ROW_FETCH_COST, ROW_VISIT_COST
+from raftkv.state_machine.commands.cost import (
+    LEASE_GRANT_COST,
+    ROW_DELETE_COST,
+    ROW_FETCH_COST,
+    ROW_VISIT_COST,
+)
 from raftkv.state_machine.commands.operations import Delete, Put
 
 # The cost of returning or removing a row.
-ROW_COST = ROW_VISIT_COST + ROW_FETCH_COST
+ROW_VISIT_AND_FETCH_COST = ROW_VISIT_COST + ROW_FETCH_COST
 
 # The sizes of a row's header and of its lease id.
 _HEADER_BYTES = 28
@@ -207,7 +212,7 @@ class ModelWorkBudget:
     - A range has a fixed cost, plus one step per 8 keys that its transaction has changed, plus a cost per row
       that it visits or returns. A range that exceeds the budget uses all of it up.
     - Outside a transaction, a single-key delete is exempt, and so is a put without a lease or TTL.
-    - A ``BatchCommand`` has a fixed cost per command (``PLAIN_COST``), in addition to the commands' own
+    - A ``BatchCommand`` has a fixed cost per command (``PLAIN_OPERATION_COST``), in addition to the commands' own
       costs. In a batch, a read of less than a KiB is exempt too.
     """
 
@@ -233,10 +238,10 @@ class ModelWorkBudget:
         For example, 10 leased rows cost 60 steps, plus 80 for their leases. With 100 steps left, the page
         shrinks to 5 rows, which cost 70. With 50 steps left, the delete fails.
         """
-        base_cost = ROW_COST + ROW_DELETE_COST
+        base_cost = ROW_VISIT_AND_FETCH_COST + ROW_DELETE_COST
         self._exhaust_and_raise_if_over_budget(base_cost * len(row_leases))
         # Deleting a row may also remove its lease, which costs as much as granting one.
-        row_costs = [base_cost + (GRANT_COST if lease else 0) for lease in row_leases]
+        row_costs = [base_cost + (LEASE_GRANT_COST if lease else 0) for lease in row_leases]
         while is_paginated and len(row_costs) > 1 and sum(row_costs) > self.remaining_steps:
             row_costs = row_costs[: len(row_costs) // 2]
         self.spend_on_range_scan(sum(row_costs))

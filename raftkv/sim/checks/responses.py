@@ -178,7 +178,7 @@ class ResponseChecker:
         if not current_revision:
             return
         random = self._world.random
-        expected_history = self._reference.keys
+        expected_history = self._reference.model_keys
         revision = random.randint(max(0, current_revision - _MAX_REVISIONS_BACK), current_revision)
         key = self._command_generator.draw_key()
         try:

@@ -70,7 +70,7 @@ class SafetyChecker:
         """Create a checker that appends each newly committed entry, from index 1, to ``committed``."""
         self._world = world
         # The simulator's record of what each node's disk must contain.
-        self._durable_states = durable_states
+        self._expected_disks = durable_states
         self._initial_membership = initial_membership
 
         # Nodes for which a forced promotion to voter was requested.
@@ -81,8 +81,8 @@ class SafetyChecker:
         self.on_commit: Callable[[NodeId], None] = lambda node: None
         self.committed = committed
 
-        # ``batch_counts[i]`` is the number of command batches (``BATCH`` entries) in the log up to index i.
-        self.batch_counts: list[int] = [0]
+        # ``batch_count_at_index[i]`` is the number of command batches (``BATCH`` entries) in the log up to index i.
+        self.batch_count_at_index: list[int] = [0]
 
         # ``_commit_terms[i - 1]`` is the term of the node that first committed index i.
         self._commit_terms: list[Term] = []
@@ -134,13 +134,13 @@ class SafetyChecker:
         All disks must belong to the same cluster. Unless the node ``joins`` an existing cluster, its data
         directory id must match the id that the first log entry records for this member.
         """
-        own_disk = self._durable_states[name]
+        own_disk = self._expected_disks[name]
         own_disk.cluster_id = identity.cluster_id
         own_disk.directory_id = identity.directory
-        cluster_ids = {disk.cluster_id for disk in self._durable_states.values() if disk.cluster_id}
+        cluster_ids = {disk.cluster_id for disk in self._expected_disks.values() if disk.cluster_id}
         if len(cluster_ids) > 1:
             raise InvariantViolation(f"identity: {name} is in a second cluster, {identity.cluster_id}")
-        for disk in self._durable_states.values():
+        for disk in self._expected_disks.values():
             if disk.entries:
                 initial_membership = decode_membership(disk.entries[0].data)
                 registered = initial_membership.get_incarnation(name)
@@ -155,7 +155,7 @@ class SafetyChecker:
         The recovered state then becomes the node's ``ExpectedDiskState``. ``snapshot`` is the snapshot from
         which the node started, if any.
         """
-        disk = self._durable_states[name]
+        disk = self._expected_disks[name]
         log = startup.log
         incarnation = startup.incarnation_number
         for boundary in (startup.wal_boundary, log.boundary):
@@ -178,7 +178,7 @@ class SafetyChecker:
         disk.hard_state, disk.entries = recovered
         disk.incarnation = incarnation
         disk.in_flight_writes = []
-        disk.snapshot_index = snapshot.index if snapshot else Index(0)
+        disk.newest_snapshot_index = snapshot.index if snapshot else Index(0)
 
         # ``log_restart_index`` is the lowest snapshot index that a later startup may use: the start of the
         # log on disk. This replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
@@ -201,7 +201,7 @@ class SafetyChecker:
         must also know where its log used to end: if it had 9 entries and recovers 6, it must remember that
         its log reached entry 9.
         """
-        disk = self._durable_states[name]
+        disk = self._expected_disks[name]
         entries = self._reconstruct_full_log(startup)
         snapshot = startup.last_applied if startup.last_applied.index else None
         possible_states = disk, disk.with_in_flight_writes()
@@ -242,7 +242,7 @@ class SafetyChecker:
         for voters in self._voter_sets:
             check_durability(
                 last_committed,
-                [self._durable_states[voter].get_log_for_majority_check(last_committed) for voter in voters],
+                [self._expected_disks[voter].get_log_for_majority_check(last_committed) for voter in voters],
             )
 
     def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
@@ -271,13 +271,13 @@ class SafetyChecker:
         name = node.node_id
         boundary = node.log.boundary
         installed_snapshot = ready.installed_snapshot
-        if installed_snapshot is not None and self._durable_states[name].has_entry(installed_snapshot):
+        if installed_snapshot is not None and self._expected_disks[name].has_entry(installed_snapshot):
             raise InvariantViolation(
                 f"{name} replaces its log by {ready.installed_snapshot}, although it has that entry"
             )
         if boundary is not self._log_boundaries.get(name):
             self._check_log_boundary(name, boundary)
-            if boundary.index > self._durable_states[name].snapshot_index:
+            if boundary.index > self._expected_disks[name].newest_snapshot_index:
                 raise InvariantViolation(f"{name} removes its log up to {boundary} without a snapshot")
             self._log_boundaries[name] = boundary
 
@@ -292,7 +292,7 @@ class SafetyChecker:
         )
         for name in new_learners:
             progress = leader.progress.get(name)
-            if progress is not None and progress.match_index > len(self._durable_states[name].entries):
+            if progress is not None and progress.match_index > len(self._expected_disks[name].entries):
                 raise InvariantViolation(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
     def _record_and_check_election(self, node: ConsensusNode, leader: Leader) -> None:
@@ -303,9 +303,9 @@ class SafetyChecker:
             self._world.probes["leader replaced"] += 1
         self._leaders_by_term[term] = name
         self._world.record_story_event(name, f"is elected leader of term {term}")
-        votes = {voter: self._votes.get((term, voter)) for voter in self._durable_states}
+        votes = {voter: self._votes.get((term, voter)) for voter in self._expected_disks}
         # The leader's own vote is read from its disk, because a single node sends no messages.
-        votes[name] = self._durable_states[name].hard_state.voted_for
+        votes[name] = self._expected_disks[name].hard_state.voted_for
         # Use the membership just before the leader's first entry. The one from its previous turn may be
         # outdated, because a Paxos candidate can receive membership entries together with the winning vote.
         membership_at_election = node.membership_at(Index(leader.term_start_index - 1))
@@ -341,7 +341,7 @@ class SafetyChecker:
             if isinstance(envelope.message, messages.TimeoutNow):
                 self._timeout_now_targets.setdefault(envelope.term, set()).add(envelope.receiver)
                 check_transfer_target(
-                    envelope, node.log.snapshot_meta_at(last_index), self._durable_states[envelope.receiver]
+                    envelope, node.log.snapshot_meta_at(last_index), self._expected_disks[envelope.receiver]
                 )
 
     def has_sent_timeout_now(self, term: Term) -> bool:
@@ -396,7 +396,7 @@ class SafetyChecker:
     def _record_committed_entry(self, entry: Entry, commit_term: Term) -> None:
         self.committed.append(entry)
         new_batches = 1 if entry.kind is EntryKind.BATCH else 0
-        self.batch_counts.append(self.batch_counts[-1] + new_batches)
+        self.batch_count_at_index.append(self.batch_count_at_index[-1] + new_batches)
         self._commit_terms.append(commit_term)
         if entry.kind is EntryKind.CONFIG:
             self._world.probes["members changed"] += 1
@@ -411,7 +411,7 @@ class SafetyChecker:
         # membership in this turn.
         self._voter_sets = self._memberships.get(name, node.membership).voter_sets
         if isinstance(node.role, Leader):
-            durable_entries = self._durable_states[name].entries
+            durable_entries = self._expected_disks[name].entries
             self._paxos_checker.check_commit(
                 name, node.current_term, new_commit, durable_entries, self._voter_sets
             )
@@ -427,7 +427,7 @@ class SafetyChecker:
                 self._check_vote_or_ack_persisted(sender, envelope)
 
     def _check_vote_or_ack_persisted(self, sender: NodeId, envelope: messages.Envelope) -> None:
-        disk = self._durable_states[sender]
+        disk = self._expected_disks[sender]
         message = envelope.message
         term = envelope.term
         hard_state = disk.hard_state

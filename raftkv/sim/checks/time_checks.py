@@ -97,7 +97,7 @@ class ClusterTimeChecker:
         self._last_commit_term = Term(0)
 
         # The lowest value of (cluster time - fastest possible clock) at any commit so far.
-        self._min_ahead_ms = float("inf")
+        self._min_clock_offset_ms = float("inf")
 
     def on_node_started(self, name: NodeId) -> None:
         self._last_heartbeats.pop(name, None)
@@ -183,10 +183,10 @@ class ClusterTimeChecker:
         if node.current_term < self._last_commit_term:
             return
         self._last_commit_term = node.current_term
-        if offset_ms > self._min_ahead_ms + CLUSTER_TIME_TOLERANCE_MS:
-            excess_ms = offset_ms - self._min_ahead_ms
+        if offset_ms > self._min_clock_offset_ms + CLUSTER_TIME_TOLERANCE_MS:
+            excess_ms = offset_ms - self._min_clock_offset_ms
             raise InvariantViolation(f"cluster time: {excess_ms:.0f} ms too fast when {node.node_id} commits")
-        self._min_ahead_ms = min(self._min_ahead_ms, offset_ms)
+        self._min_clock_offset_ms = min(self._min_clock_offset_ms, offset_ms)
 
 
 def check_leader_lease(
@@ -197,7 +197,7 @@ def check_leader_lease(
     clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
         if progress.vote_lease_expires_at_ms > clock_ms:
-            _check_lease_grant(leader, servers[peer], progress.vote_lease_expires_at_ms)
+            _check_vote_lease(leader, servers[peer], progress.vote_lease_expires_at_ms)
     term = node.current_term
     remaining_ms = node.leader_lease_expires_at_ms - clock_ms
     if remaining_ms <= 0:
@@ -217,7 +217,7 @@ def check_leader_lease(
             fail(f"{other.name} leads term {other.consensus.current_term}")
 
 
-def _check_lease_grant(leader: ServerClockView, voter: ServerClockView, expires_at_ms: float) -> None:
+def _check_vote_lease(leader: ServerClockView, voter: ServerClockView, expires_at_ms: float) -> None:
     """Check that ``voter`` honors its vote lease for as long as ``leader`` relies on it.
 
     A voter that is down is skipped: it can't vote, and it honors the lease after a restart.

@@ -22,7 +22,7 @@ class NullSafetyChecker(SafetyChecker):
     def __init__(self, world: SimWorld, membership: Membership) -> None:
         super().__init__(world, durable_states={}, committed=[], initial_membership=membership)
         # Stands in for a list by log index, so that looking up any index yields 0.
-        self.batch_counts = defaultdict(int)  # type: ignore[assignment]
+        self.batch_count_at_index = defaultdict(int)  # type: ignore[assignment]
 
 
 class NullReferenceChecker(ReferenceChecker):

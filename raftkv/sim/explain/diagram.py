@@ -65,13 +65,13 @@ class SequenceDiagramRenderer:
     def __init__(self, story: Story, width: int) -> None:
         self._story = story
         shows_logs = bool(story.first_logs)
-        self._lane_width = TOTAL_LANES_WIDTH // len(story.first_logs) if shows_logs else 0
+        self._log_width = TOTAL_LANES_WIDTH // len(story.first_logs) if shows_logs else 0
         # The character position of each lane.
-        self._lane_columns: dict[str, int] = {}
+        self._lane_offsets: dict[str, int] = {}
         self._header = ""
         for lane in story.lanes:
-            self._lane_columns[lane] = len(self._header)
-            self._header += f"{lane} ".ljust(self._lane_width or _MIN_LANE_WIDTH)
+            self._lane_offsets[lane] = len(self._header)
+            self._header += f"{lane} ".ljust(self._log_width or _MIN_LANE_WIDTH)
         # The state of each lane, such as "down", as of the last rendered event.
         self._lane_states: dict[str, str] = {}
 
@@ -124,12 +124,12 @@ class SequenceDiagramRenderer:
     def _render_logs(self, logs: Mapping[str, LogView]) -> Text:
         """Render each log as its entries' terms, in subscript unless the node knows they are committed."""
         line = Text()
-        for node in self._lane_columns:
+        for node in self._lane_offsets:
             log = logs.get(node, LogView(terms=(), committed=0))
             terms = "".join(map(str, log.terms))
             line.append(terms[: log.committed], style="green")
             line.append(terms[log.committed :].translate(SUBSCRIPT_DIGITS), style="yellow")
-            line.append(" " * (self._lane_width - len(terms)))
+            line.append(" " * (self._log_width - len(terms)))
         return line
 
     def _render_arrows(self, event: StoryEvent) -> Text:
@@ -139,20 +139,20 @@ class SequenceDiagramRenderer:
         event. ``event.node`` is empty for an event that concerns no particular node.
         """
         cells = [" "] * len(self._header)
-        for node, offset in self._lane_columns.items():
+        for node, offset in self._lane_offsets.items():
             cells[offset] = LANE_SYMBOLS.get(self._lane_states.get(node, ""), "│")
         if not event.node:
             return Text("".join(cells), style="dim cyan")
 
         # Draw one horizontal line across all the lanes involved.
-        node_offset = self._lane_columns[event.node]
-        involved_offsets = [node_offset, *(self._lane_columns[peer] for peer in event.others)]
+        node_offset = self._lane_offsets[event.node]
+        involved_offsets = [node_offset, *(self._lane_offsets[peer] for peer in event.others)]
         left, right = min(involved_offsets), max(involved_offsets)
         cells[left:right] = "─" * (right - left)
 
         # A request points at the peer, and a reply points back at the node.
         for peer, has_accepted in event.others.items():
-            peer_offset = self._lane_columns[peer]
+            peer_offset = self._lane_offsets[peer]
             is_request = has_accepted is None
             if is_request:
                 cells[peer_offset] = "◀" if peer_offset < node_offset else "▶"

@@ -112,7 +112,7 @@ class LockstepCluster:
             # Votes and acknowledgements had to wait for the write.
             self._send(ready.promises)
             if ready.write is not None:
-                node.on_persisted(ready.write_mark)
+                node.on_persisted(ready.write_id)
         for node in self._nodes.values():
             node.tick(self._now_ms)
             ready = node.take_ready()

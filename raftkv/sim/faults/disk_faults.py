@@ -113,7 +113,7 @@ class DiskFaults:
         """Return whether ``server`` has intact data that it can lose without endangering a majority."""
         # With spare servers or replacements, the voters change, so corrupt disks could become a majority.
         changes_members = self._plan.spare_count or self._plan.replaces_members
-        if changes_members or server.has_lost_data or server.durable.is_blank:
+        if changes_members or server.has_lost_data or server.expected_disk.is_blank:
             return False
         # Including this disk, the lost disks must remain a minority.
         return self._count_lost_disks() < (self._plan.size - 1) // 2
@@ -137,8 +137,8 @@ class DiskFaults:
         random = self._injector.random
         if server.node is None or server.is_stopping or not self._is_safe_to_corrupt(server):
             raise FaultNotApplicable
-        assert server.disk is not None
-        if server.disk.statistics().failed:
+        assert server.log_writer is not None
+        if server.log_writer.statistics().failed:
             raise FaultNotApplicable
         if may_crash and random.random() < 0.6:
             server.cut_power(random.choice(list(TornWriteMode)))
@@ -151,7 +151,7 @@ class DiskFaults:
     def on_server_exit(self, server: SimServer) -> None:
         """Apply any pending corruption if the shutdown was graceful. Called whenever a process exits."""
         corrupt = self._pending_corruption.pop(server, None)
-        was_graceful = server.disk is not None and server.disk.was_closed_cleanly
+        was_graceful = server.log_writer is not None and server.log_writer.was_closed_cleanly
         if (
             corrupt is not None
             and was_graceful

@@ -61,7 +61,7 @@ class DiskReplacementFaults:
         self._wipe_disk(server)
 
     def _wipe_disk(self, server: SimServer) -> None:
-        if server.durable.is_blank:
+        if server.expected_disk.is_blank:
             self._world.probes["initial member lost its disk"] += 1
         is_before_bootstrap = not self._is_cluster_bootstrapped()
         self._replace_disk(server, disk=None, description="an empty disk", is_detectable=True)
@@ -83,7 +83,7 @@ class DiskReplacementFaults:
             max_lost_disks = (self._plan.size - 1) // 2
         if not self._is_cluster_bootstrapped():
             # A single node has nothing to lose before bootstrap.
-            return self._plan.size == 1 or len(self._find_members_wiped_during_bootstrap()) < max_lost_disks
+            return self._plan.size == 1 or len(self._find_members_maybe_wiped_after_query()) < max_lost_disks
         return (
             self.member_replacer.server_being_replaced is None
             and not server.has_lost_data
@@ -93,7 +93,7 @@ class DiskReplacementFaults:
     def count_lost_disks(self) -> int:
         """Count the members whose disk is replaced, corrupt or under repair. They must remain a minority."""
         lost = [server for server in self._injector.servers if server.has_lost_data]
-        return len(lost) + len(self._find_members_wiped_during_bootstrap())
+        return len(lost) + len(self._find_members_maybe_wiped_after_query())
 
     def _maybe_cut_all_power(self) -> None:
         if self._injector.random.random() < 0.5:
@@ -145,7 +145,7 @@ class DiskReplacementFaults:
 
     def _find_bootstrap_fault_targets(self) -> list[SimServer]:
         """Return the running initial members that haven't joined yet, unless no member can still join."""
-        unjoined = [server for server in self._injector.servers if server.durable.is_blank]
+        unjoined = [server for server in self._injector.servers if server.expected_disk.is_blank]
         can_any_join = any(not server.has_replaced_disk for server in unjoined)
         return [server for server in unjoined if server.is_up] if can_any_join else []
 
@@ -196,19 +196,21 @@ class DiskReplacementFaults:
         """
         if not self._plan_includes_bootstrap:
             return False
-        configs = [entry for entry in server.durable.committed if entry.kind is EntryKind.CONFIG]
+        configs = [
+            entry for entry in server.expected_disk.committed_entries if entry.kind is EntryKind.CONFIG
+        ]
         was_removed = any(server.name not in decode_membership(entry.data).members for entry in configs)
         if was_removed:
             server.starts_as_new_member = True
             return True
-        if server not in self._find_members_wiped_during_bootstrap():
+        if server not in self._find_members_maybe_wiped_after_query():
             return False
         server.has_replaced_disk = True
         if self._plan.replaces_members:
             self.member_replacer.start_replacement(server)
         return True
 
-    def _find_members_wiped_during_bootstrap(self) -> list[SimServer]:
+    def _find_members_maybe_wiped_after_query(self) -> list[SimServer]:
         """Return the unjoined members that may have been wiped after they responded to a bootstrap query."""
         # The cluster is created from responses that are at most one query timeout old. A member that was
         # wiped before then has responded with its new disk.
@@ -217,7 +219,7 @@ class DiskReplacementFaults:
         unjoined = [
             server
             for server in self._injector.servers
-            if server.durable.is_blank and not server.has_replaced_disk
+            if server.expected_disk.is_blank and not server.has_replaced_disk
         ]
         return [
             server
@@ -252,16 +254,16 @@ class DiskReplacementFaults:
                     # The copy is of a disk that the server no longer has.
                     copy = server.copy_disk()
                 self._schedule_restore(server, copy)
-        elif self._can_all_members_detect_stale_copy(server, copy.durable):
+        elif self._can_all_members_detect_stale_copy(server, copy.expected_disk):
             self._world.probes["copy from before a known start"] += 1
             self._maybe_cut_all_power()
             self._replace_disk(server, copy, "an older copy, as all know,", is_detectable=True)
-        elif self._can_leader_detect_stale_copy(server, copy.durable):
+        elif self._can_leader_detect_stale_copy(server, copy.expected_disk):
             self._world.probes["copy from before an acknowledgement"] += 1
             self._replace_disk(server, copy, "an older copy, as the leader knows,", is_detectable=False)
         else:
-            has_voted = copy.durable.hard_state != server.durable.hard_state
-            has_restarted = copy.durable.incarnation != server.durable.incarnation
+            has_voted = copy.expected_disk.hard_state != server.expected_disk.hard_state
+            has_restarted = copy.expected_disk.incarnation != server.expected_disk.incarnation
             if has_voted and not has_restarted and server.node:
                 # After a vote, this copy is safe to restore only once the node has restarted. Take a new copy
                 # instead of waiting for that.
@@ -272,8 +274,8 @@ class DiskReplacementFaults:
         """Return whether all logs register a later incarnation or another directory than ``old_state``."""
         # The membership entry that made the copy stale, or None while the copy is acceptable.
         superseding_entry: Entry | None = None
-        # ``committed`` is the cluster's current committed log, which all disks and copies share.
-        for entry in old_state.committed:
+        # ``committed_entries`` is the cluster's current committed_entries log, which all disks and copies share.
+        for entry in old_state.committed_entries:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)
                 is_copy_acceptable = registered is None or (
@@ -286,7 +288,7 @@ class DiskReplacementFaults:
                     superseding_entry = entry
         members = [member for member in self._injector.servers if not member.has_detectably_replaced_disk]
         return superseding_entry is not None and all(
-            member.durable.has_entry(superseding_entry) for member in members
+            member.expected_disk.has_entry(superseding_entry) for member in members
         )
 
     def _can_leader_detect_stale_copy(self, server: SimServer, old_state: ExpectedDiskState) -> bool:
@@ -295,7 +297,7 @@ class DiskReplacementFaults:
         The hard state and the incarnation must be unchanged, and all other members must have the server's
         last entry.
         """
-        current_state = server.durable
+        current_state = server.expected_disk
         has_changed = (old_state.hard_state, old_state.incarnation) != (
             current_state.hard_state,
             current_state.incarnation,
@@ -305,7 +307,7 @@ class DiskReplacementFaults:
         others = [
             other for other in self._injector.other_servers(server) if not other.has_detectably_replaced_disk
         ]
-        if not all(other.durable.has_entry(current_state.entries[-1]) for other in others):
+        if not all(other.expected_disk.has_entry(current_state.entries[-1]) for other in others):
             return False
         old_last_index = len(old_state.entries)
         nodes = [other.consensus for other in others if other.consensus is not None]

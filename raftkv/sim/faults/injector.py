@@ -124,7 +124,7 @@ class FaultInjector:
 
     def cut_power(self, server: SimServer) -> None:
         """Cut the server's power. Its unsynced writes survive, either completely or in some sectors."""
-        server.cut_power(self.random.choice((TornWriteMode.KEPT, TornWriteMode.SECTORS)))
+        server.cut_power(self.random.choice((TornWriteMode.KEPT, TornWriteMode.RANDOM_SECTORS)))
 
     def partition_temporarily(self, server: SimServer) -> None:
         """Cut the server's outgoing links, its incoming links, or both."""

@@ -54,7 +54,7 @@ class MemberReplacer:
     """
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
-        self._checks = context.checks
+        self._checks = context.safety_checker
         self._servers = servers
         self._world = context.world
         self._plan = context.plan
@@ -94,7 +94,7 @@ class MemberReplacer:
     def _finish_replacement(self, server: SimServer) -> None:
         self._world.probes["member replaced"] += 1
         self._world.trace(f"{server.name} is a member again")
-        server.has_replaced_disk = server.durable.is_replaced = False
+        server.has_replaced_disk = server.expected_disk.is_replaced = False
         self.server_being_replaced = None
 
     def _maybe_request_next_change(self, server: SimServer, membership: Membership) -> None:

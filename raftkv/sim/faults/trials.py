@@ -56,7 +56,7 @@ _MAX_LOG_GROWTH_FACTOR = 3
 _MAX_SPACE_CHECK_DELAY_MS = 600.0
 
 # A node is considered slow for this many disk timeouts after a slow write.
-_SLOW_DISK_TIMEOUTS = 10
+_SLOW_STATUS_DISK_TIMEOUTS = 10
 
 
 class ClusterUnderTest(Protocol):
@@ -65,7 +65,7 @@ class ClusterUnderTest(Protocol):
     world: SimWorld
     plan: SimulationPlan
     network: SimNetwork
-    checks: SafetyChecker
+    safety_checker: SafetyChecker
     clients: KeyValueWorkload
 
     @property
@@ -157,7 +157,7 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]
     may overtake earlier entries, and no entry may be appended twice.
     """
     leader = _find_leader(servers)
-    elections_before = sim.checks.election_count
+    elections_before = sim.safety_checker.election_count
     rejections_before = _count_append_rejections(sim, servers)
     bytes_per_ms = min_bandwidth_bytes_per_ms(sim.plan.limits, sim.plan.timing)
     sim.network.limit_bandwidth(sim.network.links, bytes_per_ms)
@@ -167,7 +167,7 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]
     _write_past_urgent_byte_limit(sim, leader)
     sim.run_until_converged(servers)
 
-    if sim.checks.election_count != elections_before:
+    if sim.safety_checker.election_count != elections_before:
         raise InvariantViolation(f"slow links caused an election: {leader.name} was the leader")
     # A follower rejects entries that arrive out of order.
     if _count_append_rejections(sim, servers) != rejections_before:
@@ -233,7 +233,7 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     for server in full_servers:
         server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES_CHOICES))
     with_space = [server for server in servers if server not in full_servers]
-    if any(server.name in sim.checks.membership.voters for server in with_space):
+    if any(server.name in sim.safety_checker.membership.voters for server in with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
         sim.run_until(
             sim.recovery_timeout_ms,
@@ -290,7 +290,7 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     sim.run_until_converged(servers)
     sim.run_until(
         sim.recovery_timeout_ms,
-        lambda: all(map(_knows_of_no_full_log, servers)),
+        lambda: all(map(_believes_all_logs_have_space, servers)),
         servers,
         error="a log stays full",
     )
@@ -317,7 +317,7 @@ def _measure_log_bytes(server: SimServer) -> int:
     return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), _NO_BYTE_LIMIT))
 
 
-def _knows_of_no_full_log(server: SimServer) -> bool:
+def _believes_all_logs_have_space(server: SimServer) -> bool:
     """Return whether ``server`` accepts the leader's entries, and knows of no member with a full log."""
     node = server.node
     if node is None or node.replica.node.is_replication_paused:
@@ -331,7 +331,7 @@ def _find_leader(servers: Sequence[SimServer]) -> SimServer:
 
 
 def _is_voter_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
-    voters = sim.checks.membership.voters
+    voters = sim.safety_checker.membership.voters
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 
 
@@ -380,7 +380,7 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
     # After a hang, a node counts as slow for a time that is longest on the slowest clock. Allow one more disk
     # timeout for message delivery.
     slowest_clock_rate = 1 - sim.plan.clock_drift
-    within_disk_timeouts = _SLOW_DISK_TIMEOUTS / slowest_clock_rate + 1
+    within_disk_timeouts = _SLOW_STATUS_DISK_TIMEOUTS / slowest_clock_rate + 1
     sim.run_until(
         within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
         # This also waits for a new leader's first entry.
@@ -390,4 +390,4 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
 
 
 def _is_disk_busy(server: SimServer) -> bool:
-    return server.disk is not None and server.disk.is_busy
+    return server.log_writer is not None and server.log_writer.is_busy

@@ -264,7 +264,7 @@ class CheckedHistoryClients:
         versions = [
             version for version in self._model.get_or_create_versions(key) if version.revision <= revision
         ]
-        return versions[-1].as_observed
+        return versions[-1].revision_and_value
 
     async def fetch_and_check_diff(
         self, server: SimServer, selector: KeySelector, when: _AnyPointInTime

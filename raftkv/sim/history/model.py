@@ -77,7 +77,7 @@ class ModelVersion:
     reported_time: str | None = None
 
     @property
-    def as_observed(self) -> ObservedVersion | None:
+    def revision_and_value(self) -> ObservedVersion | None:
         return None if self.value is None else ObservedVersion(self.revision, self.value)
 
     @property
@@ -220,7 +220,9 @@ class HistoryModel:
         ]
         if key not in point.observed_versions:
             return candidates
-        return [version for version in candidates if version.as_observed == point.observed_versions[key]]
+        return [
+            version for version in candidates if version.revision_and_value == point.observed_versions[key]
+        ]
 
     # -- checks of reads -------------------------------------------------------------------------------------
 
@@ -240,7 +242,7 @@ class HistoryModel:
             )
         if not (possible := self._find_possible_versions(point, key)):
             expected = [
-                version.as_observed
+                version.revision_and_value
                 for version in self.get_or_create_versions(key)
                 if point.may_be_current(version)
             ]
@@ -253,7 +255,9 @@ class HistoryModel:
         """Check that ``key``, which a diff omits, may have had the same value at both ``points``."""
         before, after = (self._find_possible_versions(point, key) for point in points)
         if _distinct_values(before).isdisjoint(_distinct_values(after)):
-            candidates = [[version.as_observed for version in versions] for versions in (before, after)]
+            candidates = [
+                [version.revision_and_value for version in versions] for versions in (before, after)
+            ]
             raise InvariantViolation(
                 f"history: {member} finds no change of {key!r} since {points[0].text}: {candidates}"
             )
@@ -306,7 +310,7 @@ class HistoryModel:
         ]
         if not candidates:
             raise InvariantViolation(
-                f"history: {member} lists {reported.as_observed}, which was never a version of {key!r}"
+                f"history: {member} lists {reported.revision_and_value}, which was never a version of {key!r}"
             )
         _check_not_purged(member, key, candidates, requested_at_ms)
         version = candidates[0]
@@ -335,7 +339,10 @@ class HistoryModel:
         start = versions.index(first_version)
         # Pair each expected version with its predecessor, as (old, new).
         pairs = list(pairwise(versions[start - 1 : start + len(events)]))
-        expected = [ObservedWatchEvent(new.revision, old.as_observed, new.as_observed) for old, new in pairs]
+        expected = [
+            ObservedWatchEvent(new.revision, old.revision_and_value, new.revision_and_value)
+            for old, new in pairs
+        ]
         if list(events) != expected:
             raise InvariantViolation(f"history: a watch of {key!r} at {member} gets {events}, not {expected}")
         for version in chain(*pairs):
@@ -375,7 +382,7 @@ class HistoryModel:
                     and version.value[:_UNIQUE_PREFIX_BYTES] in archive_data
                 ):
                     raise InvariantViolation(
-                        f"history: the archive of {member} has {version.as_observed} of {key!r}, purged"
+                        f"history: the archive of {member} has {version.revision_and_value} of {key!r}, purged"
                     )
 
     # -- checks of rollbacks ---------------------------------------------------------------------------------
@@ -397,7 +404,7 @@ class HistoryModel:
             if rollback.covers(key) and new.value in _distinct_values(unpurged_targets) and is_unchanged:
                 return
         raise InvariantViolation(
-            f"history: a rollback wrongly changes {key!r} from {previous.as_observed} to {new.as_observed}"
+            f"history: a rollback wrongly changes {key!r} from {previous.revision_and_value} to {new.revision_and_value}"
         )
 
     def finish_and_check_rollback(
@@ -419,7 +426,7 @@ class HistoryModel:
                 if _distinct_values(targets).isdisjoint(_distinct_values(since_preview)):
                     raise InvariantViolation(
                         f"history: {member} reports a rollback to {rollback.target.text}, but {key!r} is "
-                        f"{versions[-1].as_observed}, not {[target.as_observed for target in targets]}"
+                        f"{versions[-1].revision_and_value}, not {[target.revision_and_value for target in targets]}"
                     )
 
 
@@ -454,5 +461,5 @@ def _check_not_purged(
     """Fail if all ``versions`` that a response may refer to were purged before the request was sent."""
     if all(version.purged_at_ms < requested_at_ms for version in versions):
         raise InvariantViolation(
-            f"history: {member} serves {versions[0].as_observed} of {key!r}, which was purged"
+            f"history: {member} serves {versions[0].revision_and_value} of {key!r}, which was purged"
         )

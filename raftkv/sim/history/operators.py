@@ -94,7 +94,7 @@ class OperatorWorkload:
             await asyncio.sleep(0.2)
         # Both sides must know that the group has joined. Its keys must be deleted before it can.
         while not (group.is_in_sharded_store and self._is_in_shard_table(SECOND_GROUP)):
-            if any(group.machine.store.get_row(key) for key in SETTING_KEYS):
+            if any(group.reference_machine.store.get_row(key) for key in SETTING_KEYS):
                 deletes = [Delete(key) for key in SETTING_KEYS]
                 workload.submit_write_to_group(group, Txn(compares=[], then=deletes, otherwise=[]))
             else:
@@ -142,7 +142,7 @@ class OperatorWorkload:
         new_group = self._live_groups[name] = clusters.add_group(name, backup)
         new_group.start()
         # In a sharded store, a restored group serves only after the operator has confirmed the restore.
-        if new_group.machine.shards is not None:
+        if new_group.reference_machine.shards is not None:
             urls = {
                 group_name: group.urls
                 for group_name, group in self._live_groups.items()
@@ -168,8 +168,8 @@ class OperatorWorkload:
         # Without ``force``, a member is replaced only if another member has the capacity for its history.
         force = spare_archive_bytes < voter_archive_bytes[voters.index(replaced)]
         change = {"id": spare.name, "address": f"{spare.name}:1", "replaces": replaced.name, "force": force}
-        while replaced.name in group.checks.membership.members:
-            if spare.name not in group.checks.membership.members:
+        while replaced.name in group.safety_checker.membership.members:
+            if spare.name not in group.safety_checker.membership.members:
                 with suppress(RaftkvError):
                     await self._clients.send_request(
                         self._random.choice(voters), "POST /v1/cluster/members", query={}, body=change

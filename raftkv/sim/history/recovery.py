@@ -83,7 +83,7 @@ class _RecoveryChecker:
         """
         contents_by_server: dict[SimServer, ArchiveContentsSummary] = {}
         for server in self._members:
-            if server.node is None or server.name not in self._group.checks.membership.voters:
+            if server.node is None or server.name not in self._group.safety_checker.membership.voters:
                 yield f"{server.name} isn't a running voter"
             elif (node_archive := server.node.database.archive) is not None:
                 # ``node_archive`` is the code under test. ``server.archive`` is the simulator's access to its
@@ -110,7 +110,7 @@ class _RecoveryChecker:
     @property
     def _history_base_revision(self) -> int:
         """The revision after which the group's history begins."""
-        return self._group.machine.timeline.start_after_revision
+        return self._group.reference_machine.timeline.start_after_revision
 
     def _find_missing_changes(self, contents: ArchiveContentsSummary) -> set[_ChangeId]:
         """Return every change that an archive lacks, including the changes of purged keys."""

@@ -119,7 +119,7 @@ class HistorySimulation:
         for group in self.clusters.running_groups:
             group.end_faults()
             group.network.heal_all()
-            membership = group.checks.membership
+            membership = group.safety_checker.membership
             # If the plan replaces a member, the last server is the spare. If the first server is no longer a
             # member, the replacement is certainly over.
             first_name = group.plan.server_names[0]
@@ -152,7 +152,7 @@ class HistorySimulation:
             for since in self._sample_points_in_time():
                 check_diff = partial(self._require_complete_diff, server, since)
                 is_retained = since.at_ms > retained_since_ms
-                is_clock_independent = is_single_group and since in workload.diff_end_points
+                is_clock_independent = is_single_group and since in workload.clock_independent_points
                 is_ambiguous = has_clock_jumps and not is_clock_independent
                 if is_retained and not is_ambiguous:
                     await self._require_success_with_retries(server, check_diff)
@@ -169,7 +169,7 @@ class HistorySimulation:
         workload = self.workload
         return [
             point
-            for points in (workload.diff_end_points, workload.pinned_points, workload.clock_readings)
+            for points in (workload.clock_independent_points, workload.pinned_points, workload.clock_readings)
             for point in _draw_small_sample(self.world.random, points)
         ]
 

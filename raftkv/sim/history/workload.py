@@ -49,7 +49,7 @@ class HistoryWorkload:
         # refer to the same state in every request.
         self.pinned_points: list[QueriedPointInTime] = []
         # The points up to which earlier diffs ran. Each was "now" at the time, so it depends on no clock.
-        self.diff_end_points: list[QueriedPointInTime] = []
+        self.clock_independent_points: list[QueriedPointInTime] = []
         self.clock_readings: list[WallClockReading] = []
 
         # Keys for which a purge was requested, whether or not it succeeded.
@@ -103,7 +103,7 @@ class HistoryWorkload:
 
     def submit_write_to_group(self, group: SimGroup, command: RequestCommand) -> None:
         """Submit a command to a random member in the background. Do nothing if that member is unavailable."""
-        server = group.servers[self._random.choice(group.checks.membership.members)]
+        server = group.servers[self._random.choice(group.safety_checker.membership.members)]
         if server.node is None or not server.accepts_requests:
             return
         database = server.node.database
@@ -215,7 +215,7 @@ class HistoryWorkload:
                 self._pick_relative_time() if kind == "relative_diff" else self._pick_point_in_time(keys),
             )
             self.pinned_points.append(diff.until)
-            self.diff_end_points.append(diff.until)
+            self.clock_independent_points.append(diff.until)
             if diff.since not in self.pinned_points and not diff.since.is_revision:
                 self.pinned_points.append(diff.since)
 

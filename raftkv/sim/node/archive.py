@@ -27,16 +27,16 @@ class ArchiveContentsSummary(NamedTuple):
     """A summary of the history that clients can read from an archive."""
 
     # The archive's history starts after this revision.
-    base_revision: int
+    after_revision: int
     # The (revision, key) of every change that isn't in a gap (a part of the history that was removed).
     changes: set[tuple[int, bytes]]
     # The highest revision that ``ArchiveFile.trim_hot_keys`` has evicted, or 0.
-    thinned_revision: int
+    last_trimmed_revision: int
     size_bytes: int
 
     def is_complete_after(self, revision: int) -> bool:
         """Return whether the history reaches back to ``revision``, and no later change was trimmed."""
-        return max(self.base_revision, self.thinned_revision) <= revision
+        return max(self.after_revision, self.last_trimmed_revision) <= revision
 
 
 class _FaultyArchiveFile(ArchiveFile):
@@ -103,7 +103,7 @@ class SimArchiveStorage:
         if self._file is None or not self.close_and_read():
             return None
         state = self._file.state
-        after_revision = state.span.after_revision
+        after_revision = state.current_span.after_revision
         try:
             with closing(
                 apsw.Connection(str(self._file.path), flags=apsw.SQLITE_OPEN_READONLY)
@@ -119,7 +119,7 @@ class SimArchiveStorage:
             (revision, key)
             for revision, key in rows
             if revision > gap_end_by_key.get(key, 0)
-            and not any(gap.contains_key(key) and revision <= gap.revision for gap in state.range_gaps)
+            and not any(gap.contains_key(key) and revision <= gap.until_revision for gap in state.range_gaps)
         }
         last_trimmed_revision = max(
             (revision for _, revision, is_purged in key_gaps if not is_purged), default=0

@@ -13,7 +13,7 @@ from typing import cast
 
 from raftkv.config import Address, Config, Consensus
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
-from raftkv.server.bootstrap.rules import InitialMember, build_new_cluster
+from raftkv.server.bootstrap.rules import InitialMember, build_initial_cluster_state
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.plan import SimulationPlan
@@ -102,7 +102,7 @@ def bootstrap_cluster(
         )
         for name in voters
     ]
-    new_cluster = build_new_cluster(initial_members, plan.cluster_id, plan.former_cluster_ids)
+    new_cluster = build_initial_cluster_state(initial_members, plan.cluster_id, plan.former_cluster_ids)
     for name, (files, expected_state) in disks.items():
         initial_state = new_cluster if name in voters else replace(new_cluster, entries=())
         initialize_log(files, DATA_DIRECTORY, identities[name], initial_state)

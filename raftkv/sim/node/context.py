@@ -21,7 +21,7 @@ class ClusterContext:
     world: SimWorld
     plan: SimulationPlan
     network: SimNetwork
-    checks: SafetyChecker
+    safety_checker: SafetyChecker
     time_checks: ClusterTimeChecker
     # Compares each node's state machine with a reference that applies the same log.
     reference: ReferenceChecker

@@ -30,7 +30,7 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
         problems.append(f"it can't lead, because {node.unhealthy_reason}")
     if node.node_id in node.membership.voters and not node.can_campaign:
         problems.append("it is a voter, but can't campaign")
-    if node.log.last_index > len(server.durable.entries):
+    if node.log.last_index > len(server.expected_disk.entries):
         problems.append("its disk lacks entries")
     if service.disk_full_reason:
         problems.append(service.disk_full_reason)

@@ -60,7 +60,7 @@ class SimHost(Protocol):
     archive: SimArchiveStorage
 
     # The simulator's record of the data that must survive a crash.
-    durable: ExpectedDiskState
+    expected_disk: ExpectedDiskState
 
     # The first gate blocks all fsyncs, and the second only the thread that writes snapshots.
     fsync_gate: FsyncGate

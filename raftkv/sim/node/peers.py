@@ -193,7 +193,7 @@ class SimPeerTransport:
         if envelopes and not self.server.loop.is_closed():
             # No node accepts messages from a server with a detectably replaced disk, so they aren't checked.
             if not self.server.has_detectably_replaced_disk:
-                self._context.checks.check_sent_messages(self.server.name, envelopes)
+                self._context.safety_checker.check_sent_messages(self.server.name, envelopes)
             self._context.network.send(envelopes)
 
     def publish_status(self, status: Mapping[str, Any]) -> None:
@@ -327,7 +327,7 @@ class SimPeerTransport:
             raise SnapshotTransferError(f"{peer} can't be found")
         connection_number = self._context.network.links[server.name, peer].connection_number
         transfer = _SnapshotTransferState(
-            server, offer, connection_number, is_relayed=server.durable.has_installed_snapshot
+            server, offer, connection_number, is_relayed=server.expected_disk.has_installed_snapshot
         )
         meta = offer.meta
         self._context.world.trace(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")

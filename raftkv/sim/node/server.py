@@ -74,7 +74,9 @@ class ProcessSetupHooks(Protocol):
     node_class: type[CheckedNode]
     draw_consensus: Callable[[], str]
 
-    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop: ...
+    def make_loop(
+        self, name: str, clock_rate: float, get_disk_wait_s: Callable[[], float]
+    ) -> VirtualLoop: ...
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd: ...
 
@@ -101,9 +103,9 @@ class SimServer:
         """
         self.name = name
         self.context = context
-        self.setup = setup
+        self.setup_hooks = setup
         self.servers = servers
-        self.durable = durable
+        self.expected_disk = durable
         # The disk.
         self.files = SimFileSystem(context.world.random, self._on_directory_synced)
         self.archive = SimArchiveStorage(self.files)
@@ -135,7 +137,7 @@ class SimServer:
         self.machine = CheckedMachine(self._on_batch_applied)
         self.node: CheckedNode | None = None
         self.consensus: ConsensusNode | None = None
-        self.disk: SimLogWriter | None = None
+        self.log_writer: SimLogWriter | None = None
         self.peer_network: SimPeerTransport | None = None
         self.front_end: FrontEnd | None = None
 
@@ -173,7 +175,7 @@ class SimServer:
         # clocks.
         drift_fraction = max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
         clock_rate = 1 + plan.clock_drift * drift_fraction
-        self.loop = self.setup.make_loop(self.name, clock_rate, self._estimate_total_fsync_s)
+        self.loop = self.setup_hooks.make_loop(self.name, clock_rate, self._estimate_total_fsync_s)
         self.loop.set_exception_handler(self._on_loop_exception)
 
         # Startup writes to the disk too, so it blocks while the disk is hung.
@@ -187,7 +189,7 @@ class SimServer:
         """Run the main task of the process, like ``server/process.py``."""
         plan = self.context.plan
         host = self.context.client_host(self.name)
-        consensus_algorithm = self.setup.draw_consensus()
+        consensus_algorithm = self.setup_hooks.draw_consensus()
         config = build_node_config(
             plan,
             self.name,
@@ -212,8 +214,8 @@ class SimServer:
             self._check_join_failure_expected(error)
             raise
         # If this is the first start from this disk, the cluster has just admitted the node.
-        if self.durable.is_blank:
-            self.context.checks.record_and_check_identity(
+        if self.expected_disk.is_blank:
+            self.context.safety_checker.record_and_check_identity(
                 self.name, identity, joins=self.starts_as_new_member
             )
             # A new member takes the place of one that lost its disk. The flag stays set until it is a voter
@@ -221,7 +223,7 @@ class SimServer:
             self.has_replaced_disk = self.starts_as_new_member
             self.has_detectably_replaced_disk = False
         startup = self._recover_from_disk(config, identity)
-        self.node = self.setup.node_class(
+        self.node = self.setup_hooks.node_class(
             config,
             startup,
             SimEnvironment(self, config, lock),
@@ -229,7 +231,7 @@ class SimServer:
             replica_limits=plan.replica_limits,
             intervals=plan.intervals,
         )
-        self.node.attach_checks(self)
+        self.node.attach_to_server(self)
         self.consensus = self.node.replica.node
         self.check_state_machine(full_state=True)
         await self.node.run()
@@ -248,21 +250,23 @@ class SimServer:
         """Load the startup state from the disk, and check it against the data known to be durable."""
         corrupt_files = self.files.list_corrupt_files()
         file_names = self.files.list_directory(DATA_DIRECTORY)
-        is_recoverable = self.durable.is_recoverable(file_names, corrupt_files)
+        is_recoverable = self.expected_disk.is_recoverable(file_names, corrupt_files)
         self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
         # Once a startup has begun a repair, startups may fail with corruption until one of them succeeds.
         if config.repair and not is_recoverable:
-            self.durable.needs_startup_repair = True
-        must_succeed = is_recoverable and not self.durable.needs_startup_repair
+            self.expected_disk.needs_startup_repair = True
+        must_succeed = is_recoverable and not self.expected_disk.needs_startup_repair
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
             # Set the limit directly on the machine, because it may be below the option's minimum.
             self.machine.work_limit = work_limit
         except PowerCut:
-            self.durable.record_interrupted_startup(self.files.list_directory(DATA_DIRECTORY), corrupt_files)
+            self.expected_disk.record_interrupted_startup(
+                self.files.list_directory(DATA_DIRECTORY), corrupt_files
+            )
             raise
         except FatalNodeError as error:
             is_corrupt = error.exit_code == EXIT_CORRUPT
@@ -278,7 +282,7 @@ class SimServer:
     def _reset_state_machine(self) -> None:
         """Replace the state machine with an empty one."""
         self.machine = CheckedMachine(self._on_batch_applied)
-        self.setup.prepare_state_machine(self.machine)
+        self.setup_hooks.prepare_state_machine(self.machine)
         # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
         slice_sizes = self.context.plan.features.slice_rows
         server_offset = int.from_bytes(self.name.encode())
@@ -293,14 +297,16 @@ class SimServer:
         if any(name.endswith(".log") for name in unrepaired_files):
             raise AssertionError(f"{self.name} starts with a corrupt log")
         snapshot = startup.last_applied if startup.last_applied.index else None
-        if self.durable.needs_startup_repair:
-            self.context.checks.check_repair(self.name, startup)
-        self.durable.record_successful_startup(
+        if self.expected_disk.needs_startup_repair:
+            self.context.safety_checker.check_repair(self.name, startup)
+        self.expected_disk.record_successful_startup(
             self.files.list_directory(DATA_DIRECTORY), corrupt_files, snapshot
         )
-        self.context.checks.check_restart(self.name, startup, snapshot)
+        self.context.safety_checker.check_restart(self.name, startup, snapshot)
         self.context.time_checks.on_node_started(self.name)
-        self._applied_batch_count = self.context.checks.batch_counts[startup.last_applied.index]
+        self._applied_batch_count = self.context.safety_checker.batch_count_at_index[
+            startup.last_applied.index
+        ]
         if snapshot is not None:
             self.context.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in corrupt_files):
@@ -347,7 +353,7 @@ class SimServer:
     def _terminate_process(self, description: str, torn_writes: TornWriteMode | None) -> None:
         """Terminate the process. Unless ``torn_writes`` is None, the server also loses power."""
         self.context.world.record_story_event(self.name, description, state="down")
-        if self.durable.is_blank:
+        if self.expected_disk.is_blank:
             self.context.world.probes["initial member ended before it joined"] += 1
         self.is_up = self.is_open_to_clients = False
         self.loop.kill()
@@ -402,18 +408,18 @@ class SimServer:
         return self.extra_fsync_delay_ms + self.context.world.random.expovariate(1 / mean_ms)
 
     def copy_disk(self) -> DiskCopy:
-        return DiskCopy(self.files.copy_durable_files(), self.durable.copy())
+        return DiskCopy(self.files.copy_durable_files(), self.expected_disk.copy())
 
     def replace_disk(self, disk: DiskCopy | None, *, is_detectable: bool) -> None:
         """Replace the disk with ``disk``, or with an empty disk if None. The server must be down.
 
         ``is_detectable`` means that all members can detect the replacement.
         """
-        disk = disk or DiskCopy({}, ExpectedDiskState(self.durable.committed))
+        disk = disk or DiskCopy({}, ExpectedDiskState(self.expected_disk.committed_entries))
         self.files.replace_all_files(disk.files)
         self.archive.delete()
-        lost_entries = self.durable.entries if is_detectable else ()
-        self.durable.record_disk_replacement(disk.durable, lost_entries=lost_entries)
+        lost_entries = self.expected_disk.entries if is_detectable else ()
+        self.expected_disk.record_disk_replacement(disk.expected_disk, lost_entries=lost_entries)
         self.has_replaced_disk = True
         self.has_detectably_replaced_disk = is_detectable
 
@@ -423,19 +429,19 @@ class SimServer:
             path = DATA_DIRECTORY / name
             with SnapshotReader(self.files.open_without_faults(path), path) as reader:
                 meta = reader.meta
-                self.durable.record_snapshot(meta)
-                batch_count = self.context.checks.batch_counts[meta.index]
+                self.expected_disk.record_snapshot(meta)
+                batch_count = self.context.safety_checker.batch_count_at_index[meta.index]
                 self.context.reference.check_snapshot(
                     f"the snapshot of {self.name}", batch_count, list(reader)
                 )
             self.context.world.trace(f"{self.name} has a snapshot {meta.index}@{meta.term}")
-        if self.durable.is_blank and any(name.endswith(".log") for name in new_names):
+        if self.expected_disk.is_blank and any(name.endswith(".log") for name in new_names):
             self.context.on_log_created()
         # During startup, ``_recover_from_disk`` checks the files instead.
         if self.node is not None:
             # A node retains two snapshots, but may lose one to a full disk or to a scrub (integrity check).
             may_retain_only_one = self.files.was_space_ever_limited or self.context.plan.scrub_interval_ms
-            self.durable.record_remaining_snapshots(
+            self.expected_disk.record_remaining_snapshots(
                 durable_names, required_count=1 if may_retain_only_one else 2
             )
 
@@ -478,7 +484,7 @@ class SimServer:
 
     def change_members(self, change: MembershipChange, *, force: bool, timeout_ms: float) -> None:
         if force and isinstance(change, PromoteLearner):
-            self.context.checks.force_promoted.add(change.node)
+            self.context.safety_checker.force_promoted.add(change.node)
         self._spawn_request(
             "change of members",
             timeout_ms,
@@ -541,7 +547,7 @@ class SimServer:
     @property
     def has_lost_data(self) -> bool:
         """Whether the disk has lost data that was synced."""
-        return self.has_replaced_disk or self.files.has_corruption or self.durable.is_repairing
+        return self.has_replaced_disk or self.files.has_corruption or self.expected_disk.is_repairing
 
     # -- the state machine ---------------------------------------------------------------------------------
 
@@ -559,7 +565,7 @@ class SimServer:
         """Record that the node is about to replace its state machine with a snapshot from a peer."""
         self.installed_snapshot_count += 1
         self.context.world.probes["snapshot installed"] += 1
-        self._applied_batch_count = self.context.checks.batch_counts[meta.index]
+        self._applied_batch_count = self.context.safety_checker.batch_count_at_index[meta.index]
 
     def check_state_machine(self, *, full_state: bool) -> None:
         """Compare the state machine with a reference that has applied the same batches.
@@ -568,7 +574,7 @@ class SimServer:
         """
         assert self.node is not None
         reference = self.context.reference
-        batch_count = self.context.checks.batch_counts[self.node.replica.last_applied]
+        batch_count = self.context.safety_checker.batch_count_at_index[self.node.replica.last_applied]
         if self._applied_batch_count != batch_count:
             raise InvariantViolation(
                 f"{self.name} has applied {self._applied_batch_count} of {batch_count} batches"
@@ -625,8 +631,8 @@ class SimEnvironment:
     def create_log_writer(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
     ) -> SimLogWriter:
-        self._server.disk = SimLogWriter(self._server, wal, on_failure)
-        return self._server.disk
+        self._server.log_writer = SimLogWriter(self._server, wal, on_failure)
+        return self._server.log_writer
 
     def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerTransport:
         transport = self._server.peer_network = SimPeerTransport(self._server, local_hello, callbacks)
@@ -639,8 +645,8 @@ class SimEnvironment:
         return self._server.archive.open(cluster_id)
 
     def create_group_transport(self) -> GroupTransport | None:
-        return self._server.setup.make_group_transport(self._server)
+        return self._server.setup_hooks.make_group_transport(self._server)
 
     def create_front_end(self, database: NodeDatabase) -> FrontEnd:
-        self._server.front_end = self._server.setup.make_front_end(self._server, self._config, database)
+        self._server.front_end = self._server.setup_hooks.make_front_end(self._server, self._config, database)
         return self._server.front_end

@@ -138,7 +138,7 @@ async def _observe_request(
     if method_name == "batch":
         operations = args[0] if args else options.pop("operations", ())
         args = (list(operations), *args[1:])
-    await run.faults.on_process_step(loop)
+    await run.faults.maybe_inject_step_fault(loop)
     request_coroutine = original(client, *args, **options)
     arguments = _cached_signature(original).bind(client, *args, **options).arguments
     # A transaction is passed in its builder, so record it as if it were an argument.
@@ -164,7 +164,7 @@ async def _observe_request(
         run.writes_in_flight.pop(recorded_call, None)
     run.history.record_result(recorded_call, result)
     loop.add_to_story(f"calls {call_text}{format_result_suffix(result)}")
-    await run.faults.on_process_step(loop)
+    await run.faults.maybe_inject_step_fault(loop)
     return result
 
 

@@ -55,10 +55,10 @@ class _UncheckedNode(CheckedNode):
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
-    def attach_checks(self, server: CheckedNodeHost) -> None:
+    def attach_to_server(self, server: CheckedNodeHost) -> None:
         """Connect the node to its server and cluster, without enabling any checks."""
         assert isinstance(server, SimServer)
-        cluster = server.setup
+        cluster = server.setup_hooks
         assert isinstance(cluster, ProgramClusterSimulation)
         self._server = server
         self._context = server.context
@@ -115,7 +115,7 @@ class ProgramClusterSimulation(Simulation):
             self.leases = server.machine.leases
             self._on_applied()
 
-    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
+    def make_loop(self, name: str, clock_rate: float, get_disk_wait_s: Callable[[], float]) -> VirtualLoop:
         """Create a node's event loop. All hosts share one clock here, so the clock options are ignored."""
         return HostLoop(self._loop_owner, name)  # type: ignore[abstract]
 

@@ -194,7 +194,7 @@ class ProgramFaultInjector:
 
     # -- triggers ------------------------------------------------------------------------------------------
 
-    async def on_process_step(self, process_loop: ProgramLoop) -> None:
+    async def maybe_inject_step_fault(self, process_loop: ProgramLoop) -> None:
         """Allow a fault to be injected before a process sends a request or uses a response."""
         if self.fire_step_triggers(process_loop):
             # Yield to the event loop, so that the fault hits before the process continues.

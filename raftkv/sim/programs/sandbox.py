@@ -3,7 +3,7 @@
 There are two mechanisms:
 
 - ``sandbox`` replaces functions such as ``time.time`` and ``os.urandom`` with fakes that take their results
-  from the simulation (see ``_SIMULATED_FUNCTIONS``). After ``from time import time``, a module has its own
+  from the simulation (see ``_FAKES_BY_REAL_FUNCTION``). After ``from time import time``, a module has its own
   reference to the real function, so every loaded module is searched for such references.
 - An audit hook raises ``NotSimulated`` on real I/O. Guards do the same for threads and ``time.sleep``.
 
@@ -125,12 +125,12 @@ def _patch_method(stack: ExitStack, cls: type, name: str, wrapper: Callable[...,
 def _patch_library_module(stack: ExitStack, module: ModuleType) -> None:
     """Patch the real functions among the globals of a module that isn't user code."""
     real_functions = [
-        (name, value) for name, value in list(vars(module).items()) if id(value) in _GLOBAL_REPLACEMENTS
+        (name, value) for name, value in list(vars(module).items()) if id(value) in _LIBRARY_REPLACEMENTS
     ]
     for name, function in real_functions:
         is_only_for_metrics = name == "perf_counter" and module.__name__.startswith("raftkv.")
         if not is_only_for_metrics:
-            patch(stack, module, name, _GLOBAL_REPLACEMENTS[id(function)])
+            patch(stack, module, name, _LIBRARY_REPLACEMENTS[id(function)])
 
 
 def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> None:
@@ -308,7 +308,7 @@ class _SimulatedDatetime(datetime.datetime, metaclass=_SimulatedDatetimeMeta):
 
 
 # Each fake takes the simulated event loop as an extra first argument.
-_SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
+_FAKES_BY_REAL_FUNCTION: dict[Any, Callable[..., Any]] = {
     time.monotonic: _read_monotonic_s,
     time.perf_counter: _read_monotonic_s,
     time.monotonic_ns: lambda loop: round(_read_monotonic_s(loop) * 1e9),
@@ -329,16 +329,16 @@ _SIMULATED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
 }
 # Not available on Windows.
 if hasattr(time, "clock_gettime"):
-    _SIMULATED_FUNCTIONS[time.clock_gettime] = _fake_clock_gettime
+    _FAKES_BY_REAL_FUNCTION[time.clock_gettime] = _fake_clock_gettime
 # A copy of the ``datetime`` module with the simulated class, for user code that has ``import datetime``.
 _SIMULATED_DATETIME_MODULE = ModuleType("datetime")
 vars(_SIMULATED_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
 # Both tables are keyed by the ``id`` of the real object. ``datetime`` is replaced only in user code.
-_GLOBAL_REPLACEMENTS: dict[int, object] = {
-    id(real): _SandboxedFunction(real, fake) for real, fake in _SIMULATED_FUNCTIONS.items()
+_LIBRARY_REPLACEMENTS: dict[int, object] = {
+    id(real): _SandboxedFunction(real, fake) for real, fake in _FAKES_BY_REAL_FUNCTION.items()
 }
 _USER_CODE_REPLACEMENTS = {
-    **_GLOBAL_REPLACEMENTS,
+    **_LIBRARY_REPLACEMENTS,
     id(datetime): _SIMULATED_DATETIME_MODULE,
     id(datetime.datetime): _SimulatedDatetime,
 }

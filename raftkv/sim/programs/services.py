@@ -121,7 +121,7 @@ async def _call_service(
     world = run.world
     assert isinstance(caller_loop, ProgramLoop)
     # Allow a fault to hit the caller here, and again after the response.
-    await run.faults.on_process_step(caller_loop)
+    await run.faults.maybe_inject_step_fault(caller_loop)
     call_text = format_call(path, args, kwargs)
     response = caller_loop.create_future()
     fault_kind, extra_delay_ms = run.faults.draw_request_fault(caller_loop)
@@ -175,7 +175,7 @@ async def _call_service(
             delay_ms, lambda: service_loop.post_external_callback(service_loop.create_task, execute())
         )
     result = await response
-    await run.faults.on_process_step(caller_loop)
+    await run.faults.maybe_inject_step_fault(caller_loop)
     return result
 
 

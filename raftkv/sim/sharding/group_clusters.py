@@ -216,16 +216,16 @@ class SimGroup(Simulation):
             else list(convert_for_new_cluster(backup.chunks, cluster_number * _RESTORE_REVISION_GAP))
         )
         # The reference state machine. It belongs to no node, and is as up to date as the most advanced one.
-        self.machine = self.make_reference_machine()
-        self.prepare_state_machine(self.machine)
-        self._shard_locator = ShardLocator(self.machine)
+        self.reference_machine = self.make_reference_machine()
+        self.prepare_state_machine(self.reference_machine)
+        self._shard_locator = ShardLocator(self.reference_machine)
         super().__init__(
             clusters.seed,
             clusters.selected_faults,
             clusters.consensus,
             world=clusters.world,
             plan=clusters.draw_plan(clusters.world.random, cluster_number, backup),
-            reference=ReplicaAgreementChecker(self.machine, clusters.on_change),
+            reference=ReplicaAgreementChecker(self.reference_machine, clusters.on_change),
         )
 
     def make_reference_machine(self) -> KvMachine:
@@ -240,17 +240,21 @@ class SimGroup(Simulation):
     def cluster_id(self) -> str:
         """The cluster's id, or "" until the cluster is bootstrapped."""
         # Servers that don't know the id yet have "", so ``max`` finds the id if any server knows it.
-        return max(server.durable.cluster_id for server in self.servers.values())
+        return max(server.expected_disk.cluster_id for server in self.servers.values())
 
     @property
     def is_in_sharded_store(self) -> bool:
         """Whether this cluster is part of a sharded store, according to its own state machine."""
-        return self.machine.shards is not None and self.machine.shards.is_member
+        return self.reference_machine.shards is not None and self.reference_machine.shards.is_member
 
     @property
     def served_shard_flags(self) -> bytes:
         """One byte per shard: 1 if this group serves the shard, otherwise 0."""
-        return bytes(SHARDS) if self.machine.shards is None else self.machine.shards.serves_shard
+        return (
+            bytes(SHARDS)
+            if self.reference_machine.shards is None
+            else self.reference_machine.shards.served_shard_flags
+        )
 
     @property
     def urls(self) -> list[str]:
@@ -263,15 +267,15 @@ class SimGroup(Simulation):
         return f"s{self.site}-{node_number}"
 
     def prepare_state_machine(self, machine: KvMachine) -> None:
-        """Load the backup into ``machine``, if this group was restored from one."""
+        """Load the backup into ``reference_machine``, if this group was restored from one."""
         if self._backup_chunks:
             restorer = machine.create_restorer()
             for chunk in self._backup_chunks:
                 restorer.feed(chunk)
             restorer.finish()
 
-    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
-        return NetworkLoop(self._sockets, name, rate, waited_s)  # type: ignore[abstract]
+    def make_loop(self, name: str, clock_rate: float, get_disk_wait_s: Callable[[], float]) -> VirtualLoop:
+        return NetworkLoop(self._sockets, name, clock_rate, get_disk_wait_s)  # type: ignore[abstract]
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         database.accounts.set_root_tokens(self.root_tokens)
@@ -283,7 +287,9 @@ class SimGroup(Simulation):
         )
 
     def take_backup(self) -> GroupBackup:
-        return GroupBackup(list(self.machine.export()), (self.cluster_id, *self.plan.former_cluster_ids))
+        return GroupBackup(
+            list(self.reference_machine.export()), (self.cluster_id, *self.plan.former_cluster_ids)
+        )
 
     def start(self) -> None:
         self.world.trace(f"{self.name} at {self.urls[0]}: {self.plan}")

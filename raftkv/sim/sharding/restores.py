@@ -44,7 +44,7 @@ class RestoreWorkload:
         """Create the workload.
 
         ``on_writes_lost`` is called with the shards whose writes a restore loses, as one byte per shard (like
-        ``GroupShardState.serves_shard``).
+        ``GroupShardState.served_shard_flags``).
         """
         self._clusters = clusters
         self._world = clusters.world
@@ -145,7 +145,7 @@ class RestoreWorkload:
             live_groups = self._clusters.live_groups
             random = self._world.random
             groups_with_shard_state = [
-                group for group in live_groups.values() if group.machine.shards is not None
+                group for group in live_groups.values() if group.reference_machine.shards is not None
             ]
             listed_groups = [
                 group

@@ -80,14 +80,14 @@ class ClientRequest:
     value: bytes | None = None
 
     # Set only for writes other than plain puts and deletes.
-    command: GeneratedCommand | None = None
+    generated_command: GeneratedCommand | None = None
 
     # "ok", "not_applied" or "unknown"; empty while the request is pending.
     outcome: str = ""
 
     def __str__(self) -> str:
-        if self.command is not None:
-            return f"c{self.client} #{self.number} {self.command.name}"
+        if self.generated_command is not None:
+            return f"c{self.client} #{self.number} {self.generated_command.name}"
         kind = "delete" if self.value is None else "put"
         if self.is_read:
             kind = "get by lease" if self.by_lease else "get"
@@ -167,7 +167,7 @@ class KeyValueWorkload:
             key=b"k%d" % random.randrange(plan.key_count),
             is_read=is_read,
             min_revision=self._highest_acknowledged_revision,
-            commit_index_at_start=len(self._context.checks.committed),
+            commit_index_at_start=len(self._context.safety_checker.committed),
             server=server,
             started_at_ms=self._world.now_ms,
             timeout_at_ms=server.clock_ms + timeout_ms,
@@ -221,7 +221,7 @@ class KeyValueWorkload:
         # Some writes use features beyond plain puts and deletes, such as transactions.
         if random.random() < self._plan.features.write_fraction:
             generated = self._command_generator.draw_command(request.min_revision, self._mod_revisions)
-            request.command = generated
+            request.generated_command = generated
             request.value = generated.unique_value
             return generated.data
         condition = None
@@ -276,8 +276,8 @@ class KeyValueWorkload:
         self.outcomes[outcome] += 1
         if outcome == "not_applied" and request.value is not None:
             self._not_applied_writes.append(request)
-        if request.command is not None:
-            self._command_generator.on_attempt_finished(request.command, outcome)
+        if request.generated_command is not None:
+            self._command_generator.on_attempt_finished(request.generated_command, outcome)
         self._world.trace(f"{request} {outcome}")
         if request.client != ONE_SHOT_CLIENT:
             self._schedule_next_request(request.client)
@@ -298,8 +298,8 @@ class KeyValueWorkload:
             case None if request.is_read:
                 # A read barrier completes without a result.
                 revision = self._read_and_check_key(request)
-            case _ if request.command is not None:
-                revision = self._response_checker.check(request.command, result)
+            case _ if request.generated_command is not None:
+                revision = self._response_checker.check(request.generated_command, result)
             case PutResult(revision=revision):
                 self._check_write(request, revision)
                 self._mod_revisions[request.key] = revision
@@ -312,7 +312,8 @@ class KeyValueWorkload:
                 self._world.probes["condition refused"] += 1
                 if (
                     revision < min_revision
-                    or self._reference.keys.version_at(request.key, revision).mod_revision != mod_revision
+                    or self._reference.model_keys.version_at(request.key, revision).mod_revision
+                    != mod_revision
                 ):
                     raise InvariantViolation(
                         f"the condition was checked in an older state than {min_revision}"
@@ -345,7 +346,7 @@ class KeyValueWorkload:
             )
         item = store.get(request.key)
         actual = (0, None) if item is None else (item.mod_revision, item.value)
-        expected = self._reference.keys.version_at(request.key, store.revision)
+        expected = self._reference.model_keys.version_at(request.key, store.revision)
         if actual != (expected.mod_revision, expected.value):
             raise InvariantViolation(f"reads {actual!r}, expected {expected!r}")
         self._mod_revisions[request.key] = expected.mod_revision
@@ -379,7 +380,7 @@ class WatchWorkload:
         self._context = context
         self._servers = servers
         self._world = context.world
-        self._expected_history = context.reference.keys
+        self._expected_history = context.reference.model_keys
 
         # The last revision that the client has seen, or None before its first poll.
         self._last_revision: int | None = None

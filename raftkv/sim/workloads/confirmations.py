@@ -73,7 +73,7 @@ class ReplicationAckWorkload:
     def _has_unapplied_removal(self, name: NodeId, applied_index: int) -> bool:
         """Return whether a committed entry after ``applied_index`` removes the node."""
         was_member = name in self._context.plan.membership.members
-        for entry in self._context.checks.committed:
+        for entry in self._context.safety_checker.committed:
             if entry.kind is EntryKind.CONFIG:
                 is_member = name in decode_membership(entry.data).members
                 if was_member and not is_member and entry.index > applied_index:

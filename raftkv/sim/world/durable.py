@@ -45,7 +45,7 @@ class ExpectedDiskState:
     """The expected durable state of one server's disk."""
 
     # The entries that any node has committed, from index 1. All disks share this list.
-    committed: list[Entry]
+    committed_entries: list[Entry]
     hard_state: HardState = HardState(Term(0), None)
 
     # The whole log from index 1, including entries that now exist only in snapshots.
@@ -65,7 +65,7 @@ class ExpectedDiskState:
     # Sorting these file names puts the oldest snapshot first.
     snapshot_names: set[str] = field(default_factory=set)
     # The newest snapshot covers the log up to this index.
-    snapshot_index: Index = Index(0)
+    newest_snapshot_index: Index = Index(0)
     # Whether the node has installed a snapshot from another node.
     has_installed_snapshot: bool = False
     # The log last restarted after this index, because of an installed snapshot or a discard. Recovery can't
@@ -118,7 +118,10 @@ class ExpectedDiskState:
         """Record the state after a repair. Lost entries still count as durable, as with a replaced disk."""
         # Remember the most up-to-date log that the disk has had.
         self.lost_entries = max(
-            self.lost_entries, self.entries, self.committed[: self.snapshot_index], key=get_log_end
+            self.lost_entries,
+            self.entries,
+            self.committed_entries[: self.newest_snapshot_index],
+            key=get_log_end,
         )
         self.hard_state = hard_state
         self.entries = entries
@@ -147,8 +150,8 @@ class ExpectedDiskState:
 
     def get_log_for_majority_check(self, last_committed: Entry) -> Sequence[Entry]:
         """Return the log that counts for this disk when checking that a majority has all commits."""
-        if self.snapshot_index >= last_committed.index:
-            return self.committed
+        if self.newest_snapshot_index >= last_committed.index:
+            return self.committed_entries
         if self.lost_entries and not self.has_entry(last_committed):
             return self.lost_entries
         return self.entries
@@ -162,7 +165,7 @@ class ExpectedDiskState:
             # A boundary marks an installed snapshot. The existing log survives if it contains that entry.
             if write.boundary is not None:
                 if not self.has_entry(write.boundary):
-                    self.entries = self.committed[: write.boundary.index]
+                    self.entries = self.committed_entries[: write.boundary.index]
                 self.log_restart_index = max(self.log_restart_index, write.boundary.index)
                 self.has_installed_snapshot = True
             if write.entries and self.has_discard_gap:
@@ -176,7 +179,10 @@ class ExpectedDiskState:
     def with_in_flight_writes(self) -> ExpectedDiskState:
         """Return the state that the disk would have if all in-flight writes had completed."""
         state = ExpectedDiskState(
-            self.committed, self.hard_state, list(self.entries), log_restart_index=self.log_restart_index
+            self.committed_entries,
+            self.hard_state,
+            list(self.entries),
+            log_restart_index=self.log_restart_index,
         )
         state.record_durable_writes(self.in_flight_writes)
         return state
@@ -189,18 +195,18 @@ class ExpectedDiskState:
             if hard_state.current_term < snapshot.term:
                 hard_state = HardState(snapshot.term, None)
             if not self.has_entry(snapshot):
-                entries = self.committed[: snapshot.index]
+                entries = self.committed_entries[: snapshot.index]
         return hard_state, entries
 
     def record_snapshot(self, meta: SnapshotMeta) -> None:
         self.snapshot_names.add(snapshot_name(meta))
-        self.snapshot_index = max(self.snapshot_index, meta.index)
+        self.newest_snapshot_index = max(self.newest_snapshot_index, meta.index)
         if meta.index >= self.discarded_through_index:
             self.has_discard_gap = False
 
     def is_backed_by_snapshot(self, write: StorageWrite) -> bool:
         """Return whether a durable snapshot covers the write's boundary, or the write has no boundary."""
-        return write.boundary is None or write.boundary.index <= self.snapshot_index
+        return write.boundary is None or write.boundary.index <= self.newest_snapshot_index
 
     def record_remaining_snapshots(
         self, file_names: set[str], required_count: int = _RETAINED_SNAPSHOT_COUNT
@@ -255,7 +261,7 @@ class ExpectedDiskState:
         That is safe only if the newest committed entry isn't in this log, which shows that a majority has the
         committed entries without this node.
         """
-        if len(self.committed) <= len(self.entries) and self.has_entry(self.committed[-1]):
+        if len(self.committed_entries) <= len(self.entries) and self.has_entry(self.committed_entries[-1]):
             raise InvariantViolation("durability: a log is discarded, although the majority may count on it")
         self.discarded_through_index = index
         self.has_discard_gap = True
@@ -309,7 +315,7 @@ class DiskCopy:
     """A copy of a disk's files, together with the matching model state."""
 
     files: Mapping[Path, bytes]
-    durable: ExpectedDiskState
+    expected_disk: ExpectedDiskState
 
 
 def get_log_end(entries: Sequence[Entry]) -> LogEnd:

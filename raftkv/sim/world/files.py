@@ -54,13 +54,13 @@ class TornWriteMode(Enum):
     KEPT = "kept"
 
     # Some sectors survive, and the others are zeros.
-    SECTORS = "sectors"
+    RANDOM_SECTORS = "sectors"
 
     # A prefix survives, which may end at any byte.
-    CUT = "cut"
+    TRUNCATED = "cut"
 
     # Some sectors survive, and the file is also truncated.
-    BOTH = "both"
+    RANDOM_SECTORS_AND_TRUNCATED = "both"
 
 
 @dataclass(eq=False, slots=True)
@@ -113,7 +113,7 @@ class Inode:
         """Simulate a power loss: persist the dirty data that ``mode`` lets survive, and drop the rest."""
         durable_size = len(self.durable)
         # The size of the file reaches the disk independently of its data.
-        if mode in (TornWriteMode.KEPT, TornWriteMode.CUT):
+        if mode in (TornWriteMode.KEPT, TornWriteMode.TRUNCATED):
             self.durable_padded_size = self.padded_size
         self.padded_size = self.durable_padded_size
         match mode:
@@ -121,13 +121,13 @@ class Inode:
                 pass
             case TornWriteMode.KEPT:
                 self.write_back(self.dirty_ranges)
-            case TornWriteMode.SECTORS:
+            case TornWriteMode.RANDOM_SECTORS:
                 self._write_back_random_sectors(random)
                 self._grow_durable_to(len(self.cached))
-            case TornWriteMode.CUT:
+            case TornWriteMode.TRUNCATED:
                 self.write_back(self._dirty_sectors)
                 self._truncate_randomly(random, min_size=durable_size)
-            case TornWriteMode.BOTH:
+            case TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED:
                 self._write_back_random_sectors(random)
                 self._truncate_randomly(random, min_size=durable_size)
         self.cached = bytearray(self.durable)

@@ -73,7 +73,7 @@ def range_satisfies(
                 read_steps = read_cost(read_bytes)
             # Visits and steps can be added, because a visit costs one step.
             if visited_count + read_steps > max_visits:
-                raise budget.exhaust()
+                raise budget.exhaust_and_make_error()
             holds = relation(get_target(row), operand)
             if not holds or first_row_decides:
                 budget.spend(visited_count * ROW_VISIT_COST + read_steps)

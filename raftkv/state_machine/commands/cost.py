@@ -26,20 +26,20 @@ DEFAULT_WORK_LIMIT = 3_000_000
 SHORT_COMMAND_STEPS = 8_000
 
 # An unconditional put, get or delete of one key.
-PLAIN_COST = 4
+PLAIN_OPERATION_COST = 4
 # Any other operation, or a comparison.
 OPERATION_COST = 8
 # Extra cost of changing a key with a put, delete or increment.
 CHANGE_COST = 16
 # Extra cost of granting a lease, including the implicit lease of a key with a TTL.
-GRANT_COST = 8
+LEASE_GRANT_COST = 8
 # Fixed cost of a range, on top of its rows, because part of the store may have to be sorted.
 RANGE_COST = 150
 # Visiting one row.
 ROW_VISIT_COST = 1
 # Extra cost of returning or deleting a visited row of a range or lease.
 ROW_FETCH_COST = 2
-# Further cost per row deleted from a range. A leased row adds ``GRANT_COST``: its lease may go too.
+# Further cost per row deleted from a range. A leased row adds ``LEASE_GRANT_COST``: its lease may go too.
 ROW_DELETE_COST = 3
 # Writing one KiB of a value, which also passes through the network and the disk.
 WRITE_KIB_COST = 3
@@ -79,7 +79,7 @@ class WorkBudget:
         # Bytes of keys and values that the command may still return.
         self.remaining_bytes = MAX_READ_BYTES
         # A slice lasts as long as ``slice_rows`` plain operations.
-        self._slice_steps = PLAIN_COST * slice_rows
+        self._slice_steps = PLAIN_OPERATION_COST * slice_rows
         # The current slice ends when ``remaining_steps`` drops to this value.
         self._yield_threshold = limit - self._slice_steps
 
@@ -102,7 +102,7 @@ class WorkBudget:
             raise BudgetExceeded
         self.remaining_steps -= steps
 
-    def exhaust(self) -> BudgetExceeded:
+    def exhaust_and_make_error(self) -> BudgetExceeded:
         """Use up the remaining budget, and return the exception for the caller to raise."""
         self.remaining_steps = 0
         return BudgetExceeded()
@@ -148,7 +148,7 @@ def max_deletable_keys(work_limit: int, *, with_leases: bool = False) -> int:
     """Return how many keys under 1 KiB one range deletion can remove, rounded down to a multiple of 50."""
     cost_per_key = ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST
     if with_leases:
-        cost_per_key += GRANT_COST
+        cost_per_key += LEASE_GRANT_COST
     max_keys = (work_limit - OPERATION_COST - RANGE_COST) // cost_per_key
     return max_keys // 50 * 50
 
@@ -175,7 +175,7 @@ def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
     # Visiting and fetching the keys costs the same as when their lease is revoked.
     visit_and_fetch_cost = revocation_cost(rows)
     leased_row_count = sum(map(has_lease, rows.values()))
-    return visit_and_fetch_cost + ROW_DELETE_COST * len(rows) + GRANT_COST * leased_row_count
+    return visit_and_fetch_cost + ROW_DELETE_COST * len(rows) + LEASE_GRANT_COST * leased_row_count
 
 
 def revocation_cost(keys: Collection[bytes]) -> int:
@@ -183,6 +183,6 @@ def revocation_cost(keys: Collection[bytes]) -> int:
     return (ROW_VISIT_COST + ROW_FETCH_COST) * len(keys) + sum([len(key) // _KIB for key in keys])
 
 
-def overlay_scan_cost(change_count: int) -> int:
+def uncommitted_changes_scan_cost(change_count: int) -> int:
     """Return the cost of merging a transaction's uncommitted changes into a range scan."""
     return change_count // _UNCOMMITTED_CHANGES_PER_STEP

@@ -17,7 +17,13 @@ from typing import Annotated, Any, assert_never
 from msgspec import Meta
 
 from raftkv.state_machine.commands.base import CommandStruct, KeySpan
-from raftkv.state_machine.commands.cost import CHANGE_COST, GRANT_COST, OPERATION_COST, RANGE_COST, write_cost
+from raftkv.state_machine.commands.cost import (
+    CHANGE_COST,
+    LEASE_GRANT_COST,
+    OPERATION_COST,
+    RANGE_COST,
+    write_cost,
+)
 from raftkv.state_machine.store.lease import MAX_TTL_MS
 from raftkv.state_machine.store.store import prefix_end
 
@@ -131,7 +137,7 @@ class Put(CommandStruct, frozen=True, tag=1):
 
     @property
     def cost(self) -> int:
-        return OPERATION_COST + write_cost(self.value) + (GRANT_COST if self.ttl_ms else 0)
+        return OPERATION_COST + write_cost(self.value) + (LEASE_GRANT_COST if self.ttl_ms else 0)
 
 
 class Delete(CommandStruct, frozen=True, tag=2):

@@ -51,7 +51,7 @@ from raftkv.state_machine.commands.commands import (
 from raftkv.state_machine.commands.cost import (
     DEFAULT_WORK_LIMIT,
     OPERATION_COST,
-    PLAIN_COST,
+    PLAIN_OPERATION_COST,
     BudgetExceeded,
     WorkBudget,
     format_over_budget_message,
@@ -414,7 +414,7 @@ class KvMachine(MachineState):
         """Apply writes to the store in bulk, and return one result per write."""
         results: list[Result] = []
         revision = self.store.revision
-        for (_, value, _), version_or_count in zip(writes, self.store.put_all(writes), strict=True):
+        for (_, value, _), version_or_count in zip(writes, self.store.apply_writes(writes), strict=True):
             if value is None:
                 # A delete consumes a revision only if the key existed.
                 deleted_count = version_or_count  # 0 or 1
@@ -559,11 +559,11 @@ class KvMachine(MachineState):
     ) -> Sliced[Result]:
         """Execute a ``BatchCommand``, which holds the operations of one client request.
 
-        ``PLAIN_COST`` is charged up front for every command, so plain writes and small gets still execute
+        ``PLAIN_OPERATION_COST`` is charged up front for every command, so plain writes and small gets still execute
         even if other commands exhaust the budget.
         """
         try:
-            budget.spend(PLAIN_COST * len(commands))
+            budget.spend(PLAIN_OPERATION_COST * len(commands))
         except BudgetExceeded:
             return self._build_over_budget_rejection()
         results = yield from self._execute_all(commands, budget)

@@ -27,7 +27,7 @@ from raftkv.base.revision_time import revision_from_time
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
 from raftkv.state_machine.engine.snapshot import (
-    CHUNK_VALUES,
+    TARGET_CHUNK_VALUES,
     VERSION_WITHOUT_ETCD,
     decode_state_header,
     unpack_chunk,
@@ -40,8 +40,8 @@ _FALLBACK_REVISION_SKIP = 1_000_000_000
 
 # A chunk is a flat array. Each lease, stored result, client or change takes this many values in it.
 _VALUES_PER_RECORD = 4
-# The longest array that is decoded. It has headroom, because a chunk can slightly exceed ``CHUNK_VALUES``.
-_MAX_CHUNK_VALUES = 2 * CHUNK_VALUES
+# The longest array that is decoded. It has headroom, because a chunk can slightly exceed ``TARGET_CHUNK_VALUES``.
+_MAX_CHUNK_VALUES = 2 * TARGET_CHUNK_VALUES
 
 
 def choose_unused_revision(known_revision: int, now_s: float) -> int:

@@ -103,12 +103,12 @@ class LocalShardState(NamedTuple):
     # The epoch of the shard's last move that this group took part in.
     epoch: int = 0
     # The previous owner's revision when the shard left that group.
-    departure_revision: int = 0
+    left_previous_owner_revision: int = 0
     # This group's revision when the shard arrived.
     arrival_revision: int = 0
     # Whether the group may hold keys of this shard, apart from those of an import in progress. After a move
     # or an aborted import, ``steps.SweepShard`` must delete them before the next import can start.
-    may_have_rows: bool = False
+    may_have_keys: bool = False
     # The number of the last imported chunk (``moves.make_chunk_number``), or 0 if none.
     last_chunk_number: int = 0
     # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
@@ -132,16 +132,16 @@ def apply_move_step(
     is_staging = shard_state.stage is ShardStage.STAGING
     is_frozen = shard_state.stage is ShardStage.FROZEN
     # ``PrepareShard`` and ``AbortMove`` abandon any unfinished import, which leaves its keys behind.
-    has_leftover_keys = shard_state.may_have_rows or shard_state.last_chunk_number > 0
+    has_leftover_keys = shard_state.may_have_keys or shard_state.last_chunk_number > 0
     match step:
         case steps.PrepareShard if is_newer_move and not is_serving:
-            return LocalShardState(ShardStage.STAGING, epoch, may_have_rows=has_leftover_keys)
+            return LocalShardState(ShardStage.STAGING, epoch, may_have_keys=has_leftover_keys)
         case steps.FreezeShard if is_newer_move and is_serving:
             return shard_state._replace(stage=ShardStage.FROZEN, epoch=epoch)
-        case steps.ActivateShard if is_same_move and is_staging and not shard_state.may_have_rows:
-            return LocalShardState(ShardStage.SERVING, epoch, may_have_rows=True)
+        case steps.ActivateShard if is_same_move and is_staging and not shard_state.may_have_keys:
+            return LocalShardState(ShardStage.SERVING, epoch, may_have_keys=True)
         case steps.AbortMove if (is_same_move and is_staging) or (is_newer_move and not is_serving):
-            return LocalShardState(ShardStage.REFUSED, epoch, may_have_rows=has_leftover_keys)
+            return LocalShardState(ShardStage.REFUSED, epoch, may_have_keys=has_leftover_keys)
         case steps.UnfreezeShard if (is_same_move and is_frozen) or (is_newer_move and is_serving):
             # If the epoch is newer, the move was aborted before ``FreezeShard`` arrived. Adopting the epoch
             # ensures that a delayed ``FreezeShard`` is rejected.
@@ -149,7 +149,7 @@ def apply_move_step(
                 stage=ShardStage.SERVING, epoch=epoch, frozen_revision=0, frozen_at_ms=0
             )
         case steps.DropShard if (is_same_move or is_newer_move) and is_frozen:
-            return shard_state._replace(stage=ShardStage.NONE, may_have_rows=True)
+            return shard_state._replace(stage=ShardStage.NONE, may_have_keys=True)
         case _:
             return None
 
@@ -174,11 +174,11 @@ class GroupMembership(NamedTuple):
 class GroupShardState:
     """This group's membership in a sharded store, and its state for every shard.
 
-    ``serves_shard`` is a lookup table with one byte per shard: 1 if this group serves the shard, otherwise 0.
+    ``served_shard_flags`` is a lookup table with one byte per shard: 1 if this group serves the shard, otherwise 0.
     """
 
     def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShardState]) -> None:
-        # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``serves_shard`` in sync.
+        # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``served_shard_flags`` in sync.
         self.local_shards = list(local_shards)
         self._encoded_shards = [msgpack.packb(local_shard) for local_shard in local_shards]
         self.set_membership(membership)
@@ -188,7 +188,7 @@ class GroupShardState:
         self.group_name = membership.name
         self.first_sharded_lease_id = membership.first_sharded_lease_id
         self.is_member = membership.status is GroupStatus.MEMBER
-        self.serves_shard = bytes(
+        self.served_shard_flags = bytes(
             self.is_member and local_shard.stage is ShardStage.SERVING for local_shard in self.local_shards
         )
 
@@ -200,7 +200,9 @@ class GroupShardState:
         self.local_shards[shard] = local_shard
         self._encoded_shards[shard] = msgpack.packb(local_shard)
         is_serving = self.is_member and local_shard.stage is ShardStage.SERVING
-        self.serves_shard = self.serves_shard[:shard] + bytes([is_serving]) + self.serves_shard[shard + 1 :]
+        self.served_shard_flags = (
+            self.served_shard_flags[:shard] + bytes([is_serving]) + self.served_shard_flags[shard + 1 :]
+        )
 
     def encode(self) -> bytes:
         # Each shard's encoding is cached for speed: this runs at every step of every move, including while
@@ -245,7 +247,7 @@ class GroupShardState:
         # Fast path for the most common command. A key with a leading NUL may be internal, so it is excluded.
         if type(command) is Put and not command.lease:
             key = command.key
-            if key[:1] != b"\0" and self.serves_shard[shard_of_key(key)]:
+            if key[:1] != b"\0" and self.served_shard_flags[shard_of_key(key)]:
                 return None
         match command:
             case BatchCommand() if not has_idempotency_key:
@@ -259,7 +261,7 @@ class GroupShardState:
             shard = self.shard_of_command(command)
         except CrossShardError as error:
             return RejectionReason(RejectionCode.CROSS_SHARD, str(error))
-        if shard is None or self.serves_shard[shard]:
+        if shard is None or self.served_shard_flags[shard]:
             return None
         return RejectionReason(RejectionCode.MOVED, self.format_not_served_reason(shard))
 
@@ -321,7 +323,7 @@ class GroupShardState:
         99 is None, because it predates the move.
         """
         local_shard = self.local_shards[shard]
-        if revision < local_shard.departure_revision:
+        if revision < local_shard.left_previous_owner_revision:
             return None
         return max(revision, local_shard.arrival_revision)
 

@@ -71,8 +71,8 @@ _HISTORY_SECTION = "changes"
 _KEYS_SECTION = "keys"
 
 # In the metadata sections, a chunk is complete once it reaches either of these limits.
-CHUNK_VALUES = 1_024
-_CHUNK_BYTES = 64 << 10
+TARGET_CHUNK_VALUES = 1_024
+_TARGET_CHUNK_BYTES = 64 << 10
 
 # The number of values in the record of a session, a lease, an idempotency key or a change.
 _METADATA_RECORD_VALUES = 4
@@ -81,10 +81,10 @@ _KEY_RECORD_VALUES = 2
 
 # More than a header needs, so that a later version's longer header can be distinguished from garbage.
 _MAX_HEADER_VALUES = 64
-# A chunk's last record may overshoot ``CHUNK_VALUES``.
-_MAX_METADATA_CHUNK_VALUES = CHUNK_VALUES + _METADATA_RECORD_VALUES
+# A chunk's last record may overshoot ``TARGET_CHUNK_VALUES``.
+_MAX_METADATA_CHUNK_VALUES = TARGET_CHUNK_VALUES + _METADATA_RECORD_VALUES
 # A history chunk also has a start time, for which this leaves ample margin.
-_MAX_HISTORY_CHUNK_VALUES = CHUNK_VALUES * 2
+_MAX_HISTORY_CHUNK_VALUES = TARGET_CHUNK_VALUES * 2
 
 # Written in place of a change's old row, if that equals the new row of the key's previous change.
 _SAME_AS_PREVIOUS_ROW = False
@@ -132,10 +132,10 @@ class StateExporter(Iterator[bytes]):
     def __init__(self, machine: MachineState) -> None:
         """Capture the state. Raises ``RuntimeError`` if ``store.MAX_OPEN_SNAPSHOTS`` exports are open."""
         self._store = machine.store
-        self._snapshot = machine.store.open_snapshot()
+        self._store_snapshot = machine.store.open_snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
-        self.revision = self._snapshot.revision
-        self.key_count = self._snapshot.key_count
+        self.revision = self._store_snapshot.revision
+        self.key_count = self._store_snapshot.key_count
         node_session_chunks = machine.applied_batches.export_rows()
         etcd_values = machine.etcd.export_values()
         header_fields, other_chunks = _export_metadata(machine, machine.store.history)
@@ -154,23 +154,23 @@ class StateExporter(Iterator[bytes]):
         values = next(self._metadata_chunks, None)
         if values is not None:
             return self._pack(values)
-        if self._snapshot.is_exhausted:
+        if self._store_snapshot.is_exhausted:
             self.close()
         if self._is_closed:
             raise StopIteration
-        keys_and_rows = self._snapshot.read_chunk()
+        keys_and_rows = self._store_snapshot.read_chunk()
         return self._pack(keys_and_rows) if keys_and_rows else b""
 
     @property
     def retained_bytes(self) -> int:
         """The size of the old rows retained for this export because they changed before being exported."""
-        return self._snapshot.retained_bytes
+        return self._store_snapshot.retained_bytes
 
     def close(self) -> None:
         """Stop the export and free its memory. Safe to call repeatedly."""
         self._metadata_chunks = iter(())
         self._is_closed = True
-        self._store.release_snapshot(self._snapshot)
+        self._store.release_snapshot(self._store_snapshot)
 
 
 def _export_metadata(
@@ -213,7 +213,7 @@ def _split_records_into_chunks(records: Iterable[tuple[Any, ...]]) -> Iterator[l
     for record in records:
         chunk += record
         size_bytes += sum([len(value) for value in record if type(value) is bytes])
-        if len(chunk) >= CHUNK_VALUES or size_bytes >= _CHUNK_BYTES:
+        if len(chunk) >= TARGET_CHUNK_VALUES or size_bytes >= _TARGET_CHUNK_BYTES:
             yield chunk
             chunk = []
             size_bytes = 0
@@ -302,10 +302,10 @@ class StateRestorer(Generic[Machine]):
     def _loader_for_section(self, section: str) -> Callable[[bytes], None]:
         return {
             _ETCD_SECTION: self._load_etcd_state,
-            _NODE_SESSIONS_SECTION: self._load_dedup_session,
+            _NODE_SESSIONS_SECTION: self._load_node_session,
             _LEASES_SECTION: self._load_leases,
             _IDEMPOTENCY_KEYS_SECTION: self._load_idempotency_keys,
-            _CLIENT_SESSIONS_SECTION: self._load_clients,
+            _CLIENT_SESSIONS_SECTION: self._load_client_sessions,
             _HISTORY_SECTION: self._load_history_changes,
             _KEYS_SECTION: self._load_keys,
         }[section]
@@ -353,10 +353,10 @@ class StateRestorer(Generic[Machine]):
         self._remaining_counts = self._expected_counts.copy()
 
     def _load_etcd_state(self, chunk: bytes) -> None:
-        self._state.etcd.restore_values(unpack_chunk(chunk, CHUNK_VALUES))
+        self._state.etcd.restore_values(unpack_chunk(chunk, TARGET_CHUNK_VALUES))
         self._remaining_counts[_ETCD_SECTION] -= 1
 
-    def _load_dedup_session(self, chunk: bytes) -> None:
+    def _load_node_session(self, chunk: bytes) -> None:
         self._state.applied_batches.restore_row(unpack_chunk(chunk, _METADATA_RECORD_VALUES))
         self._remaining_counts[_NODE_SESSIONS_SECTION] -= 1
 
@@ -393,7 +393,7 @@ class StateRestorer(Generic[Machine]):
                 raise ValueError("an idempotency key is repeated")
             table.add(idempotency_key, StoredResult(time_ms, fingerprint, result).validate())
 
-    def _load_clients(self, chunk: bytes) -> None:
+    def _load_client_sessions(self, chunk: bytes) -> None:
         for record in self._decode_and_count_records(chunk, _CLIENT_SESSIONS_SECTION):
             self._state.numbered_keys.restore_session(unpack_client_session(record))
 

@@ -46,7 +46,7 @@ class ClockRewind(NamedTuple):
     # How far the clocks were set back.
     amount_ms: int
     # The history time of the last forward jump before the rewind (11:00 in the example).
-    steady_since_ms: int
+    forward_jump_at_ms: int
 
 
 class HistoryTimeRange(NamedTuple):
@@ -79,7 +79,7 @@ class Timeline:
     last_entry_cluster_ms: int = 0
     # The time of the last forward jump in the timestamps. They jump when the clocks are set forward, and
     # after a leaderless period.
-    steady_since_ms: int = 0
+    forward_jump_at_ms: int = 0
     # The cluster time since which all timestamps have been lagging, or 0 if they aren't lagging.
     lagging_since_cluster_ms: int = 0
     rewinds: tuple[ClockRewind, ...] = ()
@@ -101,7 +101,7 @@ class Timeline:
             self.lagging_since_cluster_ms = 0
             has_jumped_forward = history_ms > expected_ms + SKEW_TOLERANCE_MS
             if has_jumped_forward:
-                self.steady_since_ms = history_ms
+                self.forward_jump_at_ms = history_ms
         else:
             # The entry was delayed, or the clocks were set back. Advance by the elapsed cluster time instead.
             self.last_entry_history_ms = expected_ms
@@ -118,7 +118,7 @@ class Timeline:
         return cluster_time_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def _record_rewind(self, amount_ms: int) -> None:
-        rewinds = (*self.rewinds, ClockRewind(self.last_entry_history_ms, amount_ms, self.steady_since_ms))
+        rewinds = (*self.rewinds, ClockRewind(self.last_entry_history_ms, amount_ms, self.forward_jump_at_ms))
         if len(rewinds) > MAX_REWINDS:
             first, second, *rest = rewinds
             rewinds = (second._replace(amount_ms=first.amount_ms + second.amount_ms), *rest)
@@ -154,7 +154,7 @@ class Timeline:
         return self.last_entry_history_ms + max(0, cluster_time_ms - self.last_entry_cluster_ms)
 
     @property
-    def covers_all_times(self) -> bool:
+    def covers_entire_past(self) -> bool:
         """Whether the history covers all past times: no restore, import or reset has moved its start."""
         return self.covers_time(_START_OF_TIME_MS)
 
@@ -212,11 +212,13 @@ class Timeline:
         rewinds = self.rewinds
         if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_time_ms):
             # This node's clock is behind the log. Treat that as a rewind that happens now.
-            rewind = ClockRewind(self._expected_history_ms(cluster_time_ms), behind_ms, self.steady_since_ms)
+            rewind = ClockRewind(
+                self._expected_history_ms(cluster_time_ms), behind_ms, self.forward_jump_at_ms
+            )
             if not is_age:
                 # The other nodes' clocks may be fine, in which case there was no rewind. To cover both cases,
                 # assume that the clocks may have been ahead at any time in the past.
-                rewind = rewind._replace(steady_since_ms=_START_OF_TIME_MS)
+                rewind = rewind._replace(forward_jump_at_ms=_START_OF_TIME_MS)
             rewinds += (rewind,)
         latest_ms = wall_ms + self._total_rewind_ms + behind_ms
         return HistoryTimeRange(_earliest_history_time_ms(latest_ms, rewinds, is_age=is_age), latest_ms)
@@ -270,7 +272,7 @@ def _is_age_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
     At 10:30 in the module's example, "20 minutes ago" is exactly history time 11:10. But "40 minutes ago" is
     09:50 if the jump was a clock error, and 10:50 if that hour really passed without a leader.
     """
-    return history_ms < rewind.steady_since_ms
+    return history_ms < rewind.forward_jump_at_ms
 
 
 def _is_absolute_time_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
@@ -278,5 +280,5 @@ def _is_absolute_time_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
     # In the module's example, "10:10" is history time 11:10 if the clocks were already ahead, or else 10:10.
     precedes_rewind = history_ms < rewind.at_ms
     # "11:10" is history time 12:10, or 11:10 if the user read it from the clocks while they were ahead.
-    was_shown_before_rewind = rewind.steady_since_ms <= history_ms - rewind.amount_ms < rewind.at_ms
+    was_shown_before_rewind = rewind.forward_jump_at_ms <= history_ms - rewind.amount_ms < rewind.at_ms
     return precedes_rewind or was_shown_before_rewind

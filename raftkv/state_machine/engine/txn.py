@@ -24,7 +24,7 @@ from raftkv.base.text import format_size
 from raftkv.state_machine.commands.compare import range_satisfies, row_satisfies
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
-    GRANT_COST,
+    LEASE_GRANT_COST,
     MAX_READ_BYTES,
     RANGE_COST,
     ROW_DELETE_COST,
@@ -34,8 +34,8 @@ from raftkv.state_machine.commands.cost import (
     WorkBudget,
     deletion_cost,
     max_keys_per_lease,
-    overlay_scan_cost,
     read_cost,
+    uncommitted_changes_scan_cost,
     write_cost,
 )
 from raftkv.state_machine.commands.operations import (
@@ -205,7 +205,7 @@ class TxnExecutor:
             case Delete():
                 return self._delete_key(operation)
             case Get():
-                row = self._read_row_and_charge_steps(operation.key)
+                row = self._read_row_and_charge_cost(operation.key)
                 self._deduct_from_byte_budget(0 if row is None else len(operation.key) + len(row))
                 return GetResult(None if row is None else unpack_item(row), self.revision)
             case GetRange():
@@ -274,7 +274,7 @@ class TxnExecutor:
 
     def _increment(self, key: bytes, delta: int) -> IncrementResult:
         """Add ``delta`` to the key's integer value, preserving its content type and lease."""
-        row = self._read_row_and_charge_steps(key)
+        row = self._read_row_and_charge_cost(key)
         revision = self._store.revision + 1
         item = _NO_ITEM if row is None else unpack_item(row)
         decimal_text = item.value if row is not None else b"0"
@@ -396,7 +396,7 @@ class TxnExecutor:
         # Stopping at the requested limit or the byte limit is normal, but running out of steps is an error.
         ran_out_of_steps = affordable_rows < operation.limit and len(items) == affordable_rows
         if has_more and ran_out_of_steps:
-            raise budget.exhaust()
+            raise budget.exhaust_and_make_error()
         budget.spend(_COST_PER_READ_ROW * len(items))
         self._deduct_from_byte_budget(size_bytes)
         return RangeResult(tuple(items), has_more, self.revision)
@@ -421,7 +421,7 @@ class TxnExecutor:
         if has_more:
             rows.popitem()
             if is_limited_by_budget:
-                raise budget.exhaust()
+                raise budget.exhaust_and_make_error()
 
         # ``affordable_rows`` assumed the minimum cost per row. Halve the deletion until its real cost fits.
         while has_limit and len(rows) > 1 and deletion_cost(rows) > budget.remaining_steps:
@@ -433,7 +433,7 @@ class TxnExecutor:
             total_cost += deletion_cost(chunk)
             if total_cost > budget.remaining_steps:
                 # Use up the budget. Otherwise, later commands that share it could repeat this work for free.
-                raise budget.exhaust()
+                raise budget.exhaust_and_make_error()
             self._overlay.remove(chunk)
             yield from budget.maybe_yield(ROW_VISIT_COST * len(chunk))
         budget.spend(total_cost)
@@ -446,7 +446,7 @@ class TxnExecutor:
 
         Only the overlay's cost is charged here. The caller charges ``RANGE_COST`` and the cost of the rows.
         """
-        self._budget.spend(overlay_scan_cost(len(self._overlay)))
+        self._budget.spend(uncommitted_changes_scan_cost(len(self._overlay)))
         return self._overlay.iter_pages(start, end, reverse=reverse)
 
     def _read_first_rows(self, pages: Iterable[ScanPage], limit: int) -> Sliced[RowsByKey]:
@@ -465,7 +465,7 @@ class TxnExecutor:
 
         In a sharded store, an automatic id is chosen so that the lease belongs to the shard of ``key``.
         """
-        self._budget.spend(GRANT_COST)
+        self._budget.spend(LEASE_GRANT_COST)
         return LeaseResult(self._add_lease(ttl_ms, lease=lease, key=key), ttl_ms, self._time_ms + ttl_ms)
 
     def _add_lease(
@@ -487,12 +487,12 @@ class TxnExecutor:
             )
         shard = None if key is None else shard_of_stored_key(key)
         granted_id = self._leases.grant(
-            ttl_ms, self._time_ms, is_implicit=is_implicit, lease=lease, shard=shard, user=user
+            ttl_ms, self._time_ms, is_implicit=is_implicit, lease_id=lease, shard=shard, user=user
         )
         self._granted_leases.append(granted_id)
         return granted_id
 
-    def _read_row_and_charge_steps(self, key: bytes) -> OptionalRow:
+    def _read_row_and_charge_cost(self, key: bytes) -> OptionalRow:
         """Return the key's row, and charge the budget for reading its value."""
         row = self._overlay.get_row(key)
         if row is not None:
@@ -521,7 +521,7 @@ class TxnExecutor:
             key = compare.key
             if compare.end is None:
                 needs_value = compare.target == CompareTarget.VALUE
-                row = self._read_row_and_charge_steps(key) if needs_value else self._overlay.get_row(key)
+                row = self._read_row_and_charge_cost(key) if needs_value else self._overlay.get_row(key)
                 is_met = row_satisfies(row, compare)
             else:
                 self._budget.spend(RANGE_COST)

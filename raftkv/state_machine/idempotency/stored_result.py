@@ -70,7 +70,7 @@ class StoredResult(NamedTuple):
         return len(self.fingerprint_and_shards) + len(self.result) + _ENTRY_OVERHEAD_BYTES
 
     @property
-    def has_shard_suffix(self) -> bool:
+    def is_tied_to_shards(self) -> bool:
         """Whether the result belongs to particular shards. Results that predate sharding don't."""
         return len(self.fingerprint_and_shards) > FINGERPRINT_BYTES
 

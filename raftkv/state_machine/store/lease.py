@@ -137,25 +137,25 @@ class LeaseTable:
         time_ms: int,
         *,
         is_implicit: bool = False,
-        lease: int = _NO_LEASE,
+        lease_id: int = _NO_LEASE,
         shard: int | None = None,
         user: str = NO_USER,
     ) -> int:
         """Grant a lease whose TTL starts at ``time_ms``, and return its id.
 
-        ``lease`` is an unused id. By default, the table chooses an id that belongs to ``shard``.
+        ``lease_id`` is an unused id. By default, the table chooses an id that belongs to ``shard``.
         """
         # Skip ids that are in use, because an etcd client may have chosen the next id.
-        while not lease or self.get(lease):
+        while not lease_id or self.get(lease_id):
             if self.first_sharded_id is None:
-                lease = self.next_id
+                lease_id = self.next_id
             else:
                 # Round up to a multiple of SHARDS, so that the remainder encodes the shard.
                 id_for_shard_zero = (self.next_id + SHARDS - 1) // SHARDS * SHARDS
-                lease = id_for_shard_zero + (shard or 0)
-            self.next_id = lease + 1
-        self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, is_implicit, user))
-        return lease
+                lease_id = id_for_shard_zero + (shard or 0)
+            self.next_id = lease_id + 1
+        self.add(lease_id, Lease(ttl_ms, time_ms + ttl_ms, is_implicit, user))
+        return lease_id
 
     def keep_alive(self, lease_id: int, time_ms: int) -> Lease | None:
         """Restart a lease's TTL at ``time_ms``. Return the renewed lease, or None if it doesn't exist."""
@@ -299,7 +299,7 @@ class LeaseTable:
                 earliest = _peek_earliest_expiry(self._shard_expiry_indexes[shard])
                 if earliest is not None:
                     base_expiry_ms, _ = earliest
-                    self._update_next_expiry(shard, base_expiry_ms)
+                    self._bring_next_expiry_forward(shard, base_expiry_ms)
 
     # -- rows and expiry indexes ---------------------------------------------------------------------------
 
@@ -377,9 +377,9 @@ class LeaseTable:
             self._shard_expiry_indexes[shard] = OrderedRows()
         self._shard_expiry_indexes[shard].add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
         if not self.is_shard_paused(shard):
-            self._update_next_expiry(shard, base_expiry_ms)
+            self._bring_next_expiry_forward(shard, base_expiry_ms)
 
-    def _update_next_expiry(self, shard: int, base_expiry_ms: int) -> None:
+    def _bring_next_expiry_forward(self, shard: int, base_expiry_ms: int) -> None:
         """Bring the shard's and the table's next expiry times forward, if this lease expires sooner."""
         expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
         self._next_expiry_at_ms_by_shard[shard] = min(

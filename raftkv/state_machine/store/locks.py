@@ -73,7 +73,7 @@ class LockEntry:
     key: bytes
     lease: int
     # The fencing token, which is the revision that created the entry.
-    token: int
+    fencing_token: int
     mod_revision: int
     value: bytes
 
@@ -111,7 +111,7 @@ def find_blockers(mode: LockMode, earlier: Iterable[LockEntry]) -> list[LockEntr
         predecessors.append(entry)
         if len(predecessors) >= max_holders:
             return predecessors
-    predecessors.sort(key=lambda entry: entry.token)
+    predecessors.sort(key=lambda entry: entry.fencing_token)
     holder_count = count_holders(predecessors)
     if holder_count == len(predecessors):
         return []
@@ -175,7 +175,7 @@ class LockQueue:
         # No two entries have the same token: only a transaction can create several keys at one revision, and
         # it can't access reserved keys.
         return filter(
-            None, map(self.get, self._store.lock_order.keys_created_before(self._prefix, entry.token))
+            None, map(self.get, self._store.lock_order.keys_created_before(self._prefix, entry.fencing_token))
         )
 
     def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
@@ -188,9 +188,9 @@ class LockQueue:
         matches = [
             entry
             for entry in map(self.get, candidate_keys)
-            if entry and (entry.lease == lease or entry.token == token)
+            if entry and (entry.lease == lease or entry.fencing_token == token)
         ]
-        return min(matches, key=lambda entry: entry.token, default=None)
+        return min(matches, key=lambda entry: entry.fencing_token, default=None)
 
 
 def to_ordinary_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:

@@ -143,11 +143,11 @@ def unpack_item(row: bytes) -> Item:
 def value_offset(row: bytes) -> int:
     """Return the offset of the value. The bytes before it form the same row with an empty value."""
     _create_revision, _mod_revision, _version, length_and_flags = unpack_header(row)
-    return value_offset_from_length_field(length_and_flags)
+    return value_offset_from_length_and_flags(length_and_flags)
 
 
 @lru_cache(maxsize=256)
-def value_offset_from_length_field(length_and_flags: int) -> int:
+def value_offset_from_length_and_flags(length_and_flags: int) -> int:
     """Compute ``value_offset`` from the header's last field. Few distinct values occur, so it is cached."""
     offset = _HEADER_BYTES
     if length_and_flags & _HAS_LEASE:

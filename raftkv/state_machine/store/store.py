@@ -165,9 +165,9 @@ class Store:
 
     def put(self, key: bytes, value: bytes, content_type: str | None) -> int:
         """Set ``key`` at a new revision. Return its new version: the number of puts since its creation."""
-        return self.put_all([(key, value, content_type)])[0]
+        return self.apply_writes([(key, value, content_type)])[0]
 
-    def put_all(self, writes: Iterable[PlainWrite]) -> list[int]:
+    def apply_writes(self, writes: Iterable[PlainWrite]) -> list[int]:
         """Apply puts and deletes in order, with a new revision for each change.
 
         Return one number per write: for a put, the key's new version; for a delete, 1 if the key existed and
@@ -227,7 +227,7 @@ class Store:
 
     def delete(self, key: bytes) -> bool:
         """Delete ``key``, and return whether it existed. Only then is a new revision created."""
-        (deleted_count,) = self.put_all([(key, None, None)])
+        (deleted_count,) = self.apply_writes([(key, None, None)])
         return bool(deleted_count)
 
     def commit(self, new_rows: NewRows) -> None:

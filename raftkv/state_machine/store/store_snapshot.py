@@ -21,7 +21,7 @@ from raftkv.state_machine.store.row import unpack_mod_revision
 CHUNK_BYTES = 64 << 10
 MAX_CHUNK_ROWS = 1_000
 # The maximum number of rows that one ``read_chunk`` call visits, including rows newer than the snapshot.
-MAX_STEP_ROWS = 1_000
+MAX_VISITED_ROWS = 1_000
 
 
 class StoreSnapshot:
@@ -84,7 +84,7 @@ class StoreSnapshot:
                     self._chunk = []
                     self._chunk_bytes = 0
                     return chunk
-            if visited == MAX_STEP_ROWS:
+            if visited == MAX_VISITED_ROWS:
                 self._next_key = key + b"\0"
                 self._chunk_bytes = chunk_bytes
                 return []

@@ -95,7 +95,7 @@ class _LargeRevisionSearcher:
                 ]
 
 
-class _LargeRevisionScanState(NamedTuple):
+class _SearchProgress(NamedTuple):
     """A watcher's progress through a large revision."""
 
     revision: int
@@ -110,8 +110,8 @@ class Watcher:
     __slots__ = (
         "_backdated_change_count",
         "_hub",
-        "_position",
-        "_scan",
+        "_large_revision_search",
+        "_own_position",
         "end",
         "group",
         "is_in_wake_queue",
@@ -137,8 +137,8 @@ class Watcher:
         # The store increments this counter when an import from etcd adds changes to a past revision.
         self._backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
-        self._position = position
-        self._scan: _LargeRevisionScanState | None = None
+        self._own_position = position
+        self._large_revision_search: _SearchProgress | None = None
         self.is_in_wake_queue = False
         # Whether the watcher has been woken but hasn't pulled yet.
         self.is_woken = False
@@ -149,21 +149,23 @@ class Watcher:
 
         It is ahead of the store if the watch was created to start at a future revision.
         """
-        return self._hub.revision if self._position is None else self._position
+        return self._hub.revision if self._own_position is None else self._own_position
 
     @property
-    def needs_compacted_changes(self) -> bool:
+    def is_behind_in_memory_history(self) -> bool:
         """Whether the changes that the watcher needs next are no longer in memory."""
-        return self._scan is None and self.position < self._hub.store.history.compacted_revision
+        return (
+            self._large_revision_search is None and self.position < self._hub.store.history.compacted_revision
+        )
 
     def mark_changed(self, first_revision: int, last_revision: int) -> bool:
         """Record that the watched keys may have changed in this inclusive range of revisions.
 
         Return whether the watcher needs to be woken.
         """
-        if self._position is None:
-            self._position = first_revision - 1
-        return last_revision > self._position and not (self.is_in_wake_queue or self.is_woken)
+        if self._own_position is None:
+            self._own_position = first_revision - 1
+        return last_revision > self._own_position and not (self.is_in_wake_queue or self.is_woken)
 
     def pull(self, until: int = MAX_REVISION) -> PullResult:
         """Return the next changes, up to revision ``until``, and advance the position.
@@ -175,32 +177,34 @@ class Watcher:
         self.is_woken = False
         if self._backdated_change_count != self._hub.store.backdated_change_count:
             raise CompactedError(self._hub.revision)
-        if self._position is None:
+        if self._own_position is None:
             return PullResult([], has_more=False)
-        if self._scan is not None:
-            return PullResult(self._continue_large_revision_scan(self._scan, until), has_more=True)
+        if self._large_revision_search is not None:
+            return PullResult(
+                self._continue_large_revision_search(self._large_revision_search, until), has_more=True
+            )
 
         # Collect whole revisions from the history, until a limit or a large revision is reached.
         searcher = self._hub.cached_searcher
         known_large_revision = None if searcher is None else searcher.revision
         changes: list[Change] = []
         size_bytes = 0
-        current_revision = self._position
+        current_revision = self._own_position
         for scanned_count, change in enumerate(self._hub.changes_since(current_revision)):
             change_revision, key, _, new_row = change
             if change_revision != current_revision:
                 # ``current_revision`` is complete, so the pull may end here.
                 if change_revision > until:
-                    self._position = max(current_revision, until)
+                    self._own_position = max(current_revision, until)
                     return PullResult(changes, has_more=True)
                 if scanned_count >= _CHANGES_SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
-                    self._position = current_revision
+                    self._own_position = current_revision
                     return PullResult(changes, has_more=True)
                 current_revision = change_revision
 
             # A revision counts as large if it still hasn't ended at twice the scan limit.
             if current_revision == known_large_revision or scanned_count == 2 * _CHANGES_SCANNED_PER_PULL:
-                self._start_large_revision_scan(current_revision)
+                self._start_large_revision_search(current_revision)
                 earlier_changes = [match for match in changes if match[_REVISION] < current_revision]
                 return PullResult(earlier_changes, has_more=True)
             if key >= self.start and (self.end is None or key < self.end):
@@ -208,19 +212,17 @@ class Watcher:
                 size_bytes += len(key) + (len(new_row) if new_row is not None else 0)
 
         # The watcher has caught up. Share the hub's position, unless the watch starts at a future revision.
-        if self._position <= self._hub.revision:
-            self._position = None
+        if self._own_position <= self._hub.revision:
+            self._own_position = None
         return PullResult(changes, has_more=False)
 
-    def _start_large_revision_scan(self, revision: int) -> None:
+    def _start_large_revision_search(self, revision: int) -> None:
         """Leave all of ``revision`` to later pulls, which search it in chunks."""
         chunks = self._hub.get_large_revision_searcher(revision).search(self.start, self.end)
-        self._position = revision - 1
-        self._scan = _LargeRevisionScanState(revision, chunks, matches=[])
+        self._own_position = revision - 1
+        self._large_revision_search = _SearchProgress(revision, chunks, matches=[])
 
-    def _continue_large_revision_scan(
-        self, search: _LargeRevisionScanState, until_revision: int
-    ) -> list[Change]:
+    def _continue_large_revision_search(self, search: _SearchProgress, until_revision: int) -> list[Change]:
         """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
         if search.revision > until_revision:
             return []
@@ -233,15 +235,15 @@ class Watcher:
     def seek(self, revision: int) -> None:
         """Move the position to ``revision``, after the changes up to it were obtained some other way."""
         self.is_woken = False
-        self._position = revision
-        self._scan = None
+        self._own_position = revision
+        self._large_revision_search = None
 
     def skip_to_latest(self) -> None:
         """Skip all changes that the watcher hasn't pulled yet."""
         self._hub.poll_changes()
         self.is_woken = False
-        self._position = None
-        self._scan = None
+        self._own_position = None
+        self._large_revision_search = None
 
 
 @dataclass(slots=True)
@@ -271,7 +273,7 @@ class WatchHub:
         self._unversioned_change_count = store.unversioned_change_count
         # The searcher of the most recently searched large revision, until that revision is compacted.
         self.cached_searcher: _LargeRevisionSearcher | None = None
-        # The number of ``send_heartbeat`` calls, by which a woken watcher can detect a heartbeat.
+        # The number of ``wake_all_with_heartbeat`` calls, by which a woken watcher can detect a heartbeat.
         self.heartbeat_count = 0
         # The number of watchers that belong to requests waiting for locks or queue jobs. Callers maintain
         # this count, and exempt these watchers from the watch limit. Lock requests have a separate limit.
@@ -294,7 +296,7 @@ class WatchHub:
     def watch_key(self, key: bytes, after: int | None, wake: Callable[[], None]) -> Watcher:
         """Watch one key for changes after revision ``after``, or from now on if that is None.
 
-        ``wake`` is called when there may be changes to pull, on a heartbeat (``send_heartbeat``), and when
+        ``wake`` is called when there may be changes to pull, on a heartbeat (``wake_all_with_heartbeat``), and when
         the hub closes. It isn't called again until the watcher has pulled.
         """
         return self._add_watcher(self._key_groups.setdefault(key, {}), key, key + b"\0", after, wake)
@@ -385,7 +387,7 @@ class WatchHub:
             # An import added changes to a past revision. Wake all watchers, so that their pulls fail.
             self._backdated_change_count = self.store.backdated_change_count
             self.cached_searcher = None
-            self.send_heartbeat()
+            self.wake_all_with_heartbeat()
         searcher = self.cached_searcher
         if searcher is not None and searcher.revision <= self.store.history.compacted_revision:
             self.cached_searcher = None
@@ -463,7 +465,7 @@ class WatchHub:
             if watcher.mark_changed(first_revision, last_revision):
                 self._schedule_wake(watcher)
 
-    def send_heartbeat(self) -> None:
+    def wake_all_with_heartbeat(self) -> None:
         """Wake all watchers, so that each reports its progress, or notices that it can't continue."""
         self.heartbeat_count += 1
         for watcher in self._watchers:
@@ -472,7 +474,7 @@ class WatchHub:
     def close(self) -> None:
         """Close the hub and wake all current and future watchers, which must resume on another node."""
         self.is_closed = True
-        self.send_heartbeat()
+        self.wake_all_with_heartbeat()
 
     # -- waking --------------------------------------------------------------------------------------------
 

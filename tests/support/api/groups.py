@@ -80,7 +80,7 @@ class Groups:
             while await mover.run_round():
                 # A real node wakes its watches when its shards change.
                 for node in (self.home, self.other):
-                    node.service.hub.send_heartbeat()
+                    node.service.hub.wake_all_with_heartbeat()
 
         self._loop.run(settle())
 

@@ -13,7 +13,7 @@ from raftkv.state_machine.store.store import PlainWrite, Store
 
 
 def corrupt(corrupted_key: bytes) -> None:
-    original = Store.put_all
+    original = Store.apply_writes
 
     def put_all(self: Store, puts: Iterable[PlainWrite]) -> list[int]:
         return original(
@@ -24,7 +24,7 @@ def corrupt(corrupted_key: bytes) -> None:
             ],
         )
 
-    Store.put_all = put_all  # type: ignore[method-assign]
+    Store.apply_writes = put_all  # type: ignore[method-assign]
 
 
 if __name__ == "__main__":

@@ -137,7 +137,7 @@ class Cluster:
                 self.checks.message_left(envelope, server.disk.hard_state, server.disk.log)
                 self.send(envelope)
             if ready.write is not None or (ready.promises and disk.queue):
-                disk.queue.append((ready.write, ready.promises, ready.write_mark))
+                disk.queue.append((ready.write, ready.promises, ready.write_id))
             else:
                 self._release(server, ready.promises)
             if ready.installed_snapshot is not None:

@@ -71,7 +71,7 @@ class Single:
         if self.instant_disk:
             sent += ready.promises
             if ready.write is not None:
-                self.node.on_persisted(ready.write_mark)
+                self.node.on_persisted(ready.write_id)
                 sent += self.end_turn()
                 self.ready = ready
         elif ready.write is not None or self.unwritten:
@@ -84,7 +84,7 @@ class Single:
         """The oldest write (or promise without one) is durable."""
         ready = self.unwritten.pop(0)
         if ready.write is not None:
-            self.node.on_persisted(ready.write_mark)
+            self.node.on_persisted(ready.write_id)
         return [*ready.promises, *self.end_turn()]
 
     def receive(self, sender: str, message: Message, term: int | None = None) -> list[Envelope]:

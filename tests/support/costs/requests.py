@@ -14,7 +14,7 @@ from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
     DELETE_PAGE_KEYS,
-    GRANT_COST,
+    LEASE_GRANT_COST,
     OPERATION_COST,
     RANGE_COST,
     ROW_FETCH_COST,
@@ -224,7 +224,7 @@ def _transactions(sizes: Sizes) -> Iterator[Costly]:
     # The new keys are far apart, so each of these has to sort a part of the store.
     ranges = [{"get": {"prefix": f"k/{7 * number:05}/", "limit": 1}} for number in range(_RANGES)]
     yield txn("ranges", ranges)
-    yield txn("ttls", puts(_PUTS * _PUT // (_PUT + GRANT_COST), 2, ttl="9m"))
+    yield txn("ttls", puts(_PUTS * _PUT // (_PUT + LEASE_GRANT_COST), 2, ttl="9m"))
     yield txn("gets", [{"get": {"key": sizes.key(n).decode()}} for n in range(LIMITS.max_txn_operations)])
     yield txn("large puts", puts(2, 780_000))
     yield txn("many large puts", puts(_LARGE_PUTS, 1_550_000 // _LARGE_PUTS))

@@ -141,12 +141,12 @@ class ShardedStore:
         return [
             name
             for name, service in self.services.items()
-            if service.machine.shards is not None and service.machine.shards.serves_shard[shard]
+            if service.machine.shards is not None and service.machine.shards.served_shard_flags[shard]
         ]
 
     def check(self) -> None:
         serving = [
-            service.machine.shards.serves_shard
+            service.machine.shards.served_shard_flags
             for service in self.services.values()
             if service.machine.shards
         ]

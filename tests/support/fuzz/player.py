@@ -80,7 +80,7 @@ class Player:
             for ticket, answer in self.replica.apply(ready):
                 self.answers.setdefault(ticket, []).append(answer)
             if ready.write is not None:
-                self.replica.node.on_persisted(ready.write_mark)
+                self.replica.node.on_persisted(ready.write_id)
             self._check(*ready.messages, *ready.promises)
             if ready.write is None and not self.replica.needs_another_turn:
                 return

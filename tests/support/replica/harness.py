@@ -104,7 +104,7 @@ class Server:
             for ticket, answer in self.replica.apply(ready):
                 self.answers.setdefault(ticket, []).append(answer)
             if ready.write is not None:
-                self.replica.node.on_persisted(ready.write_mark)
+                self.replica.node.on_persisted(ready.write_id)
             elif not self.replica.needs_another_turn or (
                 self.stops_after_a_slice and self.replica.has_partly_applied_entry
             ):

@@ -102,7 +102,7 @@ class Machine:
         log = Log(self.log)  # as a member that runs
         members = decode_membership(log.slice(Index(1), 1 << 20)[0].data)
         answer = decide_admission(
-            asked, [members], identity.cluster_id, client_url="http://n", has_started=False, log=log
+            asked, [members], identity.cluster_id, client_url="http://n", has_connected_before=False, log=log
         )
         return None if answer is None else encode_bootstrap_message(answer)
 

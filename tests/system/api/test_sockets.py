@@ -24,7 +24,7 @@ PUT = request_bytes("PUT", "/v1/kv/a", body=b"v")
 @pytest.fixture(params=[uvloop.new_event_loop, asyncio.SelectorEventLoop], ids=["uvloop", "asyncio"])
 def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
     """Nodes run on uvloop, and embedded ones on the loop of their program."""
-    monkeypatch.setattr("raftkv.api.http.connection._HEAD_GRACE_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.api.http.connection._PARTIAL_REQUEST_TIMEOUT_S", DEADLINE_S)
     monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", 0.0)
     monkeypatch.setattr("raftkv.api.http.connection_limits._CHECK_INTERVAL_S", 0.02)
     with closing(LoopThread(request.param)) as loop, closing(RestNode(loop)) as node:

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShuttingDown, TimedOut
-from raftkv.etcd.formats.messages import POOL
+from raftkv.etcd.formats.messages import DESCRIPTOR_POOL
 from raftkv.state_machine.commands import steps
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, Grpc, fails
@@ -21,12 +21,13 @@ WATCH = {"create_request": ALL}
 
 
 def fill(node: RestNode, keys: int, value: bytes = b"v") -> None:
-    node.store.put_all([(b"%06d" % at, value, None) for at in range(keys)])
+    node.store.apply_writes([(b"%06d" % at, value, None) for at in range(keys)])
 
 
 def test_every_method_has_a_handler(rpc: Grpc) -> None:
     files = [
-        POOL.FindFileByName(f"{name}.proto") for name in ("store", "administration", "locks", "elections")
+        DESCRIPTOR_POOL.FindFileByName(f"{name}.proto")
+        for name in ("store", "administration", "locks", "elections")
     ]
     services = [service for file in files for service in file.services_by_name.values()]
     assert {method.name for service in services for method in service.methods} == set(METHODS)

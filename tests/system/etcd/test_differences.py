@@ -57,7 +57,7 @@ def test_a_quiet_watch_reports_progress_with_each_heartbeat(node: RestNode, rpc:
     assert next(stream).created
     for _ in range(2):
         revision = rpc("Put", key=b"other").header.revision
-        node.loop.call(node.service.hub.send_heartbeat)
+        node.loop.call(node.service.hub.wake_all_with_heartbeat)
         assert next(stream).header.revision == revision
 
 

@@ -18,7 +18,7 @@ from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.api.app import ROUTES
 from raftkv.errors import FatalNodeError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
-from raftkv.etcd.api.server import SERVICES
+from raftkv.etcd.api.server import HANDLER_MODULES
 from raftkv.server.bootstrap.discovery import open_http_discovery
 from tests.support.certificates import node_files, user_files
 from tests.support.server.embedded import (
@@ -33,7 +33,7 @@ from tests.support.server.embedded import (
 )
 from tests.support.waiting import DEADLINE_S
 
-assert SERVICES  # importing them fills the tables of methods
+assert HANDLER_MODULES  # importing them fills the tables of methods
 
 PROBES = [("GET", "/livez"), ("HEAD", "/livez"), ("GET", "/readyz"), ("GET", "/health"), ("OPTIONS", "/")]
 PROBES += [("GET", "/livez/serializable_read"), ("GET", "/readyz/linearizable_read")]

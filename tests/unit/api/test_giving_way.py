@@ -144,7 +144,7 @@ def test_a_user_learns_no_name_of_a_foreign_key(
     for reply in replies:
         assert b"secret" not in reply.body
         for cursor in re.findall(rb'"cursor": ?"(.*?)"', reply.body):
-            assert b"secret" not in PageCursor.parse(cursor, LIMITS).bound
+            assert b"secret" not in PageCursor.parse(cursor, LIMITS).boundary_key
 
 
 @pytest.mark.parametrize("seed", spread(range(6), 6))

@@ -273,7 +273,7 @@ def test_a_kept_place_outlasts_its_requests(
     assert client.request("POST", keeping, body=body).json["code"] == "lock_held"
     assert node.store.revision == revision
     client.request("DELETE", f"{path}/job?lease={first['lease']}")
-    assert acquire(client, keeping, body)["fencing_token"] == place.token
+    assert acquire(client, keeping, body)["fencing_token"] == place.fencing_token
 
 
 @pytest.mark.parametrize(("query", "body"), [("&wait=1s", TTL), ("", b'{"lease": 1}')])

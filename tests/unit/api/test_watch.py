@@ -158,7 +158,7 @@ def test_going_on_within_a_revision_that_this_node_has_not_seen(
     """As where another node, which was ahead, died in the middle of it."""
     stream = watch("?prefix=k", [("Last-Event-ID", "1.2")])
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
-    loop.call_soon(node.service.hub.send_heartbeat)
+    loop.call_soon(node.service.hub.wake_all_with_heartbeat)
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
     transact(node, loop, "k1", "other", "k2", "k3")
     assert names(stream.events()) == [("put", "1", "k3")]
@@ -233,7 +233,7 @@ def test_a_beat_says_how_far_it_is(
     node.wait(lambda: node.service.hub.revision == 1)
 
     async def beat() -> None:
-        node.service.hub.send_heartbeat()
+        node.service.hub.wake_all_with_heartbeat()
 
     loop.run(beat())
     assert stream.event() == {"event": "progress", "id": "1", "revision": 1}
@@ -252,7 +252,7 @@ def test_on_a_stale_node_it_ends(
     node.service.leader = leader
 
     async def beat() -> None:
-        node.service.hub.send_heartbeat()
+        node.service.hub.wake_all_with_heartbeat()
 
     loop.run(beat())
     assert stream.event() == {

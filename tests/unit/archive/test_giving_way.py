@@ -140,7 +140,7 @@ async def test_a_new_member_gets_the_settings_and_the_gaps(
         return await backfill.handle_backfill_request(donor.archive, question) or b""
 
     await late.archive.flush()
-    while not late.archive.state.span.is_final:
+    while not late.archive.state.current_span.is_backfill_finished:
         await backfill._backfill_one_page(late.archive, [NodeId("donor")], ask)
     assert await late.values(good, b"config/", b"config0") == {b"config/db": b"good"}
     with pytest.raises(RevisionCompacted, match="busy/"):
@@ -155,7 +155,7 @@ async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> 
     node.run(Put(b"s/5", b"bad"))
     await node.archive.flush()
     node.file.state = node.file.state.with_added_range_gaps(
-        [RangeGap(b"s/", b"s0", good + 1, 0, is_leased=True)]
+        [RangeGap(b"s/", b"s0", good + 1, 0, is_leased_only=True)]
     )
     node.trim()
     assert await node.values(good, b"s/5", b"s/5\0") == {b"s/5": b"good"}
@@ -176,7 +176,7 @@ def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
         )
         assert len(gaps) <= range_gaps._MAX_LEASED_GAPS
     for at, key in list(enumerate(keys))[::-7]:
-        assert any(gap.contains_key(key) and gap.revision >= at // 300 * 300 for gap in gaps)
+        assert any(gap.contains_key(key) and gap.until_revision >= at // 300 * 300 for gap in gaps)
     for setting in (b"config/service-1/db", b"config/service-1/lock-timeout", b"other"):
         assert not any(gap.contains_key(setting) for gap in gaps)
 

@@ -62,7 +62,7 @@ def warnings(node: Archived) -> dict[str, str]:
 def contents(node: Archived) -> list[Any]:
     changes = node.file._fetch_all(f"SELECT {file._COLUMNS} FROM changes ORDER BY revision, position")
     return [
-        node.file.state.span.after_revision,
+        node.file.state.current_span.after_revision,
         node.file.state.range_gaps,
         node.file._query_key_gaps("revision > ?", 0),
         changes,
@@ -118,7 +118,7 @@ async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, 
             await node.archive.flush()
         node.trim()
         assert cause in warnings(node)["n1/archive_blocked"]
-        assert node.archive.state.span.until_revision == 2
+        assert node.archive.state.current_span.until_revision == 2
         with pytest.raises(TimedOut, match=cause):
             await node.values(1)
     await node.archive.flush()
@@ -242,7 +242,7 @@ async def test_changes_do_not_take_the_space_of_the_log(node: Archived, is_freed
     for _ in range(2):
         await node.archive.flush()
     assert list(warnings(node)) == ([] if is_freed else ["n1/history_missing"])
-    assert node.archive.state.span.after_revision == (0 if is_freed else 2)
+    assert node.archive.state.current_span.after_revision == (0 if is_freed else 2)
 
 
 @pytest.mark.parametrize("is_log_waiting", [False, True])
@@ -640,7 +640,7 @@ async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> N
     assert len(thread.waiting) == calls
     thread.resume()
     await advance(1)
-    assert node.archive.state.span.until_revision == node.store.revision
+    assert node.archive.state.current_span.until_revision == node.store.revision
     assert (await node.values(1), warnings(node)) == ({b"k": b"1"}, {})
     writing.cancel()
     node.file.close()

@@ -25,7 +25,7 @@ def archive(tmp_path: Path) -> Iterator[ArchiveFile]:
 
 def write(archive: ArchiveFile, count: int, row_bytes: int = 50) -> None:
     """Add changes of the key ``k``, whose times are their revisions."""
-    after, row = archive.state.span.until_revision, bytes(row_bytes)
+    after, row = archive.state.current_span.until_revision, bytes(row_bytes)
     notes = [ChangeEvent([(at, b"k", row, row)], at, at, "") for at in range(after + 1, after + count + 1)]
     archive.write(notes, after + count)
 
@@ -69,7 +69,7 @@ def test_changes_are_removed_without_returning_each(archive: ArchiveFile) -> Non
     archive._db.row_trace = trace
     assert archive.delete_oldest_changes(101)
     assert not archive.delete_oldest_changes(101)
-    assert archive.state.span.after_revision == 100
+    assert archive.state.current_span.after_revision == 100
     assert archive.trim_hot_keys([(b"k", 100)], NEVER) == {b"k": 100}
     assert archive.state.evicted_cluster_ms == 200
     assert len(returned) < 20
@@ -82,7 +82,7 @@ def test_a_step_removes_few_rows_and_bytes(
     monkeypatch.setattr(file, limit, value)
     write(archive, 30)
     assert archive.delete_oldest_changes(NEVER)
-    assert archive.state.span.after_revision == 4
+    assert archive.state.current_span.after_revision == 4
     assert archive.trim_hot_keys([(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
     assert archive.evict_low_priority([b"k"], NEVER)
     assert archive._fetch_value("SELECT min(revision) FROM changes") == 13
@@ -99,7 +99,7 @@ async def test_a_node_writes_once_a_second_in_its_turn(
     await asyncio.sleep(0.01)
     for _ in range(3):
         revision = node.run(Put(b"k", b"v"))
-        while node.archive.state.span.until_revision < revision:  # noqa: ASYNC110 - time is virtual
+        while node.archive.state.current_span.until_revision < revision:  # noqa: ASYNC110 - time is virtual
             await asyncio.sleep(0.01)
         written_s.append(loop.time() - began_s)
     writing.cancel()

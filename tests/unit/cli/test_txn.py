@@ -172,6 +172,6 @@ def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.Monke
     monkeypatch.setattr("raftkv.cli.data.kv.show_progress_bar", bar)
     monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)
     node.service.machine.work_limit = OPERATION_COST + RANGE_COST + 29
-    node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
+    node.store.apply_writes([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")
     assert shown == [5, 2, 2, 1]

@@ -164,7 +164,7 @@ def hear(node: ConsensusNode, message: Message, term: int) -> list[Message]:
     node.step(Envelope(NodeId("n1"), node.node_id, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
-        node.on_persisted(ready.write_mark)
+        node.on_persisted(ready.write_id)
     return [each.message for each in (*ready.messages, *ready.promises)]
 
 
@@ -197,7 +197,7 @@ def test_a_bundle_is_taken_once() -> None:
     first = node.take_ready()
     assert first.messages
     assert first.write is not None
-    node.on_persisted(first.write_mark)
+    node.on_persisted(first.write_id)
     node.step(Envelope(NodeId("n2"), NodeId("n1"), Term(1), AppendEntriesReply(Index(1))))
     second = node.take_ready()
     assert [each.index for each in second.committed] == [1]

@@ -47,7 +47,7 @@ def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
     node.step(Envelope(N2, ME, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
-        node.on_persisted(ready.write_mark)
+        node.on_persisted(ready.write_id)
     return [each.message for each in (*ready.messages, *ready.promises)]
 
 

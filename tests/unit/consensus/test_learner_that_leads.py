@@ -37,7 +37,7 @@ def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
             node.step(Envelope(peer, ME, Term(term), message))
         ready = node.take_ready()
         if ready.write is not None:
-            node.on_persisted(ready.write_mark)
+            node.on_persisted(ready.write_id)
 
     node.tick(1_000.0)
     node.take_ready()

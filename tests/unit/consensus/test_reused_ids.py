@@ -31,7 +31,7 @@ def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
         node.tick(now_ms)
         ready = node.take_ready()
         if ready.write is not None:
-            node.on_persisted(ready.write_mark)
+            node.on_persisted(ready.write_id)
     return node
 
 

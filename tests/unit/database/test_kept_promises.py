@@ -284,7 +284,7 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     )
     shards = store.services["g2"].machine.shards
     assert shards is not None
-    assert shards.local_shards[SHARD].may_have_rows
+    assert shards.local_shards[SHARD].may_have_keys
 
 
 async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:

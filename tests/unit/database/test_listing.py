@@ -19,7 +19,7 @@ async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> No
     for key in (b"a", b"z"):
         store.put(key, b"", None)
     revision = store.revision
-    store.put_all([(b"k%d" % number, b"", None) for number in range(NEWER_KEYS)])
+    store.apply_writes([(b"k%d" % number, b"", None) for number in range(NEWER_KEYS)])
 
     async def pages() -> list[bytes]:
         seen: list[bytes] = []

@@ -189,10 +189,10 @@ async def test_releases() -> None:
         return (await table.locks.release(JOB, deadline=inf, **of)).deleted
 
     assert await release(lease=99) == await release(token=99) == 0
-    assert await release(token=first.token) == 1
+    assert await release(token=first.fencing_token) == 1
     assert table.machine.leases.get(first.lease) is None, "a lease that was made for it goes too"
     second = await waiter
-    assert await release(token=first.token) == 0, "the one who had it can't release it any more"
+    assert await release(token=first.fencing_token) == 0, "the one who had it can't release it any more"
     assert await release(lease=second.lease) == 1
     assert table.machine.leases.get(second.lease) is not None
     assert await release(lease=second.lease) == 0

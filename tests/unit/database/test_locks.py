@@ -27,7 +27,7 @@ async def test_whoever_came_first_is_next() -> None:
         await settle()
         assert [each.done() for each in tasks].count(True) == len(tokens) + 1
         entry = await task
-        tokens.append(entry.token)
+        tokens.append(entry.fencing_token)
         assert await table.release(entry) == 1
     assert tokens == sorted(set(tokens))
     assert table.queued() == []
@@ -37,7 +37,7 @@ async def test_a_free_lock_is_had_with_one_write() -> None:
     for wait_ms in (0, 1000):
         table = Table()
         entry = await table.acquire(ttl_ms=1000, wait_ms=wait_ms)
-        assert (entry.token, entry.lease, len(table.commands), table.barriers) == (1, 1, 1, 0)
+        assert (entry.fencing_token, entry.lease, len(table.commands), table.barriers) == (1, 1, 1, 0)
 
 
 async def test_who_does_not_wait_leaves_no_trace() -> None:
@@ -46,7 +46,7 @@ async def test_who_does_not_wait_leaves_no_trace() -> None:
     revision, leases = table.machine.store.revision, len(table.machine.leases)
     with pytest.raises(LockHeld) as held:
         await table.acquire(ttl_ms=1000, wait_ms=0)
-    assert held.value.extra == {"holder": {"lease": first.lease, "fencing_token": first.token}}
+    assert held.value.extra == {"holder": {"lease": first.lease, "fencing_token": first.fencing_token}}
     assert (table.machine.store.revision, len(table.machine.leases)) == (revision, leases)
     other = table.grant(1000)
     with pytest.raises(LockHeld):
@@ -66,7 +66,7 @@ async def test_a_lock_can_be_had_again_with_the_same_lease() -> None:
     table = Table()
     lease = table.grant(1000)
     entries_had = [await table.acquire(lease=lease, wait_ms=wait_ms) for wait_ms in (0, 0, 500)]
-    assert {entry.token for entry in entries_had} == {1}
+    assert {entry.fencing_token for entry in entries_had} == {1}
     assert table.queued() == [lease]
 
 
@@ -80,7 +80,7 @@ async def test_the_next_moves_up_when_the_holders_lease_ends() -> None:
     await waiting(second)
     await advance(1)
     table.apply(encode_tick())
-    assert (await second).token > first.token
+    assert (await second).fencing_token > first.fencing_token
 
 
 async def test_a_waiter_in_the_middle_leaves_and_nobody_is_let_past_the_holder() -> None:
@@ -166,7 +166,7 @@ async def test_a_leader_proclaims_and_nobody_else() -> None:
     waiter = table.acquire(lock=lock, lease=other, value=b"two")
     await waiting(waiter)
     proclaimed = await table.locks.proclaim(lock, leader.lease, b"uno", deadline=inf)
-    assert (proclaimed.token, proclaimed.value) == (leader.token, b"uno")
+    assert (proclaimed.fencing_token, proclaimed.value) == (leader.fencing_token, b"uno")
     assert [entry.value for entry in list(LockQueue(table.machine.store, lock))] == [b"uno", b"two"]
     for lease in (other, 99):
         with pytest.raises(NotHolder):
@@ -213,7 +213,7 @@ async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
         restoring.finish()
         table.hub.poll_changes()
         await settle()
-        assert (await waiter).token == 2
+        assert (await waiter).fencing_token == 2
 
 
 async def test_a_lease_that_is_none_has_no_entry() -> None:
@@ -227,5 +227,7 @@ async def test_a_lease_that_is_none_has_no_entry() -> None:
 async def test_names_are_apart() -> None:
     table = Table()
     locks = [LockId(LOCK, name) for name in (b"a", b"a/b", b"a\x01", b"", b"\xff")]
-    assert len({(await table.acquire(lock=each, ttl_ms=10**6, wait_ms=0)).token for each in locks}) == 5
+    assert (
+        len({(await table.acquire(lock=each, ttl_ms=10**6, wait_ms=0)).fencing_token for each in locks}) == 5
+    )
     assert [len(table.queued(each)) for each in locks] == [1] * 5

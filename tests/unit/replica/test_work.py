@@ -8,7 +8,7 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
 from raftkv.replica.pending import Completion, ReplicaLimits
-from raftkv.state_machine.commands.cost import PLAIN_COST
+from raftkv.state_machine.commands.cost import PLAIN_OPERATION_COST
 from raftkv.state_machine.commands.results import BatchResult, IncrementResult, PutResult
 from tests.support.replica.harness import Server
 from tests.support.replica.work import INCREMENTS, ask, costly, upgraded
@@ -134,5 +134,7 @@ def test_a_turn_applies_a_bounded_amount_of_work() -> None:
     cluster.advance(1_500)
     assert server.machine.store.revision == revision
     costly_turns = 4
-    turns_of_puts = PLAIN_COST * 10_000 // (ReplicaLimits().max_turn_work + PLAIN_COST * 1_000)
+    turns_of_puts = (
+        PLAIN_OPERATION_COST * 10_000 // (ReplicaLimits().max_turn_work + PLAIN_OPERATION_COST * 1_000)
+    )
     assert sum(each > 0 for each in taken) >= costly_turns + turns_of_puts, taken

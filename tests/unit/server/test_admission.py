@@ -9,7 +9,7 @@ from raftkv.consensus.types import Entry, EntryKind, Incarnation, Index, Members
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
-    build_new_cluster,
+    build_initial_cluster_state,
     decide_admission,
     decode_bootstrap_message,
     encode_bootstrap_message,
@@ -42,7 +42,7 @@ def asked(
         [committed or members, members],
         "c",
         client_url="http://n1",
-        has_started=has_started,
+        has_connected_before=has_started,
         log=log,
     )
 
@@ -115,7 +115,7 @@ def test_a_restored_initial_member_is_told_to_stop_the_old_cluster() -> None:
 
 
 def test_answers_are_read_as_they_were_written() -> None:
-    beginning = build_new_cluster([INITIAL_MEMBER], "0" * 16, ())
+    beginning = build_initial_cluster_state([INITIAL_MEMBER], "0" * 16, ())
     rejected = asked(InitialMember(NodeId("n7"), "d", "g:7", (NodeId("n7"),), "", 2))
     assert rejected is not None
     for answer in (INITIAL_MEMBER, beginning, rejected):

@@ -137,16 +137,16 @@ async def test_old_revisions_go_where_disks_are_full_but_not_for_a_restart(
     table = Table()
     table.apply(encode_put(b"key", b"value"))
     looks = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
-    looks.on_disk_space_measured(is_cluster_low=True)
+    looks.on_disk_space_measured(is_cluster_out_of_space=True)
     if forgotten_after_ms:
         assert looks._next_command() is None
         await advance(forgotten_after_ms - 1)
-        looks.on_disk_space_measured(is_cluster_low=True)
+        looks.on_disk_space_measured(is_cluster_out_of_space=True)
         assert looks._next_command() is None
         await advance(1)
-        looks.on_disk_space_measured(is_cluster_low=True)
+        looks.on_disk_space_measured(is_cluster_out_of_space=True)
     assert looks._next_command() == TrimHistory(1)
-    looks.on_disk_space_measured(is_cluster_low=False)
+    looks.on_disk_space_measured(is_cluster_out_of_space=False)
     assert looks._next_command() is None
-    looks.on_disk_space_measured(is_cluster_low=True)
+    looks.on_disk_space_measured(is_cluster_out_of_space=True)
     assert (looks._next_command() is None) == bool(forgotten_after_ms)

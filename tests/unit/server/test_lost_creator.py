@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.bootstrap.rules import build_local_description, build_new_cluster, encode_bootstrap_message
+from raftkv.server.bootstrap.rules import (
+    build_initial_cluster_state,
+    build_local_description,
+    encode_bootstrap_message,
+)
 from tests.support.server.bootstrap import machines
 from tests.support.virtual_time import advance
 
@@ -36,7 +40,7 @@ async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late(
     n1, n2, n3 = machines()
     n2.start()
     initial_members = [build_local_description(each.config, each.identity) for each in (n1, n2, n3)]
-    late = encode_bootstrap_message(build_new_cluster(initial_members, "1" * 16, ()))
+    late = encode_bootstrap_message(build_initial_cluster_state(initial_members, "1" * 16, ()))
     n1.lose_disk()
     assert n2.bootstrap is not None
     n2.bootstrap.handle_bootstrap_request(

@@ -83,7 +83,7 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
         _, place = places()
         await rotate(node, file, NEW)
         await first.release()
-        assert await waiting == place.token
+        assert await waiting == place.fencing_token
         assert (await client.txn().when(second.held()).commit()).succeeded
         await second.release()
 

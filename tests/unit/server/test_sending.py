@@ -85,7 +85,7 @@ async def test_the_newest_is_sent_and_the_core_told(tmp_path: Path) -> None:
         sender.after_turn(asks(N2))
         await until(lambda: ended)
         ((peer, offer, chunks),) = wire.arrived
-        assert (peer, offer.meta) == (N2, node.snapshots.newest.meta)
+        assert (peer, offer.meta) == (N2, node.snapshots.newest_snapshot.meta)
         assert offer.term == node.replica.node.current_term
         assert chunks == [chunk for chunk in node.chunks() if chunk]
         assert ended == [N2]
@@ -182,12 +182,12 @@ async def test_the_rate_is_shared(tmp_path: Path) -> None:
         start_s = loop.time()
         sender.after_turn(asks(N2, N3))
         await until(lambda: len(ended) == 2)
-        assert loop.time() - start_s > 0.7 * 2 * node.snapshots.newest.size_bytes / 1_000_000
+        assert loop.time() - start_s > 0.7 * 2 * node.snapshots.newest_snapshot.size_bytes / 1_000_000
 
 
 async def test_the_log_waits_for_its_way(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
-        sent = node.snapshots.newest.meta
+        sent = node.snapshots.newest_snapshot.meta
         wire.open.clear()
         sender.after_turn(asks(N2))
         await until(lambda: wire.under_way)

@@ -208,7 +208,7 @@ async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path:
         await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
         await look(space)
         assert len(files.begun) == begun + 1
-        assert node.snapshots.newest.size_bytes < 10_000
+        assert node.snapshots.newest_snapshot.size_bytes < 10_000
 
         files.free_bytes = 550_000  # more than is needed, but hardly
         await look(space)
@@ -253,5 +253,5 @@ async def test_a_damaged_snapshot_does_not_keep_a_node_from_making_room(tmp_path
         await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
         files.free_bytes = 400_000
         await look(watched(node, []))
-        assert node.snapshots.newest.meta.index == node.replica.last_applied
+        assert node.snapshots.newest_snapshot.meta.index == node.replica.last_applied
         assert damaged not in node.names()

@@ -86,7 +86,7 @@ async def test_a_long_write_is_waited_for_up_to_a_limit(
         revision = await put(node)
         writing = asyncio.create_task(write())
         assert await virtual_s(action(node)) < 10.5
-        assert (archive.state.span.until_revision == revision) == (write_s < 10)
+        assert (archive.state.current_span.until_revision == revision) == (write_s < 10)
         await writing
 
 

@@ -59,7 +59,7 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             leases.add(lease, _held(lease, ttl_ms))
             expected[lease] = _held(lease, ttl_ms)
         elif step == "grant" and lease not in expected:
-            leases.grant(ttl_ms, now_ms, is_implicit=lease in OWN, lease=lease)
+            leases.grant(ttl_ms, now_ms, is_implicit=lease in OWN, lease_id=lease)
             expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in OWN)
         elif step == "renew" and shard not in held and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_at_ms=now_ms + expected[lease].ttl_ms)

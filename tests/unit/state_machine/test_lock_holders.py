@@ -32,6 +32,6 @@ def test_the_holders_are_the_first_entries_and_a_waiter_watches_what_keeps_it_ou
         holds = may_hold_together(list(limits))
         assert (count_holders([*earlier, last]) == len(limits)) == holds
         for order in (earlier, earlier[::-1]):
-            watched = sorted(find_blockers(last.mode, order), key=lambda each: each.token)
+            watched = sorted(find_blockers(last.mode, order), key=lambda each: each.fencing_token)
             assert bool(watched) != holds
             assert may_hold_together([each.mode for each in (*watched, last)]) == holds

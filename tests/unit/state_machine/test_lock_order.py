@@ -53,5 +53,5 @@ def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes
             assert entries.find(lease=lease) == next((each for each in found if each.lease == lease), None)
             for token in (*range(revision + 1), 1 << 64):
                 assert entries.find(token=token) == next(
-                    (each for each in found if each.token == token), None
+                    (each for each in found if each.fencing_token == token), None
                 )

@@ -77,7 +77,7 @@ Advance = Callable[[LocalShardState, ShardingStep, int], LocalShardState | None]
 
 def begin(groups: int) -> World:
     held = [
-        (LocalShardState(ShardStage.SERVING, 1, may_have_rows=True), 0),
+        (LocalShardState(ShardStage.SERVING, 1, may_have_keys=True), 0),
         *[(LocalShardState(), 0)] * (groups - 1),
     ]
     return World(tuple(held), ShardOwner("a"))
@@ -137,18 +137,18 @@ def arrive(world: World, message: Message, advance: Advance) -> World | None:
     if step is steps.ConfirmGroup:
         if world.is_confirmed(name):
             return None
-        return world.with_group(name, LocalShardState(stage, epoch, may_have_rows=True), writes)._replace(
+        return world.with_group(name, LocalShardState(stage, epoch, may_have_keys=True), writes)._replace(
             backup=None
         )
     if not world.is_confirmed(name):
         return None
     if step is steps.SweepShard:
         is_left = (
-            held.may_have_rows
+            held.may_have_keys
             and held.epoch == epoch
             and held.stage not in (ShardStage.SERVING, ShardStage.FROZEN)
         )
-        return world.with_group(name, held._replace(may_have_rows=False), 0) if is_left else None
+        return world.with_group(name, held._replace(may_have_keys=False), 0) if is_left else None
     after = advance(held, step, epoch)
     if after is None:
         return None

@@ -20,7 +20,7 @@ from raftkv.state_machine.commands.commands import (
     Tick,
     encode,
 )
-from raftkv.state_machine.commands.cost import PLAIN_COST
+from raftkv.state_machine.commands.cost import PLAIN_OPERATION_COST
 from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
 from raftkv.state_machine.commands.operations import (
     Compare,
@@ -203,7 +203,7 @@ def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
     data = machine.encode_batch(
         BatchId("n2", 1, 1, 1), [encode(BatchCommand([DeleteRange(b"k", b"l")] * 60))]
     )
-    assert len(list(machine.apply_in_slices(0, data))) <= machine.work_limit // (PLAIN_COST * 100)
+    assert len(list(machine.apply_in_slices(0, data))) <= machine.work_limit // (PLAIN_OPERATION_COST * 100)
     assert machine.store.count(b"k", b"l") == 3_000
 
 

@@ -57,7 +57,7 @@ def test_a_machine_restored_goes_on_as_the_one_exported(
     assert apply(machine, before) == apply(still, before)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(store_snapshot, "MAX_CHUNK_ROWS", 2)
-        patch.setattr(store_snapshot, "MAX_STEP_ROWS", 3)
+        patch.setattr(store_snapshot, "MAX_VISITED_ROWS", 3)
         export = machine.export()
         chunks = []
         meanwhile = []
@@ -111,7 +111,12 @@ def test_the_last_keys_may_go() -> None:
 
 
 @pytest.mark.parametrize(
-    "old", [store_snapshot.MAX_STEP_ROWS - 1, store_snapshot.MAX_STEP_ROWS, store_snapshot.MAX_STEP_ROWS + 1]
+    "old",
+    [
+        store_snapshot.MAX_VISITED_ROWS - 1,
+        store_snapshot.MAX_VISITED_ROWS,
+        store_snapshot.MAX_VISITED_ROWS + 1,
+    ],
 )
 def test_each_step_looks_at_few_rows_however_many_came_later(
     old: int, monkeypatch: pytest.MonkeyPatch
@@ -122,7 +127,7 @@ def test_each_step_looks_at_few_rows_however_many_came_later(
         machine.store.put(name, b"", None)
     before = chunks_of(machine)
     export = machine.export()
-    for number in range(5 * store_snapshot.MAX_STEP_ROWS):
+    for number in range(5 * store_snapshot.MAX_VISITED_ROWS):
         if number != old - 1:
             machine.store.put(b"%06d" % number, b"", None)
     looked_at: list[bytes] = []
@@ -135,7 +140,7 @@ def test_each_step_looks_at_few_rows_however_many_came_later(
     chunks = [next(export) for _ in before[:-1]]
     for _ in range(5):
         assert next(export) == b""
-        assert len(looked_at) == store_snapshot.MAX_STEP_ROWS
+        assert len(looked_at) == store_snapshot.MAX_VISITED_ROWS
         looked_at.clear()
     assert [*chunks, *export] == before
 
@@ -148,7 +153,7 @@ def test_where_chunks_end_does_not_depend_on_what_came_later() -> None:
     before = chunks_of(machine)
     assert len(key_chunks(machine)) == 2
     export = machine.export()
-    for number in range(2 * store_snapshot.MAX_STEP_ROWS):
+    for number in range(2 * store_snapshot.MAX_VISITED_ROWS):
         machine.store.put(b"m%06d" % number, b"", None)
     assert [chunk for chunk in export if chunk] == before
 
@@ -229,7 +234,7 @@ def test_an_export_that_ended_keeps_nothing() -> None:
         next(export)
         end(export)
         machine.store.put(last, b"changed", None)
-        assert not export._snapshot._retained_rows
+        assert not export._store_snapshot._retained_rows
 
 
 def test_a_machine_is_itself_until_its_restore_is_finished() -> None:

@@ -136,7 +136,7 @@ class HubAgainstList(RuleBasedStateMachine):
 
     @rule()
     def beat(self) -> None:
-        self.hub.send_heartbeat()
+        self.hub.wake_all_with_heartbeat()
 
     @precondition(lambda self: any(seer.is_awake for seer in self.seers))
     @rule(number=st.integers(0, 100))
@@ -268,7 +268,7 @@ def test_few_are_woken_at_a_time() -> None:
     hub = WatchHub(store, soon.append)
     for number in range(5):
         hub.watch_key(b"k", None, lambda number=number: woken.append(number))  # type: ignore[misc]
-    hub.send_heartbeat()
+    hub.wake_all_with_heartbeat()
     counts = []
     while soon:
         soon.pop()()
@@ -300,6 +300,6 @@ def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
     assert pulls(other) == [[], []], "the first one has found out where the keys are"
     interrupted.pull()
     store.history.compact(store.revision)
-    assert not interrupted.needs_compacted_changes
+    assert not interrupted.is_behind_in_memory_history
     assert pulls(interrupted)[-1] == keys
     assert hub.cached_searcher is None

@@ -64,7 +64,7 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMod
         wal, _ = open_wal(files)
         wal.append_and_sync([write(entry(1), entry(2))])
         wal.append([write(entry(3, b"never acknowledged"))])
-        files.lose_power(TornWriteMode.SECTORS)
+        files.lose_power(TornWriteMode.RANDOM_SECTORS)
         files.write_errno, files.fail_write_at, files.calls_until_power_cut = (
             errno.ENOSPC,
             1,

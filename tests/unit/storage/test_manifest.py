@@ -426,8 +426,12 @@ def new_node(seed: int) -> Node:
 @pytest.mark.parametrize(
     "tear",
     [
-        TornWriteMode.BOTH,
-        *(pytest.param(each, marks=pytest.mark.deep) for each in ENDS if each is not TornWriteMode.BOTH),
+        TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED,
+        *(
+            pytest.param(each, marks=pytest.mark.deep)
+            for each in ENDS
+            if each is not TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED
+        ),
     ],
 )
 def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: TornWriteMode | None) -> None:
@@ -438,7 +442,7 @@ def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: 
 
 @pytest.mark.deep
 @pytest.mark.parametrize(("script", "is_full"), [(live, False), (live_on_a_full_disk, True)])
-@pytest.mark.parametrize("first", [None, TornWriteMode.SECTORS])
+@pytest.mark.parametrize("first", [None, TornWriteMode.RANDOM_SECTORS])
 def test_a_second_crash_at_any_call_of_the_next_start_is_no_damage(
     script: Callable[[Node], None], is_full: bool, first: TornWriteMode | None
 ) -> None:

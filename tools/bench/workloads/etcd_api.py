@@ -15,7 +15,7 @@ from typing import Any
 
 import grpc
 
-from raftkv.etcd.formats.messages import POOL, get_message_class
+from raftkv.etcd.formats.messages import DESCRIPTOR_POOL, get_message_class
 from tests.support.cluster.harness import Node
 from tools.bench.common.process_stats import resident_bytes, written_bytes
 from tools.bench.common.wrk import output_of, require_tools
@@ -33,12 +33,14 @@ def connect(node: Node) -> Any:
 
 
 def encode(method: str, **fields: Any) -> bytes:
-    kind = POOL.FindMethodByName(method.replace("/", ".")).input_type
+    kind = DESCRIPTOR_POOL.FindMethodByName(method.replace("/", ".")).input_type
     return bytes(get_message_class(kind)(**fields).SerializeToString())
 
 
 def decode(method: str, response: bytes) -> Any:
-    return get_message_class(POOL.FindMethodByName(method.replace("/", ".")).output_type).FromString(response)
+    return get_message_class(
+        DESCRIPTOR_POOL.FindMethodByName(method.replace("/", ".")).output_type
+    ).FromString(response)
 
 
 def send(channel: Any, method: str, request: bytes, timeout_s: float = DEADLINE_S) -> bytes:

@@ -31,7 +31,7 @@ from math import inf
 from raftkv.base.queues import escape_surrogates
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseClientProtocol
 from raftkv.client.calls.queues import QueueApiClient
-from raftkv.client.forks import SNAPSHOT_PAUSE_S
+from raftkv.client.forks import CLONE_SUSPECTED_AFTER_S
 from raftkv.client.recipes.permissions import annotate_permission_error
 from raftkv.client.requests import Request, build_query
 from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay, Task
@@ -49,7 +49,7 @@ class _DeliveryState(Enum):
     # This process is working on the job.
     ACCEPTED = auto()
     # This process isn't working on the job, so reconciliation must release it.
-    ABANDONED = auto()
+    ORPHANED = auto()
 
 
 def get_worker_name() -> str:
@@ -71,7 +71,7 @@ class WorkerLease:
 
         # The lease isn't revoked while it has references: a token for each in-flight claim request, and the
         # receipt of each accepted delivery.
-        self._holders: set[object] = set()
+        self._references: set[object] = set()
         self._last_used_at_wall_s = time.time()
         self._is_retired = False
 
@@ -93,37 +93,37 @@ class WorkerLease:
         task = self._reconcile_task
         return task is not None and self._pool.runtime.owns_task(task) and not task.done()
 
-    def try_add_holder(self, reference: object) -> bool:
+    def try_add_reference(self, reference: object) -> bool:
         """Add a reference, or return False if the lease is retired. Retires an idle or lost lease first."""
         if self._is_idle or self.kept_lease.lost:
             self._is_retired = True
 
         # NB: Add the reference before checking. In a race, either this method sees the retirement, or
         # ``revoke_if_unused`` sees the reference.
-        self._holders.add(reference)
+        self._references.add(reference)
         if self._is_retired:
-            self._holders.discard(reference)
-        return reference in self._holders
+            self._references.discard(reference)
+        return reference in self._references
 
     def retire(self) -> None:
         self._is_retired = True
 
-    def remove_holder(self, reference: object) -> None:
+    def remove_reference(self, reference: object) -> None:
         self._last_used_at_wall_s = time.time()
-        self._holders.discard(reference)
+        self._references.discard(reference)
 
     def try_accept_delivery(self, receipt: str) -> bool:
         """Record a received delivery. Return False if reconciliation has already marked it as orphaned."""
-        self._holders.add(receipt)
+        self._references.add(receipt)
         state = self._delivery_states.setdefault(receipt, _DeliveryState.ACCEPTED)
-        if state is _DeliveryState.ABANDONED:
-            self._holders.discard(receipt)
-        return receipt in self._holders
+        if state is _DeliveryState.ORPHANED:
+            self._references.discard(receipt)
+        return receipt in self._references
 
     def on_delivery_ended(self, receipt: str) -> None:
         """Record that the cluster has ended a delivery."""
         self._delivery_states.pop(receipt, None)
-        self.remove_holder(receipt)
+        self.remove_reference(receipt)
 
     def abandon_delivery(self, receipt: str, *, uses_attempt: bool) -> None:
         """Mark a delivery as orphaned. The next reconciliation releases it if the cluster still has it.
@@ -132,8 +132,8 @@ class WorkerLease:
         """
         if uses_attempt:
             self._crashed_receipts.add(receipt)
-        self._delivery_states[receipt] = _DeliveryState.ABANDONED
-        self.remove_holder(receipt)
+        self._delivery_states[receipt] = _DeliveryState.ORPHANED
+        self.remove_reference(receipt)
 
     async def release_orphaned_jobs(self) -> None:
         """Release the lease's jobs that this process isn't running. Best effort, with a time limit."""
@@ -144,11 +144,11 @@ class WorkerLease:
 
     async def revoke_if_unused(self) -> None:
         """If the lease has no references, retire it, release its orphaned jobs and revoke it."""
-        if self._holders:
+        if self._references:
             return
         self._is_retired = True
-        # Check again, because another thread may have just added a reference (see ``try_add_holder``).
-        if self._holders:
+        # Check again, because another thread may have just added a reference (see ``try_add_reference``).
+        if self._references:
             return
         try:
             # Release first, because revoking the lease would use up an attempt of each remaining job.
@@ -158,7 +158,7 @@ class WorkerLease:
             with suppress(RuntimeError):
                 await self.kept_lease.stop()
 
-    async def stop_reconciling_if_lost(self) -> None:
+    async def stop_reconciling_if_ended(self) -> None:
         # ``lost`` is also true after this process has revoked the lease.
         if self.kept_lease.lost and self._reconcile_task is not None:
             await self._pool.runtime.cancel_and_wait(self._reconcile_task)
@@ -167,7 +167,9 @@ class WorkerLease:
     def _is_idle(self) -> bool:
         """Whether the lease has been unused for so long that the process may have been cloned meanwhile."""
         # Use the wall clock, because the monotonic clock may stop while a process is in a memory snapshot.
-        return not self._holders and abs(time.time() - self._last_used_at_wall_s) >= SNAPSHOT_PAUSE_S
+        return (
+            not self._references and abs(time.time() - self._last_used_at_wall_s) >= CLONE_SUSPECTED_AFTER_S
+        )
 
     async def _revoke_or_reconcile(self) -> StepDelay | None:
         """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
@@ -207,7 +209,7 @@ class WorkerLease:
             if skip_new and is_first_sighting:
                 continue
             # Mark an unknown delivery as orphaned, so that a late response can't start its job.
-            state = self._delivery_states.setdefault(receipt, _DeliveryState.ABANDONED)
+            state = self._delivery_states.setdefault(receipt, _DeliveryState.ORPHANED)
             if state is _DeliveryState.ACCEPTED:
                 continue
             with suppress(JobLost):
@@ -236,7 +238,7 @@ class WorkerLeasePool:
     async def acquire(self, reference: object) -> WorkerLease:
         """Add ``reference`` to a lease that accepts new jobs, and return that lease.
 
-        The caller must call the lease's ``remove_holder`` afterwards. Raises ``RaftkvError``.
+        The caller must call the lease's ``remove_reference`` afterwards. Raises ``RaftkvError``.
         """
         if (latest := self._try_acquire_latest(reference)) is not None:
             return latest
@@ -270,11 +272,11 @@ class WorkerLeasePool:
         """Revoke the latest lease now, unless it is in use."""
         if (latest := self._latest_lease) is not None and latest.is_reconcile_task_running:
             await latest.revoke_if_unused()
-            await latest.stop_reconciling_if_lost()
+            await latest.stop_reconciling_if_ended()
 
     def _try_acquire_latest(self, reference: object) -> WorkerLease | None:
         """Add ``reference`` to the latest lease and return that lease, or None if it isn't usable."""
         latest = self._latest_lease
-        if latest is not None and latest.is_reconcile_task_running and latest.try_add_holder(reference):
+        if latest is not None and latest.is_reconcile_task_running and latest.try_add_reference(reference):
             return latest
         return None

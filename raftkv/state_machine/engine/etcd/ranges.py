@@ -17,8 +17,8 @@ from typing import Any
 from raftkv.state_machine.commands.etcd import EtcdRange, SortOrder, SortTarget
 from raftkv.state_machine.store.row import MAX_REVISION, Item, unpack_header, unpack_item, value_offset
 
-KeyItem = tuple[bytes, Item]
-KeyRow = tuple[bytes, bytes]
+KeyAndItem = tuple[bytes, Item]
+KeyAndRow = tuple[bytes, bytes]
 
 # Page size limits. A full page takes about a millisecond to encode.
 PAGE_ROWS = 200
@@ -41,14 +41,14 @@ class RowPage:
     rows: tuple[bytes, ...]
     keys_only: bool
 
-    def __iter__(self) -> Iterator[KeyItem]:
+    def __iter__(self) -> Iterator[KeyAndItem]:
         rows = [row[: value_offset(row)] for row in self.rows] if self.keys_only else self.rows
         return zip(self.keys, map(unpack_item, rows), strict=True)
 
 
-def paginate_rows(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
+def paginate_rows(rows: Iterable[KeyAndRow]) -> Iterator[list[KeyAndRow]]:
     """Split ``rows`` into pages that are small enough to sort and encode quickly."""
-    page: list[KeyRow] = []
+    page: list[KeyAndRow] = []
     size_bytes = 0
     for key_and_row in rows:
         key, row = key_and_row
@@ -109,7 +109,7 @@ class RangeCollector:
         """Whether more keys match than the limit allows."""
         return 0 < self._query.limit < self._match_count
 
-    def add(self, rows: Iterable[KeyRow]) -> RowPage:
+    def add(self, rows: Iterable[KeyAndRow]) -> RowPage:
         """Add the next rows of the range. Return those that pass the filters, at most ``limit`` per call."""
         query = self._query
         matches = list(filter(self._matches_filters, rows) if self._has_filters else rows)
@@ -135,11 +135,11 @@ class RangeCollector:
         metadata_bytes = sum(map(value_offset, page.rows))
         return key_bytes + row_bytes - metadata_bytes
 
-    def _build_page(self, keys_and_rows: Sequence[KeyRow]) -> RowPage:
+    def _build_page(self, keys_and_rows: Sequence[KeyAndRow]) -> RowPage:
         keys, rows = zip(*keys_and_rows, strict=True) if keys_and_rows else ((), ())
         return RowPage(keys, rows, self._query.keys_only)
 
-    def _matches_filters(self, key_and_row: KeyRow) -> bool:
+    def _matches_filters(self, key_and_row: KeyAndRow) -> bool:
         query = self._query
         _, row = key_and_row
         create_revision, mod_revision, _, _ = unpack_header(row)
@@ -174,7 +174,7 @@ class RangeCollector:
     def __contains__(self, wanted: object) -> bool:
         return any(wanted == key_and_item for key_and_item in self)
 
-    def __iter__(self) -> Iterator[KeyItem]:
+    def __iter__(self) -> Iterator[KeyAndItem]:
         return chain.from_iterable(self.iter_pages())
 
     def iter_pages(self) -> Iterator[RowPage]:
@@ -188,7 +188,7 @@ class RangeCollector:
                 yield RowPage(page.keys[:remaining_rows], page.rows[:remaining_rows], page.keys_only)
             remaining_rows -= len(page.keys)
 
-    def _merge_pages(self) -> Iterator[KeyRow]:
+    def _merge_pages(self) -> Iterator[KeyAndRow]:
         heap = self._merge_heap.copy()
         while heap:
             _, page_index, row_index = heappop(heap)

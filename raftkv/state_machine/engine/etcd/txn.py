@@ -23,8 +23,8 @@ from raftkv.state_machine.commands.cost import (
     ROW_FETCH_COST,
     ROW_VISIT_COST,
     SCAN_PAGE_ROWS,
-    overlay_scan_cost,
     read_cost,
+    uncommitted_changes_scan_cost,
     write_cost,
 )
 from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn
@@ -125,7 +125,7 @@ class EtcdTxnExecutor(TxnExecutor):
             previous_items = yield from self._collect_previous_items(self._get_row_as_mapping(key))
         content_type = None
         if value is None or lease is None:
-            if (row := self._read_row_and_charge_steps(key)) is None:
+            if (row := self._read_row_and_charge_cost(key)) is None:
                 raise self._make_no_such_key_error()
             item = unpack_item(row)
             lease = item.lease if lease is None else lease
@@ -214,7 +214,7 @@ class EtcdTxnExecutor(TxnExecutor):
         is_ready = False
         while not is_ready:
             # Each ``catch_up`` scans a limited number of changes, charged like a scan of the overlay.
-            self._budget.spend(overlay_scan_cost(MAX_CHANGES_PER_CATCH_UP))
+            self._budget.spend(uncommitted_changes_scan_cost(MAX_CHANGES_PER_CATCH_UP))
             previous_count = reader.changed_key_count
             try:
                 is_ready = reader.catch_up()

@@ -30,7 +30,7 @@ from raftkv.state_machine.store.lease import MAX_NATIVE_ID, MIN_ID, NO_SHARD
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_KEY
 
-_INITIAL_HOME_SHARD_STATE = LocalShardState(ShardStage.SERVING, epoch=1, may_have_rows=True)
+_INITIAL_HOME_SHARD_STATE = LocalShardState(ShardStage.SERVING, epoch=1, may_have_keys=True)
 # Returned in place of a rejection reason if a step succeeds.
 _ACCEPTED = ""
 
@@ -246,21 +246,21 @@ def _confirm_group(state: MachineState, shards: GroupShardState, epochs: Sequenc
     for previous, epoch, stage in zip(shards.local_shards, epochs, map(ShardStage, stages), strict=True):
         is_owned_elsewhere = stage is ShardStage.REFUSED
         has_partial_import = previous.last_chunk_number > 0
-        may_have_leftovers = previous.may_have_rows or has_partial_import
+        may_have_leftovers = previous.may_have_keys or has_partial_import
         confirmed_shards.append(
             LocalShardState(
                 stage,
                 epoch,
-                departure_revision=revision,
+                left_previous_owner_revision=revision,
                 arrival_revision=revision,
-                may_have_rows=may_have_leftovers if is_owned_elsewhere else True,
+                may_have_keys=may_have_leftovers if is_owned_elsewhere else True,
             )
         )
     for shard, shard_state in enumerate(confirmed_shards):
         shards.set_shard(shard, shard_state)
     _update_membership(state, shards.membership._replace(status=GroupStatus.MEMBER))
     # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
-    served_shards = [shard for shard in range(SHARDS) if shards.serves_shard[shard]]
+    served_shards = [shard for shard in range(SHARDS) if shards.served_shard_flags[shard]]
     for shard in (NO_SHARD, *served_shards):
         state.leases.resume_shard(shard, state.time_ms)
     return _ACCEPTED

@@ -130,7 +130,7 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
             state.store.revision = max(state.store.revision, source_revision_at_freeze)
             state.leases.next_id = max(state.leases.next_id, step.next_lease)
             new_shard_state = new_shard_state._replace(
-                departure_revision=source_revision_at_freeze, arrival_revision=state.store.revision
+                left_previous_owner_revision=source_revision_at_freeze, arrival_revision=state.store.revision
             )
             # The leases' expiry times are still on the source's clock. If the source froze at 900 and this
             # group is at 5,000, a lease that was to expire at 1,000 now expires at 5,100.
@@ -198,7 +198,7 @@ def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) 
     """Return whether the target is ready for the chunk's move, and the chunk is the next in sequence."""
     if shard_state.stage is not ShardStage.STAGING or shard_state.epoch != chunk.epoch:
         return False
-    if shard_state.may_have_rows:
+    if shard_state.may_have_keys:
         # Leftovers from before this copy haven't been swept yet.
         return False
     if shard_state.last_chunk_number:
@@ -229,7 +229,7 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     shard = step.shard
     shard_state = shards.local_shards[step.shard]
     is_in_use = shard_state.stage in (ShardStage.SERVING, ShardStage.FROZEN)
-    if is_in_use or shard_state.epoch != step.epoch or not shard_state.may_have_rows:
+    if is_in_use or shard_state.epoch != step.epoch or not shard_state.may_have_keys:
         return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_stored_key(key) != shard for key in step.keys):
         raise ValueError("a key belongs to another shard")
@@ -243,9 +243,9 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
     leftover_leases = state.leases.list_ids_without_keys(shard, state.store.leased_keys.key_counts)
     for lease_id in leftover_leases[: steps.MAX_SWEEP_ITEMS]:
         state.leases.remove(lease_id)
-    # If leases remain, ``may_have_rows`` stays set, so that this step is repeated.
+    # If leases remain, ``may_have_keys`` stays set, so that this step is repeated.
     if len(leftover_leases) <= steps.MAX_SWEEP_ITEMS:
-        shards.set_shard(shard, shard_state._replace(may_have_rows=False, last_chunk_number=0))
+        shards.set_shard(shard, shard_state._replace(may_have_keys=False, last_chunk_number=0))
     return EmptyResult(state.store.revision)
 
 

@@ -241,7 +241,7 @@ def next_action(
         return SendStepAction(target, steps.AbortMove)
     if target_state.epoch != epoch:
         return SendStepAction(target, steps.PrepareShard)
-    if target_state.may_have_rows:
+    if target_state.may_have_keys:
         # Leftovers from an earlier move must be deleted before the copy starts.
         return SendStepAction(target, steps.SweepShard)
     is_frozen = source_state.stage is ShardStage.FROZEN and source_state.epoch == epoch
@@ -257,7 +257,7 @@ def _next_cleanup_action(owner: ShardOwner, former_state: LocalShardState) -> Se
     # A home cluster that has since been replaced may have left a copy unfinished.
     if former_state.stage is ShardStage.STAGING and former_state.epoch <= owner.epoch:
         return SendStepAction(owner.former_group, steps.AbortMove)
-    if former_state.may_have_rows and former_state.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
+    if former_state.may_have_keys and former_state.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
         return SendStepAction(owner.former_group, steps.SweepShard)
     return owner._replace(former_group=_NO_GROUP)
 
@@ -268,7 +268,7 @@ def has_leftover_data(owner: ShardOwner, shard_state: LocalShardState) -> bool:
         case ShardStage.FROZEN | ShardStage.STAGING:
             return shard_state.epoch <= owner.epoch
         case _:
-            return shard_state.may_have_rows and shard_state.stage is not ShardStage.SERVING
+            return shard_state.may_have_keys and shard_state.stage is not ShardStage.SERVING
 
 
 def plan_shard_confirmation(

@@ -182,7 +182,7 @@ def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop: Memor
 
     async def begin() -> None:
         await node.service.propose(encode_step("home", steps.BeginSharding, "g1", []))
-        node.service.hub.send_heartbeat()
+        node.service.hub.wake_all_with_heartbeat()
 
     try:
         stream = Stream(node, "?prefix=")

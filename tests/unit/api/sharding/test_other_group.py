@@ -71,7 +71,7 @@ def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
     with join_queue(groups, node, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
         home.run(home.service.propose(encode_step(author, steps.FreezeShard, SHARD, epoch)))
-        home.wait(lambda: home.service.hub.send_heartbeat() or not len(home.service.hub))
+        home.wait(lambda: home.service.hub.wake_all_with_heartbeat() or not len(home.service.hub))
         home.wait(lambda: node is home or home.service.metrics.errors["moved"] > 1)  # it asks again
     node.wait(lambda: node.is_idle)
     home.run(home.service.propose(encode_step(author, steps.UnfreezeShard, SHARD, epoch)))
@@ -99,7 +99,7 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
     holder = groups.ask(home, "POST", path, {"ttl": "1h"}).json["lease"]
     waiting = groups.send(home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
     home.wait(lambda: len(home.service.hub) == 2)
-    token = list(LockQueue(home.store, QUEUES[kind]))[1].token
+    token = list(LockQueue(home.store, QUEUES[kind]))[1].fencing_token
     loop.skip(10)
     groups.move("g2")
     groups.ask(home, "DELETE", f"{path}?lease={holder}")
@@ -135,7 +135,7 @@ def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(groups: Groups,
         home.wait(lambda: len(home.service.hub) == 2)
         loop.skip(30)  # more than its timeout
         home.run(home.service.propose(encode_step(author, steps.FreezeShard, SHARD, epoch)))
-        home.wait(lambda: home.service.hub.send_heartbeat() or not len(home.service.hub))
+        home.wait(lambda: home.service.hub.wake_all_with_heartbeat() or not len(home.service.hub))
         home.run(home.service.propose(encode_step(author, steps.UnfreezeShard, SHARD, epoch)))
         home.wait(lambda: len(home.service.hub) == 2 or home.is_idle)
         assert (home.is_idle, places(home, "locks")) == (False, 2)

@@ -117,7 +117,7 @@ def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups)
     candidate = AcquireRequest(ttl_ms=10**6, request_id="the same")
     acquire = node.service.database.locks.acquire
     first, again = (node.run(acquire(queue, candidate, wait_ms=5000, timeout_ms=5000)) for _ in range(2))
-    assert (again.lease, again.token) == (first.lease, first.token)
+    assert (again.lease, again.fencing_token) == (first.lease, first.fencing_token)
     assert (len(LockQueue(node.store, queue)), len(node.service.machine.leases)) == (1, 1)
 
 
