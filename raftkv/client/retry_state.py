@@ -51,8 +51,9 @@ class RetryState:
     Attributes:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
-        should_retry_at_startup: Whether transient errors are also retried during startup. Set by the operation.
-        deadline: The ``clock()`` time after which ``backoff_or_raise`` always raises. Set by the operation,
+        should_retry_at_startup: Whether transient errors are also retried during startup. Set by the
+        operation. deadline: The ``clock()`` time after which ``backoff_or_raise`` always raises. Set by the
+        operation,
             if it has one.
     """
 

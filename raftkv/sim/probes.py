@@ -79,8 +79,8 @@ HISTORY_PROBES = (
     "member knows the past",  # a member returns a complete diff from a retained point in time
     "member with history replaced",
     "members compared",  # several members' responses to one history query are compared
-    "moment after a jump of clocks",  # a read by timestamp is checked although clocks jumped earlier
-    "past read by moment",  # keys are listed as of an earlier timestamp
+    "moment after a jump of clocks",  # a request by time is checked although clocks jumped earlier
+    "past read by moment",  # keys are read as of an earlier point in time
     "past read by revision",  # ... or as of an earlier revision
     "past watched",  # a watch replays old versions
     "rollback wrote keys",

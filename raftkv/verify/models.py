@@ -36,8 +36,8 @@ from raftkv.verify.history import (
 class Model(Protocol):
     """A sequential specification of one key.
 
-    If ``orders_by_revision`` is true, completed operations must be linearized in revision order, with a write before
-    the reads of the same revision.
+    If ``orders_by_revision`` is true, completed operations must be linearized in revision order, with a write
+    before the reads of the same revision.
     """
 
     orders_by_revision: bool

@@ -135,8 +135,8 @@ class RequestMemoryTracker:
     async def wait_and_reserve(self, size_bytes: int, deadline: float = inf) -> None:
         """Wait until at least ``size_bytes`` are reserved.
 
-        Raises ``Overloaded`` when only ``_EXECUTION_TIME_FRACTION`` of the time until ``deadline`` (in event loop
-        time) is left.
+        Raises ``Overloaded`` when only ``_EXECUTION_TIME_FRACTION`` of the time until ``deadline`` (in event
+        loop time) is left.
         """
         if self.try_reserve(size_bytes):
             return

@@ -229,9 +229,9 @@ class ClusterCopier:
             raise BackupError(f"the node's response can't be decoded: {error}") from error
         if excerpt.previous != last_copied:
             raise BackupDivergedError(
-                f"entry {last_copied.index} of cluster {self._chain_for_object_names.cluster_id} differs from the one "
-                f"in {self._bucket.url}. Were its disks rolled back? Keep this backup, and start a new one "
-                "at another path"
+                f"entry {last_copied.index} of cluster {self._chain_for_object_names.cluster_id} differs "
+                f"from the one in {self._bucket.url}. Were its disks rolled back? Keep this backup, and "
+                "start a new one at another path"
             )
         idle_s = requested_at_s - self._segment_written_at_s
         if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:

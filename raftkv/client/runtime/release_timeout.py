@@ -59,8 +59,8 @@ class ReleaseTimeoutPolicy:
         """Apply a timeout to the block's requests once the client is shutting down.
 
         The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``. Consecutive failing blocks share
-        one timeout. ``get_min_deadline`` can extend the timeout: it returns the earliest allowed deadline, such as
-        the end of a grace period.
+        one timeout. ``get_min_deadline`` can extend the timeout: it returns the earliest allowed deadline,
+        such as the end of a grace period.
         """
         # None until the client starts to shut down.
         timeout_started_at_s: float | None = None

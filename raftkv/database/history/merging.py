@@ -8,8 +8,8 @@ For example, since noon, group A changed a key from "x" to "y" at revision 20. T
 which changed it to "z" at revision 35. Revision 20 is the first change after noon, so the value was "x".
 
 A *gap* marks changes that were removed from a group's history, for one key (``KeyGap``) or a key range
-(``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased_only``, only the changes of
-leased keys. A state that depends on removed changes is *unavailable*.
+(``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased_only``, only the
+changes of leased keys. A state that depends on removed changes is *unavailable*.
 
 A query asks for the keys' states at some points in time (``HistoryPage.moments``). If it names none, it asks
 for the deleted keys instead.

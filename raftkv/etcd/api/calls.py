@@ -687,7 +687,8 @@ class EtcdCall:
     async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain.
 
-        An implementation sets ``has_partly_sent_message``, and returns when the client has read nearly everything.
+        An implementation sets ``has_partly_sent_message``, and returns when the client has read nearly
+        everything.
         """
         raise NotImplementedError
 

@@ -278,8 +278,8 @@ def decide_admission(
     ``memberships`` lists every membership that may be the committed one, oldest first. A rejected node stops,
     so the requester is rejected only if all of them reject it: the latest may still be rolled back.
 
-    ``has_connected_before`` is whether the requester has already connected to this member, as a node of this cluster
-    and with the same data directory.
+    ``has_connected_before`` is whether the requester has already connected to this member, as a node of this
+    cluster and with the same data directory.
     """
     membership = memberships[-1]
     cause = _find_rejection_cause(initial_member, membership, has_connected_before=has_connected_before)

@@ -70,8 +70,8 @@ class LeaderHousekeeper:
         """Decide whether to drop the history to save disk space.
 
         The history is dropped while no majority of the members has disk space for writes
-        (``is_cluster_out_of_space``). If a voter is disconnected, a grace period applies first, so that restarting one
-        member while another member's disk is full doesn't lose the history.
+        (``is_cluster_out_of_space``). If a voter is disconnected, a grace period applies first, so that
+        restarting one member while another member's disk is full doesn't lose the history.
         """
         if not is_cluster_out_of_space:
             self._low_space_since_s = None

@@ -96,8 +96,8 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# A log entry should take about 10 ms at most (``SHORT_COMMAND_STEPS``), or less if its work limit is lower.
-# After 1/8 of those steps, it stops revoking expired leases.
+# Two thresholds keep a log entry short. Both are fractions of ``SHORT_COMMAND_STEPS`` (about 10 ms of work),
+# or of the entry's work limit if that is lower. After 1/8, the entry stops revoking expired leases.
 _EXPIRY_WORK_DIVISOR = 8
 # After 1/4, it postpones all commands, except for lease renewals and those that are exempt from the budget.
 _POSTPONE_WORK_DIVISOR = 4

@@ -212,7 +212,8 @@ class ModelWorkBudget:
     - A range has a fixed cost, plus one step per 8 keys that its transaction has changed, plus a cost per row
       that it visits or returns. A range that exceeds the budget uses all of it up.
     - Outside a transaction, a single-key delete is exempt, and so is a put without a lease or TTL.
-    - A ``BatchCommand`` has a fixed cost per command (``PLAIN_OPERATION_COST``), in addition to the commands' own
+    - A ``BatchCommand`` has a fixed cost per command (``PLAIN_OPERATION_COST``), in addition to the commands'
+      own
       costs. In a batch, a read of less than a KiB is exempt too.
     """
 

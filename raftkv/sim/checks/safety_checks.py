@@ -81,7 +81,8 @@ class SafetyChecker:
         self.on_commit: Callable[[NodeId], None] = lambda node: None
         self.committed = committed
 
-        # ``batch_count_at_index[i]`` is the number of command batches (``BATCH`` entries) in the log up to index i.
+        # ``batch_count_at_index[i]`` is the number of command batches (``BATCH`` entries) in the log up to
+        # index i.
         self.batch_count_at_index: list[int] = [0]
 
         # ``_commit_terms[i - 1]`` is the term of the node that first committed index i.

@@ -274,7 +274,8 @@ class DiskReplacementFaults:
         """Return whether all logs register a later incarnation or another directory than ``old_state``."""
         # The membership entry that made the copy stale, or None while the copy is acceptable.
         superseding_entry: Entry | None = None
-        # ``committed_entries`` is the cluster's current committed_entries log, which all disks and copies share.
+        # ``committed_entries`` is the cluster's current committed_entries log, which all disks and copies
+        # share.
         for entry in old_state.committed_entries:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)
@@ -298,9 +299,9 @@ class DiskReplacementFaults:
         last entry.
         """
         current_state = server.expected_disk
-        has_changed = (old_state.hard_state, old_state.incarnation) != (
-            current_state.hard_state,
-            current_state.incarnation,
+        has_changed = (
+            old_state.hard_state != current_state.hard_state
+            or old_state.incarnation != current_state.incarnation
         )
         if has_changed or not current_state.entries:
             return False

@@ -382,7 +382,8 @@ class HistoryModel:
                     and version.value[:_UNIQUE_PREFIX_BYTES] in archive_data
                 ):
                     raise InvariantViolation(
-                        f"history: the archive of {member} has {version.revision_and_value} of {key!r}, purged"
+                        f"history: the archive of {member} has {version.revision_and_value} of {key!r}, "
+                        "purged"
                     )
 
     # -- checks of rollbacks ---------------------------------------------------------------------------------
@@ -404,7 +405,8 @@ class HistoryModel:
             if rollback.covers(key) and new.value in _distinct_values(unpurged_targets) and is_unchanged:
                 return
         raise InvariantViolation(
-            f"history: a rollback wrongly changes {key!r} from {previous.revision_and_value} to {new.revision_and_value}"
+            f"history: a rollback wrongly changes {key!r} from {previous.revision_and_value} to "
+            f"{new.revision_and_value}"
         )
 
     def finish_and_check_rollback(
@@ -426,7 +428,8 @@ class HistoryModel:
                 if _distinct_values(targets).isdisjoint(_distinct_values(since_preview)):
                     raise InvariantViolation(
                         f"history: {member} reports a rollback to {rollback.target.text}, but {key!r} is "
-                        f"{versions[-1].revision_and_value}, not {[target.revision_and_value for target in targets]}"
+                        f"{versions[-1].revision_and_value}, not "
+                        f"{[target.revision_and_value for target in targets]}"
                     )
 
 

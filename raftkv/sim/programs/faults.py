@@ -378,7 +378,7 @@ class ProgramFaultInjector:
         idle_s = random.choice(_PROXY_IDLE_TIMEOUTS_S)
         idle_action = random.choice(tuple(_PROXY_DESCRIPTIONS))
 
-        # This proxy imitates nginx, which doesn't forward WebSocket upgrades by default.
+        # A proxy that responds with 504 imitates nginx, which doesn't forward WebSocket upgrades by default.
         responds_with_504 = idle_action == "answers"
         passes_upgrade = not responds_with_504
         self._run.sockets.proxy = ProxyConfig(self._run.processes, idle_s * 1000, idle_action, passes_upgrade)

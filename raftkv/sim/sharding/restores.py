@@ -81,7 +81,7 @@ class RestoreWorkload:
             self._on_writes_lost(group.served_shard_flags)
 
     def _record_event(self, description: str) -> None:
-        """Add an event that concerns no particular node to the run's trace."""
+        """Add an event that concerns no particular node to the run's trace and story."""
         self._world.record_story_event("", description)
 
     def _call_unless_stopped(self, action: Callable[[], None]) -> None:

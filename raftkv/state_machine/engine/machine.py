@@ -559,8 +559,8 @@ class KvMachine(MachineState):
     ) -> Sliced[Result]:
         """Execute a ``BatchCommand``, which holds the operations of one client request.
 
-        ``PLAIN_OPERATION_COST`` is charged up front for every command, so plain writes and small gets still execute
-        even if other commands exhaust the budget.
+        ``PLAIN_OPERATION_COST`` is charged up front for every command, so plain writes and small gets still
+        execute even if other commands exhaust the budget.
         """
         try:
             budget.spend(PLAIN_OPERATION_COST * len(commands))

@@ -40,7 +40,8 @@ _FALLBACK_REVISION_SKIP = 1_000_000_000
 
 # A chunk is a flat array. Each lease, stored result, client or change takes this many values in it.
 _VALUES_PER_RECORD = 4
-# The longest array that is decoded. It has headroom, because a chunk can slightly exceed ``TARGET_CHUNK_VALUES``.
+# The longest array that is decoded. It has headroom, because a chunk can slightly exceed
+# ``TARGET_CHUNK_VALUES``.
 _MAX_CHUNK_VALUES = 2 * TARGET_CHUNK_VALUES
 
 

@@ -174,11 +174,13 @@ class GroupMembership(NamedTuple):
 class GroupShardState:
     """This group's membership in a sharded store, and its state for every shard.
 
-    ``served_shard_flags`` is a lookup table with one byte per shard: 1 if this group serves the shard, otherwise 0.
+    ``served_shard_flags`` is a lookup table with one byte per shard: 1 if this group serves the shard,
+    otherwise 0.
     """
 
     def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShardState]) -> None:
-        # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``served_shard_flags`` in sync.
+        # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``served_shard_flags`` in
+        # sync.
         self.local_shards = list(local_shards)
         self._encoded_shards = [msgpack.packb(local_shard) for local_shard in local_shards]
         self.set_membership(membership)
