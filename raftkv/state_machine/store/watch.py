@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv.state_machine.store.history import Change, CompactedError
 from raftkv.state_machine.store.row import MAX_REVISION
@@ -47,8 +47,8 @@ _MAX_PULL_BYTES = 64 << 10
 _MAX_WATCHERS_WOKEN_PER_CALL = 32
 
 # Indexes into a ``Change``, which is a plain tuple for speed.
-_REVISION = 0
-_KEY = 1
+_REVISION: Final = 0
+_KEY: Final = 1
 
 # An insertion-ordered set. In this module, a *group* is the set of all watchers of one key, prefix or range.
 _WatcherSet = dict["Watcher", None]
