@@ -662,7 +662,9 @@ def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
         url,
         """
         from raftkv.client.recipes import spare_leases
-        spare_leases.REUSE_WINDOW_S = spare_leases.CLONE_SUSPECTED_AFTER_S = spare_leases.MAX_SPARE_TTL_S = 3600
+        spare_leases.REUSE_WINDOW_S = 3600
+        spare_leases.CLONE_SUSPECTED_AFTER_S = 3600
+        spare_leases.MAX_SPARE_TTL_S = 3600
         client = raftkv.Client(URL, timeout=600)
 
         def lease():
